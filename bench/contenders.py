@@ -16,14 +16,12 @@ from bench import h2load_driver
 from bench.authentication import authenticated
 from bench.embedded import Embedding, fresh_cluster
 from bench.load import measure
+from bench.paused_cluster import PausedCluster
 from bench.syncs import count_syncs
 from kvstore.client import Client, Put, Txn
-from quorumlog_cli.bench.cpu import MemberDied, cpu_s
-from quorumlog_cli.bench.driver import DriverError
+from quorumlog_cli.bench.cpu import cpu_s
 from quorumlog_cli.bench.figures import Options
-from tests.support.cluster.cluster import ClusterError, Kind, LocalCluster, etcd_version
-
-START_TIMEOUT_S = 60.0
+from tests.support.cluster.cluster import Kind, LocalCluster, etcd_version
 
 FILL_KEYS = 100
 """Keys in each txn. etcd accepts up to 128 operations."""
@@ -69,8 +67,7 @@ def choose_driver(choice: DriverChoice, options: Options) -> str:
 
 
 class ServerCluster:
-    """Three server processes with the v3 API, on loopback. SIGSTOP pauses them while another contender is
-    measured: they keep their data and memory, but use no CPU or disk."""
+    """Three server processes with the v3 API, on loopback. They are paused between measurements."""
 
     def __init__(
         self,
@@ -90,17 +87,13 @@ class ServerCluster:
         self._target, self._driver = target, driver
         self._has_auth = has_auth
         self._cluster = LocalCluster(directory / kind, kind=kind, extra_args=extra_args)
+        self._turns = PausedCluster(self._cluster)
 
     def open(self) -> None:
-        self._cluster.start()
-        try:
-            asyncio.run(self._cluster.wait_healthy(timeout_s=START_TIMEOUT_S))
-        except ClusterError as error:
-            raise DriverError(f"{self.name} did not start: {error}") from None
-        self._pause()
+        self._turns.open()
 
     def measure(self, options: Options) -> dict[str, Any]:
-        leader = self._resume()
+        leader = self._turns.resume()
         members = self._cluster.members
         endpoints = self._cluster.endpoints if self._target == "all" else [members[leader].endpoint]
         options = replace(options, endpoints=tuple(endpoints))
@@ -111,29 +104,29 @@ class ServerCluster:
             driver = choose_driver(self._driver, options)
             figures = h2load_driver.measure(options, metadata) if metadata else measure(driver, options)
             elapsed_s = time.monotonic() - begun_s
-            self._check_members()
+            self._turns.check_members()
             summary = figures.summary()
             summary["server_cores"] = [
                 round((cpu_s(member.pid) - before) / elapsed_s, 2)
                 for member, before in zip(members, before_s, strict=True)
             ]
         summary["server_rss_mib"] = [rss_mib(member.pid) for member in members]
-        if self._leader() != leader:
+        if self._turns.leader() != leader:
             summary["notes"].append("the leader changed during the run")
-        self._pause()
+        self._turns.pause()
         return summary
 
     def fill(self, keys: int, value_bytes: int) -> list[float]:
         """Write this many keys. Return the memory that each member then uses, in MiB."""
-        leader = self._resume()
+        leader = self._turns.resume()
         asyncio.run(_fill(self._cluster.members[leader].endpoint, keys, value_bytes))
-        self._check_members()
+        self._turns.check_members()
         found = [rss_mib(member.pid) for member in self._cluster.members]
-        self._pause()
+        self._turns.pause()
         return found
 
     def syncs(self, options: Options) -> Syncs:
-        leader = self._resume()
+        leader = self._turns.resume()
         pids = [member.pid for member in self._cluster.members]
         endpoint = self._cluster.members[leader].endpoint
         options = replace(options, endpoints=(endpoint,), warmup_s=0.0)
@@ -146,11 +139,11 @@ class ServerCluster:
         try:
             calls = count_syncs(pids, load)
         finally:
-            self._pause()
+            self._turns.pause()
         return Syncs(calls, acknowledged[0])
 
     def idle(self, seconds: float) -> list[dict[str, float]] | None:
-        self._resume()
+        self._turns.resume()
         pids = [member.pid for member in self._cluster.members]
         time.sleep(1.0)  # lets the requests that found the leader finish
         before_s = [cpu_s(pid) for pid in pids]
@@ -159,38 +152,11 @@ class ServerCluster:
             {"cpu_percent": round(100 * (cpu_s(pid) - before) / seconds, 2), "rss_mib": rss_mib(pid)}
             for pid, before in zip(pids, before_s, strict=True)
         ]
-        self._pause()
+        self._turns.pause()
         return figures
 
     def close(self) -> None:
         self._cluster.close()
-
-    def _resume(self) -> int:
-        """Resume the members, wait until they are healthy, and return the leader."""
-        self._check_members()
-        for index in range(len(self._cluster.members)):
-            self._cluster.resume(index)
-        try:
-            asyncio.run(self._cluster.wait_healthy())
-        except ClusterError as error:
-            self._check_members()
-            raise DriverError(f"{self.name}: {error}") from None
-        return self._leader()
-
-    def _leader(self) -> int:
-        try:
-            return asyncio.run(self._cluster.leader())
-        except ClusterError as error:
-            raise DriverError(f"{self.name}: {error}") from None
-
-    def _pause(self) -> None:
-        for index in self._cluster.running():
-            self._cluster.pause(index)
-
-    def _check_members(self) -> None:
-        for member in self._cluster.members:
-            if not member.is_running:
-                raise MemberDied(f"{self.name}: {member.name} ended:\n{member.log_tail()}")
 
 
 async def _fill(endpoint: str, keys: int, value_bytes: int) -> None:
@@ -261,8 +227,8 @@ def _load_message(options: Options) -> dict[str, Any]:
     }
 
 
-def rss_mib(pid: int) -> float:
+def rss_mib(pid: int, field: str = "VmRSS") -> float:
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-        if line.startswith("VmRSS:"):
+        if line.startswith(f"{field}:"):
             return round(int(line.split()[1]) / 1024, 1)
     return 0.0

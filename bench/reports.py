@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -67,26 +67,39 @@ def _remarks(figures: Figures, summary: dict[str, Any]) -> list[str]:
 
 
 def ratios(rounds: Sequence[dict[str, Any]], ours: str, peer: str) -> dict[str, Any]:
-    """Divide our figures by the peer's in each round. Return median, min and max, or None without a ratio."""
-    found: dict[str, list[float]] = {"throughput": [], "p50": [], "p99": []}
-    for one in rounds:
-        pair = [one["figures"].get(name) for name in (ours, peer)]
-        if None in pair or not all(figures["ok"] for figures in pair):
-            continue
-        our_figures, their_figures = pair
-        found["throughput"].append(our_figures["throughput_per_s"] / their_figures["throughput_per_s"])
-        for name in ("p50", "p99"):
-            found[name].append(our_figures["latency_us"][name] / max(1, their_figures["latency_us"][name]))
+    """Return the `ratio` of our throughput and latencies to the peer's."""
     return {
-        name: {
-            "median": round(statistics.median(values), 3),
-            "min": round(min(values), 3),
-            "max": round(max(values), 3),
-        }
-        if values
-        else None
-        for name, values in found.items()
+        "throughput": ratio(rounds, ours, peer, lambda figures: figures["throughput_per_s"]),
+        "p50": ratio(rounds, ours, peer, lambda figures: max(1, figures["latency_us"]["p50"])),
+        "p99": ratio(rounds, ours, peer, lambda figures: max(1, figures["latency_us"]["p99"])),
     }
+
+
+def ratio(
+    rounds: Sequence[dict[str, Any]], dividend: str, divisor: str, figure: Callable[[dict[str, Any]], float]
+) -> dict[str, float] | None:
+    """Divide one system's figure by another's in each round. Return median, min and max, or None if no round
+    has successes of both."""
+    pairs = [(one["figures"].get(dividend), one["figures"].get(divisor)) for one in rounds]
+    values = [figure(a) / figure(b) for a, b in pairs if a and b and a["ok"] and b["ok"]]
+    if not values:
+        return None
+    return {
+        "median": round(statistics.median(values), 3),
+        "min": round(min(values), 3),
+        "max": round(max(values), 3),
+    }
+
+
+def markdown(rows: Sequence[Sequence[str]]) -> str:
+    """Return a table whose first row is the header, and whose columns after the first hold numbers."""
+    header, *body = rows
+    alignment = ["---", *["--:"] * (len(header) - 1)]
+    widths = [max(map(len, column)) for column in zip(alignment, *rows, strict=True)]
+    padded = (
+        [row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])] for row in (header, alignment, *body)
+    )
+    return "\n".join(f"| {' | '.join(row)} |" for row in padded)
 
 
 def columns(rows: Sequence[Sequence[str]]) -> str:

@@ -19,6 +19,7 @@ from bench.comparison_chart import as_svg, round_up
 from bench.reports import table, write_json
 from bench.syncs import CannotTrace, count_syncs
 from quorumlog_cli.bench.conditions import Conditions, sentence
+from quorumlog_cli.bench.cpu import MemberDied
 from quorumlog_cli.bench.figures import Figures, Options
 from quorumlog_cli.bench.loops import Tally
 from quorumlog_cli.bench.workload import Mix, ValueSize
@@ -296,7 +297,7 @@ def test_a_member_that_died_ends_the_run_as_a_failure(tmp_path: Path) -> None:
             pass
 
         def measure(self, options: Options) -> dict[str, Any]:
-            raise contenders.MemberDied("quorumlog: n2 ended")
+            raise MemberDied("quorumlog: n2 ended")
 
         def syncs(self, options: Options) -> contenders.Syncs:
             raise AssertionError("measured on")

@@ -1,0 +1,106 @@
+// Numbered keys with values that a reader can verify, and a record of the acknowledged writes.
+
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"fmt"
+	"math/rand/v2"
+	"sync/atomic"
+
+	"go.etcd.io/etcd/api/mvccpb"
+	etcd "go.etcd.io/etcd/client/v3"
+)
+
+// A value begins with the number of its key and an offset into the noise, from which the rest is copied.
+const valueHeaderBytes = 8
+
+type keyspace struct {
+	prefix     string
+	keys       int
+	valueBytes int
+	noise      []byte         // incompressible, and the same in every process
+	revisions  []atomic.Int64 // of the newest acknowledged write of each key
+	writes     atomic.Int64
+}
+
+func newKeyspace(prefix string, keys, valueBytes int) *keyspace {
+	noise := make([]byte, 2<<20)
+	must(rand.NewChaCha8([32]byte{}).Read(noise))
+	return &keyspace{prefix: prefix, keys: keys, valueBytes: valueBytes, noise: noise, revisions: make([]atomic.Int64, keys)}
+}
+
+func (k *keyspace) key(n int) string { return fmt.Sprintf("%s%08d", k.prefix, n) }
+
+func (k *keyspace) anyKey() int { return rand.IntN(k.keys) }
+
+// toEnd extends a read to the last key with the prefix.
+func (k *keyspace) toEnd() etcd.OpOption { return etcd.WithRange(etcd.GetPrefixRangeEnd(k.prefix)) }
+
+func (k *keyspace) value(n int) string {
+	value, offset := make([]byte, k.valueBytes), rand.IntN(len(k.noise)-k.valueBytes)
+	binary.BigEndian.PutUint32(value, uint32(n))
+	binary.BigEndian.PutUint32(value[4:], uint32(offset))
+	copy(value[valueHeaderBytes:], k.noise[offset:])
+	return string(value)
+}
+
+func (k *keyspace) putOp(n int) etcd.Op { return etcd.OpPut(k.key(n), k.value(n)) }
+
+// verify checks every byte of a pair, and returns the number of its key.
+func (k *keyspace) verify(pair *mvccpb.KeyValue) int {
+	expect(pair != nil && len(pair.Value) == k.valueBytes, "a value has the size that was written")
+	n, offset := int(binary.BigEndian.Uint32(pair.Value)), int(binary.BigEndian.Uint32(pair.Value[4:]))
+	expect(string(pair.Key) == k.key(n), "a value belongs to its key")
+	expect(offset < len(k.noise) && bytes.HasPrefix(k.noise[offset:], pair.Value[valueHeaderBytes:]), "a value is intact")
+	return n
+}
+
+func (k *keyspace) verifyRange(pairs []*mvccpb.KeyValue, first, count int) {
+	expect(len(pairs) == count, "a range has all of its keys")
+	for i, pair := range pairs {
+		expect(k.verify(pair) == first+i, "a range is in order")
+	}
+}
+
+func (k *keyspace) recordWrite(n int, revision int64) {
+	k.writes.Add(1)
+	for {
+		known := k.revisions[n].Load()
+		if known >= revision || k.revisions[n].CompareAndSwap(known, revision) {
+			return
+		}
+	}
+}
+
+func (k *keyspace) put(ctx context.Context, kv etcd.KV, n int, options ...etcd.OpOption) {
+	known := k.revisions[n].Load()
+	revision := must(kv.Put(ctx, k.key(n), k.value(n), options...)).Header.Revision
+	expect(revision > known, "a put gets a new revision")
+	k.recordWrite(n, revision)
+}
+
+func (k *keyspace) get(ctx context.Context, kv etcd.KV, n int, options ...etcd.OpOption) {
+	known := k.revisions[n].Load()
+	pairs := must(kv.Get(ctx, k.key(n), options...)).Kvs
+	k.verifyRange(pairs, n, 1)
+	expect(pairs[0].ModRevision >= known, "a get sees every acknowledged write")
+}
+
+func (k *keyspace) written() (keys []int) {
+	for n := range k.revisions {
+		if k.revisions[n].Load() > 0 {
+			keys = append(keys, n)
+		}
+	}
+	return keys
+}
+
+// verifyWrites reads up to 100 of the written keys back, through all connections.
+func (k *keyspace) verifyWrites(all connections) {
+	written := k.written()
+	order := rand.Perm(len(written))
+	inParallel(min(100, len(written)), 50, func(i int) { k.get(untimed, all.at(i), written[order[i]]) })
+}

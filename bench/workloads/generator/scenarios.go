@@ -1,0 +1,25 @@
+package main
+
+// A scenario prepares the cluster, and returns the load to measure. catalog.py combines them with shapes of load.
+var scenarios = map[string]func(*run) load{
+	"fill":              fill,
+	"fill-and-delete":   fillAndDelete,
+	"compact":           compact,
+	"get":               gets,
+	"get-serializable":  serializableGets,
+	"list-10":           shortLists,
+	"list-pages":        pagedLists,
+	"count":             counts,
+	"put":               puts,
+	"ycsb-a":            ycsbA,
+	"k8s-update":        kubernetesUpdates,
+	"delete":            deletes,
+	"watch-own-keys":    watchesOfOwnKeys,
+	"watch-one-prefix":  watchesOfOnePrefix,
+	"lock":              locks,
+	"lease-put":         leasedPuts,
+	"lease-keep-alive":  keepAlives,
+	"lease-grant":       grants,
+	"beside-list":       besideList,
+	"beside-compaction": besideCompaction,
+}

@@ -1,0 +1,97 @@
+"""Installs the programs, starts the clusters, and runs the generator against them."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from bench.paused_cluster import PausedCluster
+from bench.workloads import PEER
+from bench.workloads.catalog import Load
+from bench.workloads.tls_cluster import TlsCluster
+from quorumlog_cli.bench.driver import DriverError
+from tests.support.cluster.cluster import ETCD_VARIABLE, Kind, LocalCluster
+
+ETCD_FLAGS = (f"--quota-backend-bytes={8 << 30}", "--log-level=error")
+"""At its usual level, etcd would spend time on logging slow requests."""
+OVERHEAD_S_MAX = 1800.0
+"""How much longer than its measurement the generator may run. Filling a store takes minutes."""
+
+
+def install() -> Path:
+    """Install etcd and the generator, and return the latter. From then on, clusters use this etcd, unless the
+    environment names another. Raises DriverError."""
+    done = subprocess.run(
+        [Path(__file__).with_name("install")], stdout=subprocess.PIPE, text=True, check=False
+    )
+    if done.returncode:
+        raise DriverError("could not install etcd and the load generator")
+    programs = Path(done.stdout.strip())
+    os.environ.setdefault(ETCD_VARIABLE, str(programs / "etcd"))
+    return programs / "generator"
+
+
+class System:
+    """A cluster that runs only while it is being measured. The methods raise DriverError and MemberDied."""
+
+    def __init__(self, cluster: LocalCluster, generator: Path) -> None:
+        self.name = cluster.kind
+        self.cluster = cluster
+        self.turns = PausedCluster(cluster)
+        self._generator = generator
+
+    def run(self, load: Load, duration_s: float = 1.0) -> dict[str, Any]:
+        """Return the figures of a load."""
+        os.sync()  # or this system would wait while the disk writes the data of the other
+        command = self._command(load, duration_s, leader=self.turns.resume())
+        timeout_s = duration_s + OVERHEAD_S_MAX
+        try:
+            output = subprocess.check_output(command, stderr=subprocess.PIPE, text=True, timeout=timeout_s)
+        except subprocess.CalledProcessError as error:
+            self.turns.check_members()
+            raise DriverError(f"{self.name}: {error.stderr.strip() or error}") from None
+        except subprocess.TimeoutExpired:
+            raise DriverError(f"{self.name}: {load.scenario} did not end within {timeout_s:g} s") from None
+        finally:
+            self.turns.pause()
+        figures: dict[str, Any] = json.loads(output)
+        return figures
+
+    def _command(self, load: Load, duration_s: float, leader: int) -> list[str]:
+        cluster, clients = self.cluster, load.clients
+        urls = cluster.tls_urls if isinstance(cluster, TlsCluster) else cluster.endpoints
+        targets = [leader] if clients.is_leader_only else [leader, *cluster.others(leader)]
+        flags = {
+            "endpoints": ",".join(urls[index] for index in targets),
+            "pids": ",".join(str(member.pid) for member in cluster.members),
+            "tls": cluster.directory if isinstance(cluster, TlsCluster) else "",
+            "clients": clients.count,
+            "connections": clients.connections,
+            "timeouts": clients.timeouts,
+            "duration": f"{duration_s:f}s",
+            "prefix": load.keys.prefix,
+            "keys": load.keys.count,
+            "value-bytes": load.keys.value_bytes,
+            "rewrites": load.rewrites,
+        }
+        return [str(self._generator), *(f"-{name}={value}" for name, value in flags.items()), load.scenario]
+
+
+@contextmanager
+def fresh_system(kind: Kind, generator: Path, directory: Path, *, has_tls: bool = False) -> Iterator[System]:
+    """Start three members, with temporary data below `directory`."""
+    cluster_type = TlsCluster if has_tls else LocalCluster
+    flags = ETCD_FLAGS if kind == PEER else ()
+    with (
+        tempfile.TemporaryDirectory(prefix=f"workloads-{kind}-", dir=directory) as data,
+        cluster_type(Path(data).resolve(), kind=kind, extra_args=flags, has_sessions=False) as cluster,
+    ):
+        system = System(cluster, generator)
+        system.turns.open()
+        yield system

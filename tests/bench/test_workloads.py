@@ -1,0 +1,126 @@
+"""The comparison with etcd under its users' workloads: selection, ratios, table, chart, and one short run."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import pytest
+
+from bench import ROOT
+from bench.workloads import growth, summary
+from bench.workloads.__main__ import main
+from bench.workloads.catalog import catalog, select
+from bench.workloads.chart import BETTER, WORSE, Axis, as_svg
+from tests.support.bench_fields import DOCUMENT, undocumented
+
+
+def figures(rate: float, cpu_us: float = 100, p99_us: int = 1000, elections: int = 0) -> dict[str, Any]:
+    latency_us = {"p99": p99_us}
+    return {
+        "ok": 1,
+        "throughput_per_s": rate,
+        "cpu_us": cpu_us,
+        "latency_us": latency_us,
+        "elections": elections,
+    }
+
+
+def point(name: str, *rounds: dict[str, Any], fixed_rate: bool = False) -> dict[str, Any]:
+    return {"workload": name, "fixed_rate": fixed_rate, "rounds": [{"figures": one} for one in rounds]}
+
+
+@pytest.fixture
+def report() -> dict[str, Any]:
+    points = [
+        point("slow", {"quorumlog": figures(50, cpu_us=400), "etcd": figures(100, elections=1)}),
+        point("fast", *({"quorumlog": figures(rate), "etcd": figures(1000)} for rate in (9000, 2000, 8000))),
+        point("beside", {"quorumlog": figures(100), "etcd": figures(100, p99_us=2000)}, fixed_rate=True),
+        point("failed", {"etcd": figures(100)}),
+    ]
+    evaluated = {"points": points, "conditions": {"versions": {"etcd": "3.5.16"}}}
+    summary.evaluate(evaluated)
+    return evaluated
+
+
+def test_selection_keeps_the_order_of_the_catalog() -> None:
+    assert list(select(catalog(1000), ["lock-*", "get", "lock-own"])) == ["get", "lock-own", "lock-contended"]
+
+
+@pytest.mark.parametrize(
+    ("argument", "complaint"),
+    [
+        ("--only=get,gte", "no workload matches 'gte'"),
+        ("--keys=999", "at least 1000"),
+        ("--rounds=0", "must be positive"),
+        ("--duration=nan", "must be positive"),
+    ],
+)
+def test_bad_arguments_are_refused(argument: str, complaint: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main([argument])
+    assert complaint in capsys.readouterr().err
+
+
+def test_every_workload_is_documented_and_has_a_scenario() -> None:
+    source = (ROOT / "bench/workloads/generator/scenarios.go").read_text(encoding="utf-8")
+    scenarios = re.findall(r'"([\w-]+)":', source)
+    workloads = catalog(1000)
+    assert f"The {len(workloads)} workloads" in DOCUMENT
+    for name, workload in workloads.items():
+        assert f"`{name}`" in DOCUMENT
+        assert all(load.scenario in scenarios for load in (workload.load, workload.setup) if load)
+
+
+def test_means_leave_out_failures_and_the_cpu_time_of_fixed_rates(report: dict[str, Any]) -> None:
+    text = summary.as_text(report)
+    assert "By rate: geometric mean 2.00 of 3 workloads, best 8.00 (fast), worst 0.50 (slow)." in text
+    assert "By CPU time: geometric mean 0.50 of 2 workloads, best 1.00 (fast), worst 0.25 (slow)." in text
+    assert "WARNING: slow, round 1: etcd held an election" in text
+
+
+def test_the_table_has_a_row_for_every_workload(report: dict[str, Any]) -> None:
+    assert re.sub(" +", " ", summary.as_text(report)).splitlines()[2:6] == [
+        "| slow | 50.0 | 100 | 0.50 | 0.50 to 0.50 | 400 | 100 | 0.25 | 1.0 | 1.0 |",
+        "| fast | 8,000 | 1,000 | 8.00 | 2.00 to 9.00 | 100 | 100 | 1.00 | 1.0 | 1.0 |",
+        "| beside † | 100 | 100 | 2.00 | 2.00 to 2.00 | 100 | 100 | - | 1.0 | 2.0 |",
+        "| failed | - | 100 | - | - | - | 100 | - | - | 1.0 |",
+    ]
+
+
+def test_the_axis_covers_all_ratios() -> None:
+    assert Axis.covering([0.3, 2.1]).ticks == [0.25, 0.5, 1, 2, 4]
+    assert Axis.covering([]).ticks == [0.5, 1, 2]
+
+
+def test_bars_are_sorted_and_logarithmic(report: dict[str, Any]) -> None:
+    bars = ElementTree.fromstring(as_svg(report)).findall("{*}rect")  # noqa: S314 (our own output)
+    assert [bar.get("fill") for bar in bars] == [BETTER, BETTER, WORSE]
+    eightfold, double, half = (float(bar.attrib["width"]) for bar in bars)
+    assert (eightfold, half) == pytest.approx((3 * double, double), abs=0.5)
+
+
+def measured(module: str, directory: Path, *arguments: str) -> dict[str, Any]:
+    command = [sys.executable, "-m", module, "--keys=1000", f"--directory={directory}", *arguments, "--json"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    whole: dict[str, Any] = json.loads(done.stdout)
+    assert not undocumented(whole)
+    return whole
+
+
+@pytest.mark.slow
+def test_both_programs_measure_both_systems(tmp_path: Path) -> None:
+    chart = tmp_path / "chart.svg"
+    arguments = ("--only=k8s-update,tls-*", "--rounds=1", "--duration=0.3", f"--chart={chart}")
+    assert measured("bench.workloads", tmp_path, *arguments)["means"]["cpu"]["count"] == 2
+    assert "tls-ycsb-a" in chart.read_text(encoding="utf-8")
+
+    by_system = measured("bench.workloads.growth", tmp_path)["figures"]
+    assert by_system["quorumlog"].keys() == by_system["etcd"].keys() == growth.LABELS.keys()
+    assert list(tmp_path.iterdir()) == [chart]
