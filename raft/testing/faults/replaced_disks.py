@@ -81,7 +81,8 @@ class ReplacedDisks:
     def __init__(self, node: RuntimeNode) -> None:
         self._node = node
         self._world = node.world
-        self._copies: list[_Data] = []
+        self._copies: list[tuple[int, _Data]] = []
+        """Each with the id of the last start before it was made."""
         self._own: _Own | None = None
         """Set while the disk is replaced."""
         self.is_empty = False
@@ -108,9 +109,9 @@ class ReplacedDisks:
             return
         if node.random.random() >= share or not self.may_change():
             if not world.profile.membership.only_grows or self._is_alone():
-                self._copies = [*self._copies, deepcopy(self._data())][-COPIES_KEPT_MAX:]
-        elif self._copies and node.is_remembered() and node.random.random() < 0.5:
-            self._change("disks_set_back", deepcopy(node.random.choice(self._copies)))
+                self._copies = [*self._copies, (node.last_start, deepcopy(self._data()))][-COPIES_KEPT_MAX:]
+        elif (older := self._older_copies()) and node.is_remembered() and node.random.random() < 0.5:
+            self._change("disks_set_back", deepcopy(node.random.choice(older)))
             if world.profile.membership.is_fixed:
                 self._copies.clear()
         else:
@@ -120,6 +121,10 @@ class ReplacedDisks:
                 self._begin_history(1)
             elif not node.is_remembered():
                 self._cut_off_the_others()
+
+    def _older_copies(self) -> list[_Data]:
+        """Return the copies that lack the node's last start. The others have lost nothing."""
+        return [data for start, data in self._copies if start != self._node.last_start]
 
     def _cut_off_the_others(self) -> None:
         """Let members that have not started yet meet the empty disk first."""

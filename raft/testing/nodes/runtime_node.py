@@ -125,6 +125,11 @@ class RuntimeNode(SimNode):
         world.note(self.node_id, "begins to start")
         self.loop.post(self._launch)
 
+    @property
+    def last_start(self) -> int:
+        """The id of the last start that got as far as opening the data directory; 0 if none has."""
+        return self.directory.starts.own if hasattr(self, "directory") else 0
+
     def is_remembered(self, *, by_all: bool = True) -> bool:
         """Whether all others remember the last start of this node, so that no single one of them matters.
         Unless `by_all`, members that have not started yet are ignored."""
