@@ -212,6 +212,7 @@ class DirectKv:
             return self._context.api_error(error)
         except Exception as error:
             return as_api_error("a get", error)
+        self._context.access.has_caught_up = True
         return None
 
     def _answer(self, key: bytes, call: DirectCall) -> None:

@@ -87,7 +87,7 @@ async def test_a_member_with_an_older_disk_does_not_vote_until_it_has_caught_up(
     met = Output(second)
     cluster.start(2)
     await cluster.wait_healthy()
-    await met.wait(f"stream to {third.name}")  # so it knows of this start
+    await met.wait(") is up")  # its stream to the third, so it knows of this start
     cluster.kill(1)
     await put(first, "a", "b", "c")
     cluster.kill(0, 2)

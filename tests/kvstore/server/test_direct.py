@@ -217,6 +217,17 @@ async def test_an_ack_policy_is_reported(taken: list[str], server: LocalServer, 
     assert taken == ["write", "write"]
 
 
+async def test_a_direct_get_tells_a_member_that_it_has_caught_up(tmp_path: Path) -> None:
+    """Otherwise its first write would wait at a read barrier of its own."""
+    store = Store(str(tmp_path))
+    context, call = ApiContext(store, LocalReplica(store)), Waiting()
+    context.access.has_caught_up = False
+    assert direct.DirectKv(context).get(get(b"a"), call)
+    await until(lambda: call.answers)
+    assert context.access.is_open
+    store.close()
+
+
 async def test_gets_that_come_together_share_a_barrier(server: LocalServer, ask: Ask) -> None:
     replica: LocalReplica = server.replica
     await asyncio.gather(*(ask(RANGE, get(b"%d" % number)) for number in range(1000)))

@@ -100,8 +100,9 @@ class Stores:
 class _DirectCall:
     """Fits kvstore.server.calls.DirectCall."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: Call, fall_back: Callable[[Call], None]) -> None:
         self._call = call
+        self._fall_back = fall_back
         self._cancelled: Callable[[], None] = lambda: None
         self.is_over = False
 
@@ -116,6 +117,9 @@ class _DirectCall:
 
     def fail(self, failure: ApiError) -> None:
         self._end(self._call.end, failure)
+
+    def fall_back(self, waited_s: float) -> None:
+        self._end(self._fall_back, self._call)
 
     def when_cancelled(self, callback: Callable[[], None]) -> None:
         self._cancelled = callback
@@ -169,14 +173,17 @@ class Member(RuntimeNode):
 
     def _begin(self, call: Call) -> None:
         if call in self._calls and not self._answers_directly(call):
-            call.task = self.loop.create_task(self._answer(call))
+            self._answer_in_task(call)
+
+    def _answer_in_task(self, call: Call) -> None:
+        call.task = self.loop.create_task(self._answer(call))
 
     def _answers_directly(self, call: Call) -> bool:
         """Do as the gRPC server does with simple requests."""
         direct = getattr(self._methods[call.path], "direct", None)
         if direct is None or any(key not in IGNORED_METADATA for key, _ in call.metadata):
             return False
-        call.task = _DirectCall(call)
+        call.task = _DirectCall(call, self._answer_in_task)
         return bool(direct(call.request_bytes, call.task))
 
     async def _answer(self, call: Call) -> None:

@@ -16,7 +16,7 @@ from tests.soak.watch_and_lock_clients import TTLS_S, Worker, Writer
 
 NAME = b"locks/0"
 
-SEED = 901
+SEED = 952
 """About one seed in twenty has the right outage. If nodes change their order of events, look for another."""
 
 
