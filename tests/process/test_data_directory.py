@@ -186,8 +186,8 @@ async def test_a_state_that_differs_is_found_and_built_again(make_cluster: MakeC
     assert await cluster.wait_exit(1) > 0
     assert "differs from that of the majority" in cluster.members[1].log_tail()
     async with Rpc(cluster.members[0].endpoint) as rpc:
-        troubles = (await rpc.status()).errors
-    assert any(trouble.startswith("n2: its state differs") for trouble in troubles)
+        [trouble] = [line for line in (await rpc.status()).errors if not line.startswith("slow ")]
+    assert trouble.startswith("n2: its state differs")
     cluster.start(1)
     await cluster.wait_healthy()
     await verify_equal_members(cluster, revision)

@@ -192,7 +192,7 @@ async def test_a_diverged_log_is_replaced_by_a_snapshot(make_cluster: MakeCluste
     last = b"tail/%04d" % (TAIL - 1)
     async with Rpc(member.endpoint) as rpc:
         puts = [
-            # Puts that keep their lease do not share entries of the log.
+            # Puts with ignore_lease are not batched, so each gets an entry of the log.
             rpc_pb2.PutRequest(key=b"tail/%04d" % number, value=b"tail/%04d" % number, ignore_lease=True)
             for number in range(TAIL)
         ]

@@ -502,7 +502,10 @@ class Cluster:
         for entry in self.configurations.extend(self.committed[known:]):
             membership, before = self.configurations.at(entry.index), self.configurations.at(entry.index - 1)
             if (membership.voters, membership.voters_outgoing) == (before.voters, before.voters_outgoing):
-                continue  # for quorums, it is an ordinary entry: a later configuration may commit it
+                # It changes no quorum, so a later configuration may follow it at once, and commit it.
+                counting = [membership, *record.configurations.since(entry.index)]
+                self._run(commit_by_configuration, self, record, entry.index, counting)
+                continue
             # It counts since it was appended, and no other can follow it before it is committed.
             self.outgoing_index = entry.index
             self._run(commit_by_configuration, self, record, entry.index, [membership])

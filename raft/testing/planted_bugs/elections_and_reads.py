@@ -234,8 +234,8 @@ def replies_are_late(profile: Profile, random: Random) -> Profile:
         delay_min=10,
         delay_max=100,
         drop=0.0,
-        slow=0.4,
-        slow_max=30 * TICK,
+        slow=0.3,
+        slow_max=80 * TICK,
         in_order=False,
         cut_in_flight=False,
     )

@@ -130,9 +130,12 @@ class CountedIterator:
 # -- applying it
 
 
-@pytest.mark.parametrize("keys", [2000, KEYS])
-async def test_applying_it_costs_the_same_whatever_its_size(store: Store, keys: int) -> None:
-    """The cost is counted in yields, records read and records written."""
+@pytest.mark.parametrize(("keys", "has_index"), [(2000, False), (KEYS, False), (KEYS, True)])
+async def test_applying_it_costs_the_same_whatever_its_size(store: Store, keys: int, has_index: bool) -> None:
+    """The cost is counted in yields, records read and records written. The index's cache holds all of 2,000
+    keys, so that none would be read."""
+    if not has_index:
+        store._database.known_keys = None
     filled(store, keys)
     revision = store.revision
     reads = CountedReads(store._db)
@@ -140,7 +143,7 @@ async def test_applying_it_costs_the_same_whatever_its_size(store: Store, keys: 
     pauses, [result] = steps_of(begin(store, DELETE_ALL))
     assert (store.revision, result.revision) == (revision + 1, revision + 1)
     assert batches.sizes == [2]  # the range tombstone and the position
-    assert reads.count <= deletes.LARGE_DELETE_KEYS + 1
+    assert reads.count == deletes.LARGE_DELETE_KEYS + 1
     assert pauses <= 2
     assert tombstones(store, revision + 1) == 0 and stored_keys(store) == keys
     assert store.written_revision == revision

@@ -38,7 +38,7 @@ Seeds until the first finding, and until the fifth:
     forgets-vote-on-step-down       2     6     window-stays-full                 2    10
     compares-length-only           18    47     heartbeat-tells-raw-commit        5    14
   under conditions of their own:
-    reads-by-old-replies           89           leads-without-quorum              8, two in 9
+    reads-by-old-replies            1    17     leads-without-quorum              8, two in 9
     ignores-lower-terms             3, three in 32     any-request-puts-election-off  8, two in 9
 
 Members that lost durable data, under conditions of their own, seeds 0:25, as in the first table:
@@ -107,7 +107,7 @@ SEEDS_MAX = {
     "compares-length-only": 80,
     "heartbeat-tells-raw-commit": 40,
     "reads-before-own-commit": 80,
-    "reads-by-old-replies": 200,
+    "reads-by-old-replies": 40,
     "window-stays-full": 30,
     "ignores-lower-terms": 40,
     "leads-without-quorum": 30,
