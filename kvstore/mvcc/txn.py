@@ -172,7 +172,8 @@ def encode_batch(kind: CommandKind, requests: Sequence[bytes]) -> bytes:
     """Return the command of the kind PUTS, TXNS or WRITES that carries these serialized requests."""
     if compiled is not None:
         return compiled.encode_batch(kind, requests)  # type: ignore[no-any-return]
-    return encode_command(kind, PutsRequest(puts=requests).SerializeToString())  # all three look alike
+    # PutsRequest, TxnsRequest and WritesRequest have the same wire format.
+    return encode_command(kind, PutsRequest(puts=requests).SerializeToString())
 
 
 def split_batch(command: bytes) -> Sequence[bytes]:

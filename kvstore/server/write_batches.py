@@ -44,7 +44,7 @@ BatchKey: TypeAlias = tuple[CommandKind, bool, int]
 
 
 def timeout_bucket(timeout_s: float) -> int:
-    """Return a number that only timeouts within `TIMEOUT_SPREAD_MAX` of each other share."""
+    """Return the bucket of a timeout. Timeouts in one bucket differ by at most `TIMEOUT_SPREAD_MAX`."""
     return floor(log(max(timeout_s, 1e-6), 1 + TIMEOUT_SPREAD_MAX))
 
 

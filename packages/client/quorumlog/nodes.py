@@ -29,6 +29,7 @@ ANSWER_TIMEOUT_S: Final = 8.0
 """The timeout of one attempt. A node that waits for a result responds before this that the transaction is
 still in progress."""
 PROBE_TIMEOUT_S: Final = 1.0
+"""How long to wait for each node when looking for the leader."""
 UNREACHABLE_S_MAX: Final = 5.0
 """How long to retry while no node accepts connections. A restart takes less time, and nodes do respond during
 an election."""
@@ -137,7 +138,8 @@ class Nodes:
         return await self._request("POST", path, gid, trace, body=body)
 
     async def prefer_leader(self, path: str, body: str) -> None:
-        """Post a request without effect to the other nodes, and from now on ask the leader first."""
+        """Find the leader by posting `body`, which must have no effect, to the other nodes. From then on,
+        send requests there first."""
         for url in self._urls[1:]:
             reply = await self._http.request(
                 "POST", url + path, timeout_s=PROBE_TIMEOUT_S, headers=self._headers, body=body
