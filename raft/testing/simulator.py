@@ -128,6 +128,7 @@ class Simulation:
             _wire_codec() if self.profile.codec else None,
         )
         self.nodes: dict[NodeId, SimNode] = {}
+        self._switched_off: dict[NodeId, SimNode] = {}
         self._bug = bug
         self.make_tracker = bug.tracker if bug else AckTracker
         for node_id in sorted(voters):
@@ -218,7 +219,7 @@ class Simulation:
         begin = self.clock.now
         deadline = begin + LIVENESS_ELECTIONS_MAX * timeout
         halfway = begin + LIVENESS_ELECTIONS_MAX * timeout // 2
-        last_end = self._last_end()
+        progress = self._progress()
         while self.clock.now < deadline:
             liveness_events = self.counts["events"] - self._events_before_liveness
             if self.clock.now >= halfway or liveness_events >= self.liveness_steps_max // 5:
@@ -229,13 +230,13 @@ class Simulation:
             while self.clock.now < pause_until:
                 self._step()
             if self._operator is not None:
-                self._operator.end_non_members()
+                self._operator.run_only_members()
             if self._acks is not None:
                 self._acks.drop_impossible_policy()
             if not self._why_unhealthy():
                 break
-            if self.clock.now >= deadline and self._last_end() > last_end:
-                last_end = self._last_end()
+            if self.clock.now >= deadline and self._progress() > progress:
+                progress = self._progress()
                 more = LIVENESS_ELECTIONS_MAX // 4 * timeout
                 deadline = min(deadline + more, begin + CATCH_UP_ELECTIONS_MAX * timeout)
         else:
@@ -245,9 +246,11 @@ class Simulation:
             )
         self._check_final_states()
 
-    def _last_end(self) -> int:
-        """Return where the log of the slowest healthy member ends."""
-        return min((self.cluster.nodes[m].last_index for m in self._healthy() if m in self.nodes), default=0)
+    def _progress(self) -> tuple[LogIndex, LogIndex]:
+        """Return the index of the configuration, and where the log of its slowest healthy member ends.
+        The second drops when a member joins."""
+        ends = (self.cluster.nodes[member].last_index for member in self._healthy() if member in self.nodes)
+        return self.cluster.configurations.newest_index, min(ends, default=0)
 
     def _stop_faults(self) -> None:
         """Repair everything except what stays broken for good."""
@@ -445,21 +448,24 @@ class Simulation:
         self.clock.call_later(int(ticks * TICK), self._restart, node, node.life)
 
     def _restart(self, node: SimNode, life: int) -> None:
-        is_over = self._lasting.kinds.get(node.node_id) == "down"
+        is_over = self._lasting.kinds.get(node.node_id) in ("down", "paused")
         if node.life == life and not node.up and self.nodes.get(node.node_id) is node and not is_over:
             self.counts["restarts"] += 1
             node.start()
 
     def _add_node(self, node_id: NodeId) -> None:
-        """Start a new node with an empty disk."""
-        self.cluster.join(node_id)
-        node = self.nodes[node_id] = self._make_node(node_id)
+        """Start a new node with an empty disk, or one that was switched off with the disk that it has."""
+        node = self._switched_off.pop(node_id, None)
+        if node is None:
+            self.cluster.join(node_id)
+            node = self._make_node(node_id)
+        self.nodes[node_id] = node
         node.start()
 
     def _remove_node(self, node_id: NodeId) -> None:
-        """Switch a node off for good."""
+        """Switch a node off."""
         self.counts["members_ended"] += 1
-        node = self.nodes.pop(node_id)
+        node = self._switched_off[node_id] = self.nodes.pop(node_id)
         node.crash(power_cut=False)
 
     def note(self, node_id: NodeId, text: str, *arguments: object) -> None:

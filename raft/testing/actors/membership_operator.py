@@ -36,7 +36,7 @@ class Operator:
     """Requests changes again and again until the faults stop."""
 
     def __init__(self, world: World, begin: Callable[[NodeId], None], end: Callable[[NodeId], None]) -> None:
-        """`begin` starts a node with an empty disk. `end` switches one off for good."""
+        """`begin` switches a node on, and `end` switches it off."""
         self._world = world
         self._random = world.split_random()
         self._begin = begin
@@ -98,21 +98,24 @@ class Operator:
 
     def _end_member(self, node_id: NodeId) -> None:
         if node_id in self._world.nodes:
-            self._world.note(node_id, "is no longer a member, and stops permanently")
+            self._world.note(node_id, "is not a member, and is switched off")
             self._end(node_id)
 
-    def end_non_members(self) -> None:
-        """In the liveness phase: end nodes that are not members and never will be. An entry that was
-        replaced may have named them, and nobody would ever tell them."""
+    def run_only_members(self) -> None:
+        """In the liveness phase: switch off the nodes that are not members. An entry that was replaced may
+        have named them, and nobody would ever tell them. Switch one on again if it is added after all, by a
+        request that had timed out."""
         cluster = self._world.cluster
         members = cluster.configurations.newest.members
         needed = set(members)
         for member in sorted(members):
             if member in cluster.nodes:
                 needed |= cluster.nodes[member].configurations.newest.members
-        removed = set(cluster.configurations.newest.removed)
-        for node_id in sorted(self._world.nodes.keys() - (needed - removed)):
+        needed -= set(cluster.configurations.newest.removed)
+        for node_id in sorted(self._world.nodes.keys() - needed):
             self._end_member(node_id)
+        for node_id in sorted(needed & cluster.nodes.keys() - self._world.nodes.keys()):
+            self._start_member(node_id)
 
     # Changes
 

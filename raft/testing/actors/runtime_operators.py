@@ -32,11 +32,6 @@ class PendingRequests:
     def __init__(self, world: World, random: Random) -> None:
         self._world = world
         self._random = random
-        self._open: dict[asyncio.Future[Any], RuntimeNode] = {}
-
-    def are_open(self) -> bool:
-        self._open = {future: node for future, node in self._open.items() if not node.is_over(future)}
-        return bool(self._open)
 
     def timeout_s(self) -> float:
         ticks = self._world.profile.core.election_timeout_ticks
@@ -71,7 +66,6 @@ class PendingRequests:
         except EXPECTED_ERRORS as error:
             self._refused(count, node, error)
         else:
-            self._open[future] = node
             if self._random.random() < 0.1:
                 node.loop.call_later(self._random.random() * self.timeout_s(), future.cancel)
             future.add_done_callback(partial(self._answered, node, count, done))
@@ -112,11 +106,6 @@ class RuntimeOperator(Operator):
     def __init__(self, world: World, begin: Callable[[NodeId], None], end: Callable[[NodeId], None]) -> None:
         super().__init__(world, begin, end)
         self._requests = PendingRequests(world, self._random)
-
-    def end_non_members(self) -> None:
-        """Wait while a change is pending: the members that it names may still join."""
-        if not self._requests.are_open():
-            super().end_non_members()
 
     def _ask(self, node: SimNode, change: MembershipChange) -> None:
         assert isinstance(node, RuntimeNode)

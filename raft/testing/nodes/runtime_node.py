@@ -9,7 +9,6 @@ violation.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -484,10 +483,6 @@ class RuntimeNode(SimNode):
     def refused(self, node_id: NodeId) -> None:
         if self.up:
             self.transport.missed(node_id)
-
-    def is_over(self, future: asyncio.Future[Any]) -> bool:
-        """Whether nothing more will be heard of a future of this node."""
-        return future.done() or future.get_loop() is not self.loop or self.loop.is_dead
 
     def turn(self) -> None:
         if self.up:
