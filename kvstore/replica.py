@@ -245,12 +245,17 @@ def ack_wait_s(replica: Replica) -> float:
     return wait_s and min(wait_s, ACK_WAIT_S_MAX)
 
 
-async def propose_own(replica: Replica, kind: CommandKind, request: Message, *, timeout_s: float) -> object:
+async def propose_own(
+    replica: Replica, kind: CommandKind, request: Message, *, timeout_s: float, patience_s: float = 0.0
+) -> object:
     """Propose an internal command, as `Replica.propose` does. It succeeds once it is applied, whatever the
-    ack policy. That delays it only with `before_apply`, where no command may overtake a hidden write."""
+    ack policy. That delays it only with `before_apply`, where no command may overtake a hidden write.
+    `patience_s`: how long the leader may hold it back, to share a round with those of other members."""
     command = encode_command(kind, request.SerializeToString(deterministic=True))
     if hasattr(replica, "propose_nowait"):
-        return await replica.propose_nowait(command, timeout_s=timeout_s, waits_for_acks=False)
+        return await replica.propose_nowait(
+            command, timeout_s=timeout_s, patience_s=patience_s, waits_for_acks=False
+        )
     try:
         return await replica.propose(command, timeout_s=timeout_s)
     except PolicyUnmet as error:

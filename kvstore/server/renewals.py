@@ -23,6 +23,12 @@ from raft import RaftError
 LEASES_AT_ONCE_MAX: Final = 1000
 """How many leases a command renews. Applying it takes a few milliseconds."""
 
+LINGER_S: Final = 0.001
+"""The pause after a batch of several renewals. More are likely to follow, and a round of replication costs as
+much as twenty of them."""
+
+PATIENCE_S: Final = 0.005
+"""How long the leader may hold back a batch of several renewals, so that all members share a round."""
 
 BATCH_WAIT_S_MAX: Final = 0.5
 """The longest that renewals wait for the previous command: a fraction of the shortest lease."""
@@ -66,6 +72,8 @@ class Renewals:
             self._in_flight.add(renewing)
             renewing.add_done_callback(self._in_flight.discard)
             await asyncio.wait([renewing], timeout=BATCH_WAIT_S_MAX)
+            if len(batch) > 1:
+                await asyncio.sleep(LINGER_S)
         self._task = None
 
     async def _renew(self, batch: list[tuple[int, asyncio.Future[Renewal]]]) -> None:
@@ -84,8 +92,11 @@ class Renewals:
 
     async def _propose(self, lease_ids: list[int]) -> Renewed:
         command = LeaseCommand(renew=Leases(ids=lease_ids))
+        patience_s = PATIENCE_S if len(lease_ids) > 1 else 0.0
         try:
-            result = await propose_own(self._replica, CommandKind.LEASE, command, timeout_s=self._timeout_s())
+            result = await propose_own(
+                self._replica, CommandKind.LEASE, command, timeout_s=self._timeout_s(), patience_s=patience_s
+            )
         except RaftError as error:
             raise from_raft(error, leader_known=bool(self._replica.leader)) from error
         assert isinstance(result, Renewed)
