@@ -5,7 +5,9 @@ The index is a sorted array of blocks, and each block a sorted array of up to `E
 
     entry    the size of the head (one byte), the head, the record
 
-The head is the beginning of the record's value. No block is empty.
+The head is the beginning of the record's value. No block is empty. The array of blocks has a copy of the
+beginning of each block's first record, so that a search seldom reads more than one block: at a million keys, nearly
+every block that it reads is a cache miss.
 """
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.dict cimport PyDict_GetItem
@@ -19,6 +21,7 @@ VERSION = 1  # raise it when a method here takes or does something else (kvstore
 cdef enum:
     HEAD_BYTES_MAX = 32  # kvstore.mvcc.keys.HEADER_BYTES
     ENTRIES_MAX = 128
+    FIRST_BYTES_MAX = 47  # so that a Block has the size of a cache line
     SPLIT_BYTES = 16384  # a larger block is split, so that an insertion moves little
     ROOM_STEP_BYTES = 256
     CACHED_MAX = 4096
@@ -34,6 +37,8 @@ cdef struct Block:
     Entries* entries
     uint32_t count
     uint32_t room_bytes
+    uint8_t first_bytes
+    uint8_t first[FIRST_BYTES_MAX]  # the beginning of the first record
 
 
 cdef struct Place:
@@ -57,6 +62,20 @@ cdef inline int _compare(Block* block, Py_ssize_t entry, bytes record) noexcept:
     cdef Py_ssize_t own_size = _entry(block, entry + 1) - own, size = PyBytes_GET_SIZE(record)
     cdef int order = memcmp(own, PyBytes_AS_STRING(record), min(own_size, size))
     return order if order else (own_size > size) - (own_size < size)
+
+
+cdef inline int _compare_first(Block* block, bytes record) noexcept:
+    """Compare the first record of a block with `record`, like memcmp."""
+    cdef int order = memcmp(block.first, PyBytes_AS_STRING(record), min(block.first_bytes, PyBytes_GET_SIZE(record)))
+    return order if order else _compare(block, 0, record)
+
+
+cdef inline void _copy_first(Block* block) noexcept:
+    """Update the copy of a block's first record."""
+    cdef uint8_t* at = _entry(block, 0)
+    cdef uint8_t* own = at + 1 + at[0]
+    block.first_bytes = <uint8_t>min(_entry(block, 1) - own, <Py_ssize_t>FIRST_BYTES_MAX)
+    memcpy(block.first, own, block.first_bytes)
 
 
 cdef inline bytes _record(Block* block, Py_ssize_t entry):
@@ -167,7 +186,7 @@ cdef class KnownKeys:
             return place
         while end - place.block > 1:
             middle = (place.block + end) // 2
-            if _compare(self.blocks + middle, 0, record) <= 0:
+            if _compare_first(self.blocks + middle, record) <= 0:
                 place.block = middle
             else:
                 end = middle
@@ -200,6 +219,8 @@ cdef class KnownKeys:
         at[0] = <uint8_t>head_bytes
         memcpy(at + 1, PyBytes_AS_STRING(stored), head_bytes)
         memcpy(at + 1 + head_bytes, PyBytes_AS_STRING(record), len(record))
+        if not place.entry:
+            _copy_first(self.blocks + place.block)
         if self.size_bytes > self.size_bytes_max:
             self._clear()
             self.has_overflowed, self.is_complete = True, False
@@ -241,6 +262,8 @@ cdef class KnownKeys:
             starts[entry] = starts[entry + 1] - size
         block.count -= 1
         self.changes += 1
+        if block.count and not place.entry:
+            _copy_first(block)
         if not block.count:
             self._drop_block(place.block)
         elif place.block and _are_small(block - 1, block):
@@ -255,6 +278,7 @@ cdef class KnownKeys:
         self._add_block(number + 1, 0)
         cdef Block* block = self.blocks + number
         self._append(block + 1, block, kept)
+        _copy_first(block + 1)
         block.count = kept
         return self._resize(block, _used_bytes(block))
 
@@ -278,7 +302,8 @@ cdef class KnownKeys:
         return 0
 
     cdef int _add_block(self, Py_ssize_t number, Py_ssize_t data_bytes) except -1:
-        cdef Block block = Block(NULL, 0, 0)
+        cdef Block block
+        block.entries, block.count, block.room_bytes, block.first_bytes = NULL, 0, 0, 0
         if self.block_count == self.block_room:
             self.blocks = <Block*>_reallocate(self.blocks, (2 * self.block_room + 1) * sizeof(Block))
             self.block_room = 2 * self.block_room + 1

@@ -21,11 +21,15 @@ def records(prefix, count):
     return [LATEST + b"%s/%06d" % (prefix, number) for number in range(count)]
 
 
-@pytest.mark.parametrize(("seed", "key_bytes_max"), [(1, 4), (2, 40), (3, 20_000)])
-def test_the_index_equals_a_sorted_dict(seed, key_bytes_max):
+@pytest.mark.parametrize(
+    ("seed", "shared_bytes", "key_bytes_max"),
+    [(1, 0, 4), (2, 0, 40), (3, 0, 20_000), (4, 45, 3), (5, 100, 3)],
+)
+def test_the_index_equals_a_sorted_dict(seed, shared_bytes, key_bytes_max):
     """It grows, shrinks to nearly nothing, and grows again."""
     random, known, model = Random(seed), known_keys(is_empty=True), {}
-    pool = [LATEST + random.randbytes(random.randint(1, key_bytes_max)) for _ in range(1500)]
+    prefix = LATEST + bytes(shared_bytes)
+    pool = [prefix + random.randbytes(random.randint(1, key_bytes_max)) for _ in range(1500)]
     for put_share in (0.9, 0.01, 0.0, 0.6):
         for step in range(5000):
             record = random.choice(pool)
