@@ -11,7 +11,7 @@ from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeASCII
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy, memset
 
-VERSION = 9  # raise it when a function here takes or does something else (kvstore.extensions)
+VERSION = 10  # raise it when a function here takes or does something else (kvstore.extensions)
 
 cdef enum:
     REVISION_BYTES = 16
@@ -123,6 +123,7 @@ cdef class Group:
     cdef bint has_index
     cdef dict pending
     cdef dict below  # the overlay's changes, while `pending` holds staged ones
+    cdef list _changed_keys
     cdef dict previous
     cdef uint64_t revision  # before the present request
     cdef uint64_t sub  # how many changes that has made
@@ -141,6 +142,16 @@ cdef class Group:
     cdef inline PyObject* _changed(self, bytes record) noexcept:
         cdef PyObject* found = PyDict_GetItem(self.pending, record)
         return found if found is not NULL or self.below is None else PyDict_GetItem(self.below, record)
+
+    cdef list changed_keys(self):
+        """Return the `c` records that have pending changes, some perhaps twice."""
+        cdef bytes record
+        cdef dict changes
+        if self._changed_keys is None:
+            self._changed_keys = [
+                record for changes in (self.below or {}, self.pending) for record in changes
+                if PyBytes_AS_STRING(record)[0] == 99]  # c
+        return self._changed_keys
 
     cdef bytes get(self, bytes record):
         """Return what is stored in a `c` record or that of a lease, or None."""
@@ -173,6 +184,8 @@ cdef class Group:
         _pack(out + 9, self.sub)
         cdef bytes event = _event(key, stored)
         self.pending[latest] = stored
+        if self._changed_keys is not None:
+            self._changed_keys.append(latest)
         self.pending[at] = event
         self.pending[_index(key, out + 1)] = INDEX_TOMBSTONE if stored is None else INDEX_PUT
         self.value_bytes += PyBytes_GET_SIZE(event) + (1 if stored is None else PyBytes_GET_SIZE(stored))
@@ -370,7 +383,7 @@ cdef object _write(Group group, Text command, bint wants_response):
 def read(db, known_keys, dict pending not None, bytes request not None):
     """See kvstore.state.State.range_nowait. `pending`: the changes that are not in `db` yet."""
     cdef Op op
-    if not _read_request(RANGE, _text(request), &op):
+    if not _read_request(RANGE, _text(request), &op) or (op.value.size and len(pending) > PENDING_MAX):
         return None
     cdef Group group = Group.__new__(Group)
     group.use(db, known_keys, pending)

@@ -3,6 +3,7 @@
 cdef enum:
     CANDIDATES_MAX = 1024  # keys whose headers one range examines
     ITEMS_MAX = 128  # keys that it returns
+    PENDING_MAX = 256  # unwritten records that a read searches; with more, the general path writes them first
 
 
 cdef bytes _range(Group group, Op* op):
@@ -50,10 +51,8 @@ cdef list _find(Group group, Op* op, Py_ssize_t wanted, Py_ssize_t* count):
     if not group.has_index:
         return None
     cdef bytes stop = b"d" if op.value.size == 1 and not op.value.data[0] else _latest(op.value)
-    cdef dict changed = {}
-    if group.below is not None:
-        _collect_changes(group.below, start, stop, changed)
-    _collect_changes(group.pending, start, stop, changed)
+    cdef dict changed = {
+        record: <object>group._changed(record) for record in group.changed_keys() if _is_between(start, record, stop)}
     if len(changed) > CANDIDATES_MAX:
         return None
     count[0] = group.known_keys.count(start, stop)
@@ -70,12 +69,14 @@ cdef list _find(Group group, Op* op, Py_ssize_t wanted, Py_ssize_t* count):
     return records
 
 
-cdef int _collect_changes(dict pending, bytes start, bytes stop, dict changed) except -1:
-    cdef bytes record
-    for record, stored in pending.items():
-        if PyBytes_AS_STRING(record)[0] == 99 and start <= record < stop:  # c
-            changed[record] = stored
-    return 0
+cdef inline bint _is_between(bytes start, bytes record, bytes stop) noexcept:
+    return not _is_before(record, start) and _is_before(record, stop)
+
+
+cdef inline bint _is_before(bytes left, bytes right) noexcept:
+    cdef Py_ssize_t left_size = PyBytes_GET_SIZE(left), right_size = PyBytes_GET_SIZE(right)
+    cdef int order = memcmp(PyBytes_AS_STRING(left), PyBytes_AS_STRING(right), min(left_size, right_size))
+    return order < 0 if order else left_size < right_size
 
 
 cdef bint _passes(int64_t* asked, bytes head) noexcept:

@@ -12,9 +12,10 @@ from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
 from kvstore.mvcc.keys import LATEST
 from kvstore.mvcc.known_keys import known_keys
 from kvstore.mvcc.view import Overlay, SnapshotView
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest
+from kvstore.slices import run_at_once
 from kvstore.store import Store
-from tests.support.kvstore.helpers import ask, everything, fill, sweep_all
+from tests.support.kvstore.helpers import ask, begin, everything, fill, sweep_all
 
 
 def records(prefix, count):
@@ -166,3 +167,12 @@ def test_a_store_learns_the_keys_that_it_had_before(tmp_path):
     assert {each.version for each in versions} == {2}
     assert len(versions) == len(keys) + 1
     store.close()
+
+
+async def test_ranges_do_not_keep_searching_many_unwritten_changes(store):
+    first = everything(limit=1)
+    run_at_once(begin(store, *(PutRequest(key=b"k%03d" % number) for number in range(100))))
+    assert store.range_nowait(RangeRequest(key=b"k007").SerializeToString())
+    assert store.range_nowait(first.SerializeToString()) is None
+    await store.range(first)
+    assert RangeResponse.FromString(store.range_nowait(first.SerializeToString())).count == 100
