@@ -26,13 +26,13 @@ records of the usual size, well under a millisecond."""
 
 RECORD_COST_BYTES = 128
 
-QUANTUM_SECONDS = 0.002
+QUANTUM_SECONDS = 0.001
 """How long a sliced read runs before it yields to the event loop."""
 
 SHORT_SECONDS = 0.02
 """A read that has run for longer than this is a long read. Long reads sleep between their quanta, so that
 together they use half of the loop's time. Other requests need ten or more iterations of the loop, and a
-quantum in each iteration would delay them by as many quanta: about 30 ms for a put during a hash."""
+quantum in each iteration would delay them by as many quanta."""
 
 ITERATION_SECONDS = 0.008
 """The approximate time budget of all reads in one iteration of the loop. One quantum per read would be too

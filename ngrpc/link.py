@@ -24,6 +24,9 @@ WRITE_BYTES: Final = 256 * 1024
 """The most bytes in one write to the socket. Its buffer has about this size, so that calls share it
 fairly."""
 
+FLUSH_BYTES_MAX: Final = 2 * WRITE_BYTES
+"""The most bytes to send without yielding to the event loop. A socket whose peer reads fast never blocks."""
+
 WINDOW_BYTES: Final = 1024 * 1024
 """The flow-control window of a stream: how much it may receive before it is read."""
 
@@ -142,13 +145,18 @@ class Link(asyncio.Protocol):
         self.loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Send as much as the socket accepts."""
+        """Send as much as the socket accepts, in several iterations of the event loop if that is much."""
         http2, transport = self.http2, self.transport
         if transport is None or self.is_ending:
             return
+        sent_bytes = 0
         try:
             while not self._is_blocked and (data := http2.output(WRITE_BYTES)):
                 transport.write(data)
+                sent_bytes += len(data)
+                if sent_bytes >= FLUSH_BYTES_MAX:
+                    self._flush_soon()
+                    break
         except _http2.ConnectionFault as fault:
             self.end(str(fault))
             return

@@ -5,8 +5,10 @@ Small requests usually take the fast path in direct.py instead.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -42,6 +44,9 @@ from kvstore.validation import (
     is_read_only,
     is_serializable,
 )
+
+THREADED_JOIN_BYTES: Final = 4 * 1024 * 1024
+"""A response of this size is joined in a thread, where `bytes.join` releases the GIL."""
 
 
 class KvService:
@@ -104,6 +109,8 @@ class KvService:
         context.fill_header(response.header, result.revision)
         parts = [response.SerializeToString()]
         await run_sliced(encode_items(result.items, parts))
+        if sum(map(len, parts)) >= THREADED_JOIN_BYTES:
+            return await asyncio.to_thread(b"".join, parts)
         return b"".join(parts)
 
     def _small_range(self, request: RangeRequest) -> Sliced[bytes | None]:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import ngrpc
+from ngrpc import link
 from ngrpc.call import UNSENT_BYTES_MAX
 from tests.ngrpc.conftest import Serve, until
 
@@ -122,3 +123,19 @@ async def test_what_cannot_be_sent_holds_up_nothing(serve: Serve) -> None:
         await call.write(b"x")
         await call.done_writing()
         assert await call.read() == b"1"
+
+
+async def test_a_large_message_leaves_over_several_iterations_of_the_loop(serve: Serve, monkeypatch) -> None:
+    async def behaviour(requests: Any, context: Any) -> None:
+        await context.write(b"%d" % sum([len(request) async for request in requests]))
+
+    monkeypatch.setattr(link, "WRITE_BYTES", 1024)
+    monkeypatch.setattr(link, "FLUSH_BYTES_MAX", 1024)
+    async with ngrpc.insecure_channel(f"127.0.0.1:{await serve(handler(behaviour))}") as channel:
+        call = channel.stream_stream(PATH)()
+        await call.wait_for_connection()
+        sent_bytes = call._link.http2.sent_bytes
+        call.write_nowait(b"x" * 50_000)
+        assert 0 < call._link.http2.sent_bytes - sent_bytes < 25_000
+        await call.done_writing()
+        assert await call.read() == b"50000"
