@@ -30,7 +30,7 @@ def test_the_headlines(page: str, heading: str) -> None:
         cells("all 27"),
         ratios("put", 256),
         ratios("get", 256),
-        [cells("resident")[2], cells("without mapped files")[2]],
+        [cells("resident memory")[2], cells("memory without mapped files")[2]],
         [cells("quorumlog")[0], cells("etcd")[0]],
         ratios("durable function", 32),
         ratios("saga", 32),
