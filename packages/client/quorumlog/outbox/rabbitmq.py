@@ -21,6 +21,7 @@ from .table import AttemptResult, Message
 
 VARIABLE: Final = "QUORUMLOG_RABBITMQ"
 CLOSE_S_MAX: Final = 1.0
+_CHANNELS_MAX: Final = 65_535
 _MISSING_MAX: Final = 10_000
 """Names of exchanges that a connection remembers as missing."""
 
@@ -83,6 +84,7 @@ class _Connection:
         self._opening: asyncio.Task[Any] = asyncio.create_task(self._open())
         self._opening.add_done_callback(_retrieve_exception)
         self._idle_channels: list[Any] = []
+        self._channel_number = 0
         self._senders = 0
         self._is_unused = asyncio.Event()
         self._missing: set[str] = set()
@@ -167,7 +169,7 @@ class _Connection:
         )
         channel = self._idle_channels.pop() if self._idle_channels else None
         if channel is None or channel.is_closed:
-            channel = await self._opening.result().channel(on_return_raises=True)
+            channel = await self._opening.result().channel(self._next_channel_number(), on_return_raises=True)
         try:
             target = await channel.get_exchange(exchange, ensure=False)
             answer = await target.publish(record, routing_key, mandatory=True)
@@ -181,6 +183,17 @@ class _Connection:
             raise _Refused(f"{answer.reply_text}: no queue gets this routing key", is_unroutable=True)
         if answer.name != "Basic.Ack":
             raise ConnectionError("the broker has rejected the message: a queue may be full")
+
+    def _next_channel_number(self) -> int | None:
+        """Return the free numbers in rotation. aiormq would reuse that of a channel which the broker has just
+        closed, before it has confirmed that. The broker would then close the whole connection."""
+        if (transport := self._transport()) is not None:
+            count = transport.connection.connection_tune.channel_max or _CHANNELS_MAX
+            for _ in range(count):
+                self._channel_number = self._channel_number % count + 1
+                if self._channel_number not in transport.connection.channels:
+                    return self._channel_number
+        return None
 
     def _opened(self) -> Any:
         """Return aio-pika's connection; None if it is still opening, or that has failed."""

@@ -18,6 +18,7 @@ from tests.support.outbox_producer import Producer, largest_payload, until
 from tests.support.servers import Rabbitmq
 
 aio_pika = pytest.importorskip("aio_pika")
+aiormq = pytest.importorskip("aiormq")
 pytestmark = pytest.mark.slow
 
 
@@ -127,6 +128,22 @@ async def test_a_missing_exchange_does_not_fail_its_neighbours(
     async with producer.relay(rabbitmq=broker.url):
         await until(lambda: producer.status().waiting == 50)
     assert len(await bodies(broker, name)) == 50
+
+
+async def test_the_number_of_a_closed_channel_is_not_reused_at_once(
+    producer: Producer, broker: Rabbitmq, name: str, monkeypatch
+) -> None:
+    numbers, open_channel = [], aiormq.Channel.open
+
+    async def noting_open(channel, *arguments, **options):
+        numbers.append(channel.number)
+        return await open_channel(channel, *arguments, **options)
+
+    monkeypatch.setattr(aiormq.Channel, "open", noting_open)
+    producer.store([f"rabbitmq://{name}/missing"])
+    async with producer.relay(rabbitmq=broker.url):
+        await until(lambda: len(numbers) >= 2)
+    assert numbers[0] != numbers[1]
 
 
 async def test_a_rejected_message_is_not_sent(producer: Producer, broker: Rabbitmq) -> None:
