@@ -186,8 +186,14 @@ async def test_a_state_that_differs_is_found_and_built_again(make_cluster: MakeC
     assert await cluster.wait_exit(1) > 0
     assert "differs from that of the majority" in cluster.members[1].log_tail()
     async with Rpc(cluster.members[0].endpoint) as rpc:
-        [trouble] = [line for line in (await rpc.status()).errors if not line.startswith("slow ")]
-    assert trouble.startswith("n2: its state differs")
+
+        async def alarmed() -> list[str] | None:
+            errors = (await rpc.status()).errors
+            return list(errors) if any("alarm:CORRUPT" in line for line in errors) else None
+
+        errors = await wait_until(alarmed, "n1 raises the alarm")
+    [trouble] = [line for line in errors if "its state differs" in line]
+    assert trouble.startswith("n2: ")
     cluster.start(1)
     await cluster.wait_healthy()
     await verify_equal_members(cluster, revision)
