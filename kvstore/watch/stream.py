@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.pb.rpc_pb2 import WatchResponse
 from kvstore.watch.events import Part
@@ -27,8 +26,7 @@ REPLY_BYTES: Final = 128
 _FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 
-@dataclass(slots=True)
-class Reply:
+class Reply(NamedTuple):
     revision: int
     """For the header."""
     parts: Sequence[bytes]
@@ -59,8 +57,8 @@ class WatchStream:
         self._replies: deque[Reply] = deque()
         self._waiting_bytes = 0
         self._has_reply = asyncio.Event()
-        self._room: asyncio.Event | None = None
-        """What `wait_for_room` waits for, while it does."""
+        self._has_room = asyncio.Event()
+        self._has_room.set()
         self._failure: Exception | None = None
         self._is_over = False
         self._next_id = 0
@@ -100,6 +98,8 @@ class WatchStream:
         self._all_waiting.size_bytes += reply.size_bytes
         if len(self._replies) == 1:
             self._has_reply.set()
+        if not self.has_room:
+            self._has_room.clear()
 
     def fail(self, error: Exception) -> None:
         """End the call with `error`, once the replies so far are sent. Accept no further replies, since
@@ -121,25 +121,23 @@ class WatchStream:
         if not self._replies:
             return None
         reply = self._replies.popleft()
-        self._waiting_bytes -= reply.size_bytes
-        self._all_waiting.size_bytes -= reply.size_bytes
+        self._forget(reply.size_bytes)
         if self._waiting_bytes <= WAITING_BYTES_MAX // 2:
-            if self._room is not None:
-                self._room.set()
+            self._has_room.set()
             if self.parked:
                 self._when_room(self)
         return reply
 
     async def wait_for_room(self) -> None:
         """Wait until the send buffer has room for the response to another request."""
-        if not self.has_room:
-            self._room = asyncio.Event()
-            await self._room.wait()
-            self._room = None
+        await self._has_room.wait()
 
     def drop(self) -> None:
         """Discard the buffered replies, and accept no further ones."""
         self._is_over = True
         self._replies.clear()
-        self._all_waiting.size_bytes -= self._waiting_bytes
-        self._waiting_bytes = 0
+        self._forget(self._waiting_bytes)
+
+    def _forget(self, size_bytes: int) -> None:
+        self._waiting_bytes -= size_bytes
+        self._all_waiting.size_bytes -= size_bytes
