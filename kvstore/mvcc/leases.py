@@ -132,8 +132,7 @@ def apply(state: Overlay, command: LeaseCommand, counts: LeaseCounts) -> Sliced[
         _grant(state, command.grant.id, command.grant.ttl_s)
         counts.grant(command.grant.ttl_s)
     elif kind == "renew":
-        now_ms = clock_ms(state)
-        ttls_s = tuple(_renew(state, each, now_ms) for each in command.renew.ids)
+        ttls_s = tuple(_renew(state, each) for each in command.renew.ids)
         counts.renewed += len(ttls_s) - ttls_s.count(0)
         return Renewed(state.base_revision, ttls_s)
     elif kind == "revoke":
@@ -220,20 +219,20 @@ def _grant(state: Overlay, lease_id: int, ttl_s: int) -> None:
         raise LEASE_TTL_TOO_LARGE.error()
     if state.get(lease_meta(lease_id)) is not None:
         raise LEASE_EXISTS.error()
-    state.set_lease(lease_meta(lease_id), Lease.begun(ttl_s, clock_ms(state)).packed())
+    _write(state, lease_id, ttl_s)
 
 
-def _renew(state: Overlay, lease_id: int, now_ms: int) -> int:
-    """Restart the TTL of a lease, and return it; 0 if there is no such lease."""
-    record = lease_meta(lease_id)
-    stored = state.get(record)
-    if stored is None:
+def _renew(state: Overlay, lease_id: int) -> int:
+    lease = _find(state, lease_id)
+    if lease is None:
         return 0
-    ttl_s: int = _LEASE.unpack(stored)[0]
-    renewed = Lease.begun(ttl_s, now_ms).packed()
-    if renewed != stored:
-        state.set_lease(record, renewed)
-    return ttl_s
+    _write(state, lease_id, lease.ttl_s)
+    return lease.ttl_s
+
+
+def _write(state: Overlay, lease_id: int, ttl_s: int) -> None:
+    """Restart the TTL of a lease."""
+    state.set_lease(lease_meta(lease_id), Lease.begun(ttl_s, clock_ms(state)).packed())
 
 
 def _end(state: Overlay, lease_id: int) -> Sliced[None]:
