@@ -192,8 +192,9 @@ async def test_a_state_that_differs_is_found_and_built_again(make_cluster: MakeC
             return list(errors) if any("alarm:CORRUPT" in line for line in errors) else None
 
         errors = await wait_until(alarmed, "n1 raises the alarm")
-    [trouble] = [line for line in errors if "its state differs" in line]
-    assert trouble.startswith("n2: ")
+    [trouble, alarm] = errors
+    assert trouble.startswith("n2: its state differs")
+    assert alarm.startswith("memberID:")
     cluster.start(1)
     await cluster.wait_healthy()
     await verify_equal_members(cluster, revision)

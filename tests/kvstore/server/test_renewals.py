@@ -9,6 +9,7 @@ import pytest
 
 from kvstore import Store
 from kvstore.errors import ApiError, Code
+from kvstore.mvcc.leases import Renewed
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
 from kvstore.server.renewals import Renewals
 from tests.support.kvstore.helpers import fill, until
@@ -60,3 +61,17 @@ async def test_all_callers_hear_of_a_failure_that_nobody_foresaw(
         "a renewal of leases: unexpected KeyError"
     ]
     store.close()
+
+
+async def test_only_a_batch_of_several_may_wait_for_other_members(monkeypatch) -> None:
+    patience_s = []
+
+    async def propose_own(replica, kind, command, **options):
+        patience_s.append(options["patience_s"])
+        return Renewed(1, (10,) * len(command.renew.ids))
+
+    monkeypatch.setattr("kvstore.server.renewals.propose_own", propose_own)
+    batches = Renewals(None, lambda: 1.0)
+    await batches.begin(1)
+    await asyncio.gather(batches.begin(1), batches.begin(2))
+    assert patience_s[0] == 0 < patience_s[1]
