@@ -4,6 +4,9 @@ While one command with renewals is in flight, further ones accumulate, and the n
 a hundred thousand leases cost few entries, and a single renewal does not wait. A command may also be lost on
 its way to the leader. Then the next one is sent after `BATCH_WAIT_S_MAX`, so that this costs no other client
 its lease.
+
+A batch of several renewals shows that the member is busy. It may then wait a few milliseconds for further
+renewals, and for those of other members, since leases last for seconds.
 """
 
 from __future__ import annotations
@@ -24,8 +27,8 @@ LEASES_AT_ONCE_MAX: Final = 1000
 """How many leases a command renews. Applying it takes a few milliseconds."""
 
 LINGER_S: Final = 0.001
-"""The pause after a batch of several renewals. More are likely to follow, and a round of replication costs as
-much as twenty of them."""
+"""The pause after a batch of several renewals. More are likely to follow, and a round of replication costs
+far more than a renewal in it."""
 
 PATIENCE_S: Final = 0.005
 """How long the leader may hold back a batch of several renewals, so that all members share a round."""

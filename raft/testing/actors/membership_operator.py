@@ -114,7 +114,7 @@ class Operator:
         needed -= set(cluster.configurations.newest.removed)
         for node_id in sorted(self._world.nodes.keys() - needed):
             self._end_member(node_id)
-        for node_id in sorted(needed & cluster.nodes.keys() - self._world.nodes.keys()):
+        for node_id in sorted((needed & cluster.nodes.keys()) - self._world.nodes.keys()):
             self._start_member(node_id)
 
     # Changes

@@ -22,6 +22,7 @@ from .table import AttemptResult, Message
 VARIABLE: Final = "QUORUMLOG_RABBITMQ"
 CLOSE_S_MAX: Final = 1.0
 _CHANNELS_MAX: Final = 65_535
+"""The highest channel number of AMQP, which applies if the broker sets no limit."""
 _MISSING_MAX: Final = 10_000
 """Names of exchanges that a connection remembers as missing."""
 
@@ -185,8 +186,11 @@ class _Connection:
             raise ConnectionError("the broker has rejected the message: a queue may be full")
 
     def _next_channel_number(self) -> int | None:
-        """Return the free numbers in rotation. aiormq would reuse that of a channel which the broker has just
-        closed, before it has confirmed that. The broker would then close the whole connection."""
+        """Return a free channel number, in rotation; None if there is none.
+
+        Left to itself, aiormq may reuse the number of a channel that the broker has just closed, before it
+        has acknowledged the close. The broker then closes the whole connection.
+        """
         if (transport := self._transport()) is not None:
             count = transport.connection.connection_tune.channel_max or _CHANNELS_MAX
             for _ in range(count):
