@@ -6,7 +6,8 @@ grpcio does not have these:
   * Responses without an asyncio task, which is half of the work for a small call.
     `handler._replace(direct=direct)` calls `direct(request, call)` first. It returns False to leave the call
     to the ordinary function, or True and sends `call.answer(response)` or `call.fail(code, details)`, at once
-    or later. It gets no requests with metadata, except what `server(ignored_metadata=[...])` names.
+    or later. It gets no requests with metadata, except what `server(ignored_metadata=[...])` names. Instead
+    of a list, that may be a function that tests a name.
   * Messages without an extra event loop iteration: `take_each` receives them, and `call.write_nowait(bytes)`
     sends one while `call.has_room`.
   * HTTP/1.1 on the same port: `server(http1=factory)`, with an `http_server.HttpServer` or an

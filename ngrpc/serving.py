@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import logging
 import ssl
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, cast
 
 from ngrpc import _http2
@@ -57,12 +57,13 @@ def server(
     compression: int | None = None,
     http1: Http1Factory | None = None,
     refusal_metadata: Metadata = (),
-    ignored_metadata: Iterable[str] = (),
+    ignored_metadata: Iterable[str] | Callable[[str], bool] = (),
 ) -> Server:
     """Return a server, as grpc.aio.server does.
 
     `refusal_metadata` are the trailers of each call that is refused before a handler has seen the request.
     `ignored_metadata`: with metadata of these names, a call may still be answered directly (direct_call.py).
+    It may also be a function that returns whether a name is one of them.
 
     `http1` serves connections that do not begin with HTTP/2: it returns a protocol, which gets the transport
     and all received data. The server does not close these connections when it stops. HTTP/2 requests that
@@ -90,12 +91,14 @@ class Server:
         compression: Compression = Compression.NoCompression,
         http1: Http1Factory | None = None,
         refusal_metadata: Metadata = (),
-        ignored_metadata: Iterable[str] = (),
+        ignored_metadata: Iterable[str] | Callable[[str], bool] = (),
     ) -> None:
         self.settings = settings
         self.refusal_metadata = refusal_metadata
-        self.plain_headers = USUAL_HEADERS.union(name.encode() for name in ignored_metadata)
-        """Names of the headers with which a call may be answered directly."""
+        self.is_ignored: Callable[[str], bool] = (
+            ignored_metadata if callable(ignored_metadata) else frozenset(ignored_metadata).__contains__
+        )
+        """Whether a call with metadata of this name may be answered directly."""
         self.calls_max = calls_max
         self.compression = compression
         self.memory = _http2.Memory(settings.common_bytes_max)
@@ -333,8 +336,9 @@ class ServerLink(Link):
 
     def _is_plain(self, headers: list[tuple[bytes, bytes]]) -> bool:
         """Whether a call may be answered directly. Cache its headers: the next call often has the same."""
-        if not all(name in self.server.plain_headers for name, _ in headers):
-            return False
+        for name, _ in headers:
+            if name not in USUAL_HEADERS and not self.server.is_ignored(name.decode("latin-1")):
+                return False
         self._plain_headers = headers
         return True
 

@@ -19,13 +19,13 @@ from kvstore.errors import (
 )
 from kvstore.server.calls import (
     APPLIED_KEY,
-    SESSION_KEY,
     AnyMethod,
     BidiMethod,
     Method,
     StreamMethod,
     error_trailers,
 )
+from kvstore.server.direct import allows_fast_path
 from kvstore.server.dispatch import answer, answer_bidi, answer_stream, why_unimplemented
 from kvstore.server.gate import Calls, Gate, counted_path
 
@@ -33,10 +33,6 @@ if TYPE_CHECKING:
     from ngrpc.direct_call import DirectCall
 
 logger = logging.getLogger(__name__)
-
-IGNORED_METADATA: Final = ("hasleader", "client-api-version", "token", SESSION_KEY)
-"""Most clients send these, so they must not rule out `Method.direct`. That takes requests only while there is
-a leader, and checks the token and the session. The version is only for statistics."""
 
 RECEIVE_SLACK_BYTES = 512 * 1024
 """Accepted above max_request_bytes (as in etcd). So the API refuses a request that is slightly too large,
@@ -201,7 +197,7 @@ class GrpcServer:
         self._credentials = credentials
         self.gate = Gate(methods)
         self.calls = self.gate.calls
-        self._handlers = _Handlers(methods, self.gate, self._settings.stalled_write_s)
+        self._handlers = Handlers(methods, self.gate, self._settings.stalled_write_s)
         self._server: Any = None
 
     async def start(self, address: str) -> int:
@@ -212,7 +208,7 @@ class GrpcServer:
         server = ngrpc.server(
             options=self._settings.options(),
             refusal_metadata=((APPLIED_KEY, "no"),),
-            ignored_metadata=IGNORED_METADATA,
+            ignored_metadata=allows_fast_path,
             http1=self._http1,
         )
         server.add_generic_rpc_handlers((self._handlers,))
@@ -252,7 +248,7 @@ class GrpcServer:
         await server.stop(CLOSE_GRACE_S)
 
 
-class _Handlers(ngrpc.GenericRpcHandler):
+class Handlers(ngrpc.GenericRpcHandler):
     """Finds the handler for a path. All are made beforehand, since grpcio asks at each call."""
 
     def __init__(self, methods: Mapping[str, AnyMethod], gate: Gate, stalled_write_s: float) -> None:

@@ -73,12 +73,14 @@ async def test_the_usual_function_answers_the_others(call: Any, direct: Direct) 
     assert direct.calls == []
 
 
-async def test_some_metadata_may_be_ignored(serve: Serve, direct: Direct) -> None:
-    port = await serve({"/a": direct.handler}, ignored_metadata=["version"])
+@pytest.mark.parametrize("ignored", [["version"], lambda name: name != "token"], ids=["names", "function"])
+async def test_some_metadata_may_be_ignored(serve: Serve, direct: Direct, ignored: Any) -> None:
+    port = await serve({"/a": direct.handler}, ignored_metadata=ignored)
     async with ngrpc.insecure_channel(f"127.0.0.1:{port}") as channel:
         call = channel.unary_unary("/a")
         both = (("version", "3"), ("token", "x"))
         assert await call(b"a", metadata=both) == b"usual a"
+        assert await call(b"a" * 1000, compression=2) == b"usual " + b"a" * 1000
         answer = call(b"b", metadata=both[:1])
         await until(lambda: direct.calls)
         direct.calls[0][1].answer(b"direct b")

@@ -6,13 +6,11 @@ import asyncio
 import random
 import shutil
 from argparse import Namespace
-from collections import defaultdict
+from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import partial
 from unittest import mock
 
-import ngrpc
 from coordinator.clock import Clock
 from coordinator.coordinator import Coordinator
 from coordinator.participants import Admission, Answer
@@ -37,8 +35,8 @@ from quorumlog_server.member.backend import member_backend
 from raft import DataDirectory, InitialMember, Node, NodeConfig
 from raft.runtime.factories import NodeFactories
 from raft.transport.memory_network import DROP, MemoryNetwork
-from tests.sites.channel import Channel
 from tests.support.kvstore.auth import PASSWORD, user
+from tests.support.kvstore.channel import Server, connecting_to
 from tests.support.kvstore.replicas import LocalCall
 from tests.support.virtual_loop import run_virtually
 
@@ -87,7 +85,7 @@ class Member:
         self.store, self.node, self._directory, self._tasks = store, node, directory, {}
         self.context = ApiContext(store, node)
         self.context.recovery = read_recovery(directory.path)
-        self.methods = build_methods(self.context)
+        self.server = Server(build_methods(self.context), sites.answered, run=self.run)
         backend = member_backend(node, self.context, (), None)
 
         def unix_ms():
@@ -124,10 +122,12 @@ class Member:
         return task
 
     async def stop(self):
+        self.server.kill()
         tasks = [*self._tasks]
         for task in tasks:
             task.cancel()
-        await asyncio.wait(tasks)
+        _, stuck = await asyncio.wait(tasks, timeout=60)
+        assert not stuck, f"tasks have ignored their cancellation: {stuck}"
         await self.node.stop()
         self._directory.close()
 
@@ -139,6 +139,8 @@ class Sites:
         self.one_way_s, self.is_cut = ONE_WAY_S, False
         self.calls = defaultdict(set)
         """By transaction: the branches whose participants were called."""
+        self.answered = Counter()
+        """The calls of clients, by method and path."""
         self.report = {}
         """What force-new-cluster has said."""
         self._names, self._arrivals_s = {}, defaultdict(float)
@@ -219,9 +221,13 @@ class Sites:
         await until(lambda: self.leader, "there is a leader")
         await self.leader.node.transfer_leadership(self.running[name].node.node_id)
 
-    def client(self):
+    def server_at(self, endpoint):
+        member = self.running.get(endpoint.partition(":")[0])
+        return member and member.server
+
+    def client(self, names=ZONES):
         login = {"user": "root", "password": PASSWORD} if self._has_users else {}
-        return Client([f"{name}:2379" for name in ZONES], timeout_s=30, **login)
+        return Client([f"{name}:2379" for name in names], timeout_s=30, **login)
 
     async def call(self, request):
         """Answer the coordinator, as a participant."""
@@ -253,7 +259,7 @@ def run_sites(root, policy, work, *, has_users=False, seed=0):
     with ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
         random.seed(seed)
-        stack.enter_context(mock.patch.object(ngrpc, "insecure_channel", partial(Channel, sites.running)))
+        stack.enter_context(connecting_to(sites.server_at))
         for module, clock in (slices, "perf_counter"), (sweeper, "perf_counter"), (lease, "slept_s"):
             stack.enter_context(mock.patch.object(module, clock, lambda: 0.0))
         run_virtually(run())

@@ -14,7 +14,7 @@ from kvstore.client import ClientError, LeaseLost
 from kvstore.client.connection import Method
 from kvstore.pb import election_pb2, lock_pb2, rpc_pb2
 from raft import AckState, OnTimeout, WaitPoint
-from tests.sites.cluster import now_s, until
+from tests.sites.cluster import ZONES, now_s, until
 from tests.sites.conditions import check_status, lock_ttl_s, timeout_s
 
 LOCK = Method("/v3lockpb.Lock/Lock", lock_pb2.LockResponse, True)
@@ -82,6 +82,29 @@ async def puts(trial, client):
     kept = {kv.key for kv in await client.get_prefix("put/")}
     assert met <= kept and (acknowledged <= kept or trial.may_lose), "an acknowledged write is lost"
     assert kept and not refused & kept
+
+
+async def range_reads(trial, client):
+    """At every member, a read of a prefix either fails or has all that was acknowledged before it began."""
+    acknowledged, answered = set(), set()
+
+    async def write():
+        async for number in trial.rounds(0.5):
+            with trial.writing():
+                await client.put(key := b"range/%d" % number, "")
+                acknowledged.add(key)
+
+    async def read(name):
+        async with trial.sites.client([name]) as reader:
+            async for _ in trial.rounds(0.2):
+                expected = set(acknowledged)
+                with suppress(ClientError):
+                    found = {kv.key for kv in await reader.get_prefix("range/", timeout_s=0.6)}
+                    assert expected <= found or trial.may_lose, f"a range read at {name} is stale"
+                    answered.add(name)
+
+    await asyncio.gather(write(), *map(read, ZONES))
+    assert acknowledged and answered == {*ZONES}
 
 
 async def hidden_writes(trial, client):
@@ -221,4 +244,15 @@ async def sagas(trial, client):
             assert sites.calls[gid] == {"01", "02"}
 
 
-FEATURES = (puts, hidden_writes, watches, contended_lock, held_lock, expiry, lock_calls, roles, sagas)
+FEATURES = (
+    puts,
+    range_reads,
+    hidden_writes,
+    watches,
+    contended_lock,
+    held_lock,
+    expiry,
+    lock_calls,
+    roles,
+    sagas,
+)

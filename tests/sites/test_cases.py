@@ -9,6 +9,7 @@ from itertools import pairwise
 
 import pytest
 
+import ngrpc
 from kvstore.client import AckSettings, AckWish, ClientError, HistoryCompacted, LeaseLost, PolicyUnmet
 from kvstore.client.connection import Method
 from kvstore.pb import lock_pb2, rpc_pb2
@@ -32,7 +33,10 @@ def under(policy):
             async with sites.client() as client:
                 await case(sites, client)
 
-        return lambda tmp_path: run_sites(tmp_path, policy, work)
+        def test(tmp_path):
+            run_sites(tmp_path, policy, work)
+
+        return test
 
     return decorate
 
@@ -261,3 +265,22 @@ async def test_a_waiter_obeys_a_policy_that_was_set_while_it_waited(sites, clien
     assert not waiting.done()
     sites.is_cut = False
     await waiting
+
+
+@pytest.mark.skipif(ngrpc.WHY_GRPCIO is not None, reason="only ngrpc has direct calls")
+@under(FAIL)
+async def test_small_requests_take_the_fast_path(sites, client):
+    await client.get("a")
+    assert (await client.put("a", "")).ack.met == "yes", "trailers arrive"
+    await client.get_prefix("a")
+    await client.put("a", "", ack=AckWish(replicas=1))
+    assert sites.answered["Range on the fast path"] == 2
+    assert sites.answered["Put on the fast path"] == sites.answered["Put on the general path"] == 1
+
+
+@under(FAIL)
+async def test_a_member_without_a_majority_refuses_a_prefix_read_before_the_deadline(sites, client):
+    async with sites.client(["n3"]) as reader:
+        sites.is_cut = True
+        with pytest.raises(ClientError, match="request timed out"):
+            await reader.get_prefix("a", timeout_s=0.6)

@@ -34,7 +34,7 @@ from kvstore.pb import election_pb2, lock_pb2
 from quorumlog_cli.history.rpc import Rpc
 from tests.soak.watch_and_lock_judge import DATA, ELECTIONS, GUARDED, LEASED, LOCKS, Read, Told, Turn
 
-DATA_KEYS: Final = 30
+DATA_KEYS: Final = tuple(DATA + b"%02d" % number for number in range(30))
 VALUE_BYTES: Final = 600
 """Enough that the members shorten their small logs several times a minute, and then need snapshots."""
 CALL_S_MAX: Final = 4.0
@@ -187,7 +187,7 @@ class Worker:
 
 class Writer(Worker):
     async def work(self, client: Client) -> None:
-        key, other = (DATA + b"%02d" % number for number in self.random.sample(range(DATA_KEYS), 2))
+        key, other = self.random.sample(DATA_KEYS, 2)
         dice = self.random.random()
         if dice < 0.6:
             await self.write(client, *((key, other) if dice < 0.2 else (key,)))
@@ -195,12 +195,21 @@ class Writer(Worker):
             done = await client.delete(key, timeout_s=CALL_S_MAX)
             self.told.answered(done.header.revision)
         else:
-            newest = self.told.revision
-            found = await client.range(key, timeout_s=CALL_S_MAX)
-            revision = found.header.revision
-            if revision < newest:
-                self.told.problems.append(f"a read saw revision {revision} after {newest} was acknowledged")
-            self.told.reads.append(Read(revision, key, found.kvs[0].value if found.kvs else None))
+            await self.read(client, *((key, b"") if dice < 0.9 else sorted((key, other))))
+
+    async def read(self, client: Client, key: bytes, end: bytes) -> None:
+        """Read a key or a range, and note the value or the absence of each key in it."""
+        newest = self.told.revision
+        found = await client.range(key, end, timeout_s=CALL_S_MAX)
+        revision = found.header.revision
+        if revision < newest:
+            self.told.problems.append(f"a read saw revision {revision} after {newest} was acknowledged")
+        asked = [each for each in DATA_KEYS if each == key or key < each < end]
+        values, keys = {kv.key: kv.value for kv in found.kvs}, [kv.key for kv in found.kvs]
+        if keys != [each for each in asked if each in values]:
+            self.told.problems.append(f"a read from {key!r} to {end!r} returned the keys {keys}")
+        self.told.reads += (Read(revision, each, values.get(each)) for each in asked)
+        self.told.counts["range reads" if end else "gets"] += 1
 
 
 class Tenant(Worker):

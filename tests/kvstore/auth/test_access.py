@@ -39,12 +39,11 @@ from tests.support.kvstore.auth import (
     revoke,
 )
 from tests.support.kvstore.helpers import everything, fill
-from tests.support.kvstore.replicas import LocalMember
+from tests.support.kvstore.replicas import GENERAL_PATH, LocalMember
 
 DENIED, ANONYMOUS, INVALID = "permission denied", "user name is empty", "invalid auth token"
 RECORD = RESERVED + b"1"
-BOTH_PATHS = pytest.mark.parametrize("path", [(), (("x", "y"),)], ids=["direct", "general"])
-"""With other metadata than a token, a request takes the general path."""
+BOTH_PATHS = pytest.mark.parametrize("path", [(), GENERAL_PATH], ids=["direct", "general"])
 
 
 def put(key: bytes, **fields) -> pb.PutRequest:
@@ -274,7 +273,7 @@ def test_writes_wait_for_no_barrier_while_authentication_is_disabled(disabled: S
     disabled.context.access.has_caught_up = False
     disabled.call(None, "KV/Put", put(b"k"))
     disabled.unapplied = [put(b"later")]
-    for path in ((), (("x", "y"),)):
+    for path in ((), GENERAL_PATH):
         assert is_allowed(disabled.call(None, "KV/Put", put(b"k"), *path))
     assert disabled.unapplied
 

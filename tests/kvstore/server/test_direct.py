@@ -26,11 +26,9 @@ from kvstore.server.context import ApiContext
 from kvstore.store import Store
 from raft import AckState, NoQuorum, OutcomeUnknown, Overloaded, PolicyUnmet
 from tests.support.kvstore.helpers import until
-from tests.support.kvstore.replicas import LocalReplica, LocalServer
+from tests.support.kvstore.replicas import GENERAL_PATH, LocalReplica, LocalServer
 
 PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
-USUAL = (("x", "y"),)
-"""With metadata, a request goes the usual way."""
 
 pytestmark = pytest.mark.skipif(ngrpc.WHY_GRPCIO is not None, reason="only ngrpc has direct calls")
 
@@ -92,9 +90,9 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 async def test_answers_are_the_same(taken: list[str], server: LocalServer, ask: Ask) -> None:
     assert PutResponse.FromString((await ask(PUT, put(b"a")))[0]).header.revision == 2
-    assert PutResponse.FromString((await ask(PUT, put(b"a"), metadata=USUAL))[0]).header.revision == 3
+    assert PutResponse.FromString((await ask(PUT, put(b"a"), metadata=GENERAL_PATH))[0]).header.revision == 3
     for request in (get(b"a"), get(b"none"), get(b"a", serializable=True), get(b"a" * 2000)):
-        assert await ask(RANGE, request) == await ask(RANGE, request, metadata=USUAL)
+        assert await ask(RANGE, request) == await ask(RANGE, request, metadata=GENERAL_PATH)
     kv = RangeResponse.FromString((await ask(RANGE, get(b"a")))[0]).kvs[0]
     assert (kv.value, kv.create_revision, kv.mod_revision, kv.version) == (b"v", 2, 3, 2)
     assert taken.count("write") == 1 and taken.count("get") == 5
@@ -102,7 +100,7 @@ async def test_answers_are_the_same(taken: list[str], server: LocalServer, ask: 
 
 async def test_ranges_are_the_same(taken: list[str], server: LocalServer, ask: Ask) -> None:
     for key, size in ((b"a1", 1), (b"a2", 1), (b"b1", 200_000), (b"b2", 200_000)):
-        await ask(PUT, put(key, bytes(size)), metadata=USUAL)
+        await ask(PUT, put(key, bytes(size)), metadata=GENERAL_PATH)
     for request in (
         get(b"a", range_end=b"b"),
         get(b"a", range_end=b"c", count_only=True),
@@ -110,12 +108,12 @@ async def test_ranges_are_the_same(taken: list[str], server: LocalServer, ask: A
         get(b"a", range_end=b"c"),  # turns out to be large, and is handed to the general path
     ):
         answer = await ask(RANGE, request)
-        assert answer == await ask(RANGE, request, metadata=USUAL)
+        assert answer == await ask(RANGE, request, metadata=GENERAL_PATH)
         assert RangeResponse.FromString(answer[0]).count >= 2
     assert taken == ["get"] * 4
 
 
-@pytest.mark.parametrize("metadata", [(), USUAL])
+@pytest.mark.parametrize("metadata", [(), GENERAL_PATH])
 async def test_other_small_writes(taken: list[str], server: LocalServer, ask: Ask, metadata) -> None:
     async def write(name, request):
         return await ask(f"/etcdserverpb.KV/{name}", request.SerializeToString(), metadata=metadata)
@@ -161,7 +159,7 @@ async def test_requests_of_etcds_clients_and_ours_are_answered_directly(
     taken: list[str], server: LocalServer, ask: Ask
 ) -> None:
     """Nearly all of them have such metadata."""
-    metadata = (("hasleader", "true"), ("client-api-version", "3.5.21"))
+    metadata = (("hasleader", "true"), ("client-api-version", "3.5.21"), ("traceparent", "00-1-2-01"))
     for path, request in ((PUT, put(b"a")), (RANGE, get(b"a"))):
         assert len(await ask(path, request, metadata=metadata)) == 2
     assert taken == ["write", "get"]
@@ -188,7 +186,7 @@ async def test_requests_of_etcds_clients_and_ours_are_answered_directly(
 async def test_all_others_go_the_usual_way(
     taken: list[str], ask: Ask, path: str, request_bytes: bytes
 ) -> None:
-    first, second = await ask(path, request_bytes), await ask(path, request_bytes, metadata=USUAL)
+    first, second = await ask(path, request_bytes), await ask(path, request_bytes, metadata=GENERAL_PATH)
     assert (len(first), first[1:]) == (len(second), second[1:])
     assert taken == []
 
@@ -203,14 +201,16 @@ async def test_errors_are_the_same(
     for path, request in ((PUT, put(b"a")), (RANGE, get(b"a"))):
         answer = await ask(path, request)
         assert len(answer) == 3 and "quorumlog-applied" in answer[2]
-        assert answer == await ask(path, request, metadata=USUAL)
+        assert answer == await ask(path, request, metadata=GENERAL_PATH)
     assert taken == ["write", "get"]
 
 
 async def test_an_ack_policy_is_reported(taken: list[str], server: LocalServer, ask: Ask) -> None:
     server.replica.meets_policy_late = True
     _, trailers = await ask(PUT, put(b"a"))
-    assert trailers == (await ask(PUT, put(b"a"), metadata=USUAL))[1] and "quorumlog-ack-met" in trailers
+    assert (
+        trailers == (await ask(PUT, put(b"a"), metadata=GENERAL_PATH))[1] and "quorumlog-ack-met" in trailers
+    )
     server.replica.ack_outcome = PolicyUnmet(None, 0, acked=0, needed=1, state=AckState.SYNC)
     code, _, trailers = await ask(PUT, put(b"a"))
     assert (code, trailers["quorumlog-applied"]) == ("ABORTED", "yes")

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,19 +20,20 @@ from kvstore import (
     publish_member,
 )
 from kvstore.mvcc.hashing import hash_all
-from kvstore.server import Method, answer, answer_bidi
-from kvstore.server.grpc_server import IGNORED_METADATA
 from kvstore.slices import run_at_once
 from kvstore.storage.errors import StateFailed
 from raft import Command, SnapshotMachine, SnapshotSource, StateMachine, Stopping
 from raft.core.types import Entry, NodeId
 from raft.testing import Violation
 from raft.testing.nodes.runtime_node import RuntimeNode
-from tests.kvstore.simulation.connections import Call
-from tests.support.kvstore.replicas import LocalCall
+from raft.testing.world.clock import TICK, Time
+from tests.support.kvstore.channel import Server
 
 FLUSH_BYTES: Final = 4000
 """Small, so that logs are cut soon, and members that were away need snapshots."""
+
+LATENCY: Final[Time] = TICK // 50
+"""Between a client and a member, in each direction."""
 
 SETTINGS: Final = ApiSettings(election_timeout_s=1.0)
 """Allows short leases."""
@@ -97,53 +99,18 @@ class Stores:
             self.crashed(node_id)
 
 
-class _DirectCall:
-    """Fits kvstore.server.calls.DirectCall."""
-
-    def __init__(self, call: Call, fall_back: Callable[[Call], None]) -> None:
-        self._call = call
-        self._fall_back = fall_back
-        self._cancelled: Callable[[], None] = lambda: None
-        self.is_over = False
-
-    def time_left_s(self) -> None:
-        return None
-
-    def metadata(self, key: str) -> str | None:
-        return dict(self._call.metadata).get(key)
-
-    def answer(self, reply: bytes, trailers: object = ()) -> None:
-        self._end(self._call.answer, reply)
-
-    def fail(self, failure: ApiError) -> None:
-        self._end(self._call.end, failure)
-
-    def fall_back(self, waited_s: float) -> None:
-        self._end(self._fall_back, self._call)
-
-    def when_cancelled(self, callback: Callable[[], None]) -> None:
-        self._cancelled = callback
-
-    def cancel(self) -> None:
-        """The client has gone."""
-        self._end(self._cancelled)
-
-    def _end(self, act: Callable[..., object], *arguments: Any) -> None:
-        if not self.is_over:
-            self.is_over = True
-            act(*arguments)
-
-
 class Member(RuntimeNode):
-    def _begin_life(self) -> None:
-        super()._begin_life()
-        self._calls: dict[Call, None] = {}
+    server: Server | None = None
+    """None while the member is down."""
 
     def _serve(self) -> None:
         store: Any = self.machine
         replica: Any = self.node
         context = ApiContext(store, replica, SETTINGS)
-        self._methods = build_methods(context)
+        send = partial(self.world.clock.call_later, LATENCY)
+        self.server = Server(
+            build_methods(context), self.world.counts, to_server=partial(send, self.loop.post), to_client=send
+        )
         store.start()
         expiry = LeaseExpiry(context, now_s=self.world.now_s, sleep=asyncio.sleep)  # type: ignore[attr-defined]
         self.loop.create_task(expiry.run())
@@ -156,55 +123,6 @@ class Member(RuntimeNode):
 
     def _end_process(self) -> None:
         super()._end_process()
-        for call in self._calls:
-            call.lost()
-        self._calls.clear()
-
-    # Calls of clients
-
-    def take(self, call: Call) -> None:
-        self._calls[call] = None
-        self.loop.post(self._begin, call)
-
-    def cancel(self, call: Call) -> None:
-        self._calls.pop(call, None)
-        if call.task is not None:
-            call.task.cancel()
-
-    def _begin(self, call: Call) -> None:
-        if call in self._calls and not self._answers_directly(call):
-            self._answer_in_task(call)
-
-    def _answer_in_task(self, call: Call) -> None:
-        call.task = self.loop.create_task(self._answer(call))
-
-    def _answers_directly(self, call: Call) -> bool:
-        """Do as the gRPC server does with simple requests."""
-        direct = getattr(self._methods[call.path], "direct", None)
-        if direct is None or any(key not in IGNORED_METADATA for key, _ in call.metadata):
-            return False
-        call.task = _DirectCall(call, self._answer_in_task)
-        return bool(direct(call.request_bytes, call.task))
-
-    async def _answer(self, call: Call) -> None:
-        try:
-            async with aclosing(self._replies(call)) as replies:
-                async for reply in replies:
-                    await call.tell(reply)
-        except ApiError as error:
-            call.end(error)
-        finally:
-            self._calls.pop(call, None)
-
-    async def _replies(self, call: Call) -> AsyncGenerator[bytes, None]:
-        method = self._methods[call.path]
-        if isinstance(method, Method):
-            yield await answer(method, LocalCall(call.request_bytes, call.metadata))
-            return
-
-        async def requests() -> AsyncGenerator[bytes, None]:
-            yield call.request_bytes
-
-        async with aclosing(answer_bidi(method, requests(), LocalCall(metadata=call.metadata))) as replies:
-            async for reply in replies:
-                yield reply
+        if self.server is not None:
+            self.server.kill()
+            self.server = None

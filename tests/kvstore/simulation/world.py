@@ -24,7 +24,7 @@ from typing import Any, Final
 from unittest import mock
 
 from kvstore import slices
-from kvstore.client import AckSettings, Client, ClientError, Put, Txn, failover, prefix_range, sessions
+from kvstore.client import AckSettings, Client, ClientError, Put, Txn, prefix_range, sessions
 from kvstore.storage import sweeper
 from raft.core.types import Entry
 from raft.testing import TICK, AnswerChecker, CoreSettings, NetworkFaults, Profile, Violation
@@ -33,10 +33,10 @@ from raft.testing.faults.profile import SnapshotSettings
 from raft.testing.runtime_simulator import RuntimeSimulation
 from raft.testing.simulator import Result
 from raft.testing.world.event_loop import TICK_S, VirtualLoop
-from tests.kvstore.simulation.connections import Connection
 from tests.kvstore.simulation.members import Member, Stores
 from tests.soak.watch_and_lock_clients import Holder, Locker, Watch, Writer
 from tests.soak.watch_and_lock_judge import DATA, LEASED, Judge, Told, compare
+from tests.support.kvstore.channel import Server, connecting_to
 
 logger = logging.getLogger("kvstore")
 
@@ -269,8 +269,8 @@ async def _until(is_true: Callable[[], bool]) -> None:
 def _virtual(world: StoreSimulation) -> Iterator[None]:
     """Let the client library connect to the members of `world`, and nothing depend on real time or chance."""
 
-    def connect(endpoint: str, *settings: Any) -> Connection:
-        return Connection(world, endpoint)
+    def server_at(endpoint: str) -> Server | None:
+        return world.nodes[int(endpoint.rpartition(":")[2])].server
 
     before = random.getstate(), sys.get_asyncgen_hooks(), logger.level
     random.seed(world.seed)
@@ -281,7 +281,7 @@ def _virtual(world: StoreSimulation) -> Iterator[None]:
         with ExitStack() as stack:
             for module in (slices, sweeper):
                 stack.enter_context(mock.patch.object(module, "perf_counter", lambda: 0.0))
-            stack.enter_context(mock.patch.object(failover, "Connection", connect))
+            stack.enter_context(connecting_to(server_at))
             stack.enter_context(
                 mock.patch.object(sessions, "token_hex", lambda size: random.randbytes(size).hex())
             )

@@ -19,6 +19,7 @@ from kvstore.checking.history import (
     Txn,
     TxnResult,
 )
+from kvstore.key_ranges import prefix_range
 from quorumlog_cli.history.calls import perform
 from quorumlog_cli.history.rpc import Rpc
 from tests.support.cluster.cluster import HANG_S, LocalCluster, wait_until
@@ -27,6 +28,8 @@ PAUSE_S = 0.004
 """The pause between two calls of one client. It limits a history to a few thousand calls, and leaves
 processor time for the members."""
 AFTER_ERROR_S = 0.05
+
+KEY_PREFIX = b"key-"
 
 BULK_KEYS = 400
 BULK_PUTS = 6
@@ -40,8 +43,8 @@ class Workload:
     asks another member.
 
     The calls are puts (some with prev_kv), deletes, compare-and-swaps on the last known value, puts of
-    two keys in one transaction, and linearizable reads. The same seed gives the same requests as long as
-    the answers are the same.
+    two keys in one transaction, and linearizable reads of a key, a range or all these keys. The same seed
+    gives the same requests as long as the answers are the same.
     """
 
     moves_on: bool = True
@@ -64,7 +67,7 @@ class Workload:
         """The number of writes acknowledged so far."""
         self._cluster = cluster
         self._clients = clients
-        self._keys = [b"key-%d" % i for i in range(keys)]
+        self._keys = [KEY_PREFIX + b"%d" % i for i in range(keys)]
         self._seed = seed
         self._timeout_s = timeout_s
         self._members = list(members) if members is not None else list(range(len(cluster.members)))
@@ -164,6 +167,10 @@ class Workload:
         if dice < 0.7:
             other = rng.choice([one for one in self._keys if one != key])
             return Txn((), (Put(key, value), Put(other, value + b"'")))
+        if dice < 0.75:
+            return Range(*prefix_range(KEY_PREFIX))
+        if dice < 0.8:
+            return Range(*sorted(rng.sample(self._keys, 2)))
         return Range(key)
 
     async def _call(

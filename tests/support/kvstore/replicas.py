@@ -47,6 +47,9 @@ KINDS = {
     AlarmRequest: CommandKind.ALARM,
 }
 
+GENERAL_PATH = (("x-acknowledged", "no"),)
+"""Metadata that has no meaning, but keeps a request off the fast path because it begins like ack options."""
+
 
 def command_of(request: Any) -> bytes:
     kind = KINDS.get(type(request), CommandKind.TXN)
