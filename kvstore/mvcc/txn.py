@@ -14,6 +14,7 @@ txns that a TXNS command may hold.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -57,7 +58,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.slices import Sliced
-from kvstore.validation import is_known
+from kvstore.validation import is_known, is_plain_put
 from raft import Command
 
 PUTS_AT_ONCE = 64
@@ -202,12 +203,27 @@ def compiled_writes(state: Overlay, command: Command) -> list[object] | None:
 
 
 def check_small_write(kind: CommandKind, request: bytes, ops_max: int, reserved: bytes) -> bool | None:
-    """Check a serialized put, delete or txn with the compiled code, and return whether it is plain.
+    """Check a serialized put, delete or txn, and return whether it is plain.
 
     Returns None unless it is certainly valid, may write, and changes only single keys that do not begin with
-    `reserved`.
+    `reserved`. Without the compiled code, only plain puts and plain txns are recognized.
     """
-    return None if compiled is None else compiled.check_write(kind, request, ops_max, reserved)
+    if compiled is not None:
+        return compiled.check_write(kind, request, ops_max, reserved)  # type: ignore[no-any-return]
+    keys = _keys_of_plain_write(kind, request, ops_max)
+    is_reserved = reserved and any(key.startswith(reserved) for key in keys)
+    return True if keys and not is_reserved else None
+
+
+def _keys_of_plain_write(kind: CommandKind, data: bytes, ops_max: int) -> list[bytes]:
+    """Return the keys that a plain put or a short plain txn changes; none for any other request."""
+    with suppress(DecodeError):
+        if kind == CommandKind.PUT and is_plain_put(put := PutRequest.FromString(data)):
+            return [put.key]
+        if kind == CommandKind.TXN and is_plain(request := TxnRequest.FromString(data)):
+            if max(len(request.compare), len(request.success)) <= min(ops_max, PUTS_AT_ONCE):
+                return [op.request_put.key or op.request_delete_range.key for op in request.success]
+    return []
 
 
 def txns(state: Overlay, command: bytes) -> Sequence[PlainOutcome | ApiError]:

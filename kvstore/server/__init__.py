@@ -4,8 +4,8 @@
     context.py        what all handlers share: admission, timeouts, proposals and read barriers
     calls.py          the types of incoming requests, and of the methods that are served
     kv.py             etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact
-    direct.py         the fast path for plain puts and gets
-    write_batches.py  puts and txns that arrive together go into the log as one command
+    direct.py         the fast path for small reads and writes
+    write_batches.py  writes that arrive together go into the log as one command
     sessions.py       quorumlogpb.Sessions: writes that are safe to retry
     lease.py          etcdserverpb.Lease
     renewals.py       renewals of leases that arrive together go into the log as one command

@@ -30,7 +30,7 @@ from kvstore.errors import (
 from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
 from kvstore.mvcc.sessions import in_sessions
 from kvstore.pb.ack_pb2 import Recovery
-from kvstore.pb.rpc_pb2 import PutRequest, PutResponse, ResponseHeader, TxnRequest
+from kvstore.pb.rpc_pb2 import PutResponse, ResponseHeader
 from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_wait_s, is_slow
 from kvstore.server import alarms, command_kinds
 from kvstore.server.access import Access
@@ -139,7 +139,9 @@ class ApiContext:
         """Held while what this member publishes changes (kvstore.tasks.publication)."""
         self._answers = AnswerMemory()
         self._header, self._header_facts = b"", (-1, -1)
-        self.write_batches = WriteBatches(replica, self.settings.max_request_bytes)
+        self.write_batches = WriteBatches(
+            replica, self.settings.max_request_bytes, self.settings.max_txn_ops, self.settings.reserved_prefix
+        )
         self.watches = WatchHub(store, self.settings.reply_bytes_max, lambda: bool(replica.leader))
         """The watches of all clients. Consumers within this process follow `store.feed` instead."""
         self.shortages: Mapping[int, int] = {}
@@ -179,9 +181,24 @@ class ApiContext:
         self.fill_header(answer.header, revision)
         return answer
 
+    def admits_any_call(self) -> bool:
+        """Return whether `admit` has nothing to check. The fast path serves requests only then."""
+        return bool(self.replica.leader) and not self.replica.is_learner
+
+    def admits_any_write(self, size_bytes: int) -> bool:
+        """Return whether no size limit, alarm or lack of space concerns a write of this size. Then both paths
+        skip these checks. Otherwise the general path decides."""
+        return (
+            size_bytes <= self.settings.max_request_bytes
+            and self.room.is_plenty
+            and not (self.store.alarms or self.differing)
+        )
+
     def admit(self, call: Call, *, for_learners: bool = False) -> None:
         """Refuse at once what this member cannot serve. A learner refuses nearly everything. While no leader
         is known, any member refuses everything if the client asks for that (`hasleader`)."""
+        if self.admits_any_call():
+            return
         if not for_learners and self.replica.is_learner:
             raise LEARNER_UNSUPPORTED.error()
         if call.metadata("hasleader") == "true" and not self.replica.leader:
@@ -248,6 +265,8 @@ class ApiContext:
         timeout_s: float = 0.0,
     ) -> tuple[Any, Trailers]:
         """`asked` is the client's request, and `proposed` the one that `data` holds."""
+        if self.admits_any_write(len(data)):
+            return await self._propose(kind, call, asked, data, tag, timeout_s)
         if len(data) > self.settings.max_request_bytes:
             raise REQUEST_TOO_LARGE.error()
         if self.store.alarms or self.differing:
@@ -277,12 +296,13 @@ class ApiContext:
         def command() -> bytes:
             return in_sessions([tag], PREFIXES[kind] + data) if tag else PREFIXES[kind] + data
 
+        withdraw = None
         try:
             if options is None:
-                proposed: asyncio.Future[AckedResult] = asyncio.get_running_loop().create_future()
-                if not isinstance(request, (PutRequest, TxnRequest)) or not self.write_batches.join(
-                    request, data, timeout_s, proposed, tag
-                ):
+                if batch_kind := self.write_batches.kind_for(kind, data):
+                    proposed: asyncio.Future[AckedResult] = asyncio.get_running_loop().create_future()
+                    withdraw = self.write_batches.propose(batch_kind, kind, data, tag, timeout_s, proposed)
+                else:
                     proposed = replica.propose_acked_nowait(command(), timeout_s=timeout_s)
             elif options.is_leader:
                 check_leader_ack(request, is_allowed=self.settings.allows_leader_ack)
@@ -293,7 +313,8 @@ class ApiContext:
                 proposed = replica.propose_acked_nowait(command(), timeout_s=timeout_s, ack=options.request)
             done = await proposed
         except asyncio.CancelledError:
-            self.write_batches.forget_cancelled()
+            if withdraw is not None:
+                withdraw()
             raise
         except RaftError as error:
             raise self.api_error(error) from error

@@ -171,6 +171,7 @@ class GrpcDirectCall:
             calls.fail(Code(code.value[0]))
             if code is ngrpc.StatusCode.CANCELLED and self._cancelled is not None:
                 self._cancelled()
+        self._cancelled = None  # or a reference cycle would keep the whole batch of this call alive
         calls.__exit__()
 
 

@@ -6,26 +6,27 @@ Each write keeps its own revision, and each txn its own conditions.
 
 Plain puts, plain txns and all other small writes have a kind of batch each. Plain writes in sessions have
 batches of their own, and other writes in sessions are proposed alone.
+
+The fast path and the general path both call `kind_for` and `propose`, so their writes share batches. So do
+the writes of different users, whose permissions are checked before they get here.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import count, repeat
 from math import floor, log
 from typing import Final, Protocol, TypeAlias
 
 from kvstore.commands import PREFIXES, CommandKind
 from kvstore.mvcc.sessions import in_sessions
-from kvstore.mvcc.txn import PUTS_AT_ONCE, PlainOutcome, encode_batch, is_plain
-from kvstore.pb.rpc_pb2 import PutRequest, TxnRequest
+from kvstore.mvcc.txn import PlainOutcome, check_small_write, encode_batch
 from kvstore.replica import Replica
-from kvstore.validation import is_plain_put
 from raft import AckedResult, PolicyUnmet
 
 REQUEST_BYTES_MAX: Final = 16 * 1024
-"""The largest put or txn that joins a batch. A larger one has little to gain."""
+"""The largest write that joins a batch. A larger one has little to gain."""
 BATCH_BYTES_MAX: Final = 256 * 1024
 """The size limit of a batch. It keeps entries small compared to what the log sends and writes at once."""
 OVERHEAD_BYTES_MAX: Final = 4
@@ -36,6 +37,7 @@ TIMEOUT_SPREAD_MAX: Final = 0.05
 """How much the timeouts of a batch may differ, as a fraction: the whole batch times out at the same
 moment."""
 
+_WRITE_KINDS: Final = frozenset({CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN})
 _PLAIN_BATCHES: Final = {CommandKind.PUT: CommandKind.PUTS, CommandKind.TXN: CommandKind.TXNS}
 _PLAIN_PREFIXES: Final = {batch: PREFIXES[kind] for kind, batch in _PLAIN_BATCHES.items()}
 
@@ -49,7 +51,7 @@ def timeout_bucket(timeout_s: float) -> int:
 
 
 class Waiter(Protocol):
-    """Gets the result of a put or txn. The methods are those of asyncio.Future."""
+    """Gets the result of a write. The methods are those of asyncio.Future."""
 
     def done(self) -> bool:
         """Whether nobody waits any more."""
@@ -70,6 +72,7 @@ class _Batch:
         self.waiting: list[Waiter] = []
         self.timeout_s = timeout_s
         self.free_bytes = free_bytes
+        self._proposed: asyncio.Future[AckedResult] | None = None
 
     @property
     def is_awaited(self) -> bool:
@@ -92,6 +95,32 @@ class _Batch:
         else:
             command = _PLAIN_PREFIXES.get(self.kind, b"") + self.requests[0]
         return in_sessions(self.tags, command) if self.tags else command
+
+    def propose(self, replica: Replica) -> None:
+        if not self.is_awaited:
+            return
+        try:
+            self._proposed = replica.propose_acked_nowait(self.command(), timeout_s=self.timeout_s)
+        except Exception as error:
+            self.fail(error)
+        else:
+            self._proposed.add_done_callback(self._ended)
+
+    def withdraw_if_abandoned(self) -> None:
+        """Withdraw the proposal, as far as that is possible, if nobody awaits it any more."""
+        if self._proposed is not None and not self.is_awaited:
+            self._proposed.cancel()
+
+    def _ended(self, proposed: asyncio.Future[AckedResult]) -> None:
+        self._proposed = None
+        try:
+            done = proposed.result()
+        except asyncio.CancelledError:
+            return
+        except Exception as error:
+            self.fail(error)
+        else:
+            self.succeed(done)
 
     def succeed(self, done: AckedResult) -> None:
         """Give each request its result. `done` is that of the command."""
@@ -119,51 +148,56 @@ class _Batch:
 class WriteBatches:
     """Collects writes into batches, and proposes them. All methods run on the event loop's thread."""
 
-    def __init__(self, replica: Replica, max_request_bytes: int) -> None:
+    def __init__(
+        self, replica: Replica, max_request_bytes: int, max_txn_ops: int, reserved_prefix: bytes
+    ) -> None:
         """`max_request_bytes`: the log takes commands of this size, and little more."""
         self._replica = replica
         self._bytes_max = min(BATCH_BYTES_MAX, max_request_bytes)
+        self._max_txn_ops = max_txn_ops
+        self._reserved_prefix = reserved_prefix
         self._open: dict[BatchKey, _Batch] = {}
-        self._proposed: dict[asyncio.Future[AckedResult], _Batch] = {}
+
+    def kind_for(self, kind: CommandKind, data: bytes) -> CommandKind | None:
+        """Return the kind of batch for a serialized request. Return None unless it is a small, valid write
+        that changes only single keys, and no reserved one."""
+        if kind not in _WRITE_KINDS or len(data) > REQUEST_BYTES_MAX:
+            return None
+        is_plain = check_small_write(kind, data, self._max_txn_ops, self._reserved_prefix)
+        if is_plain is None:
+            return None
+        return _PLAIN_BATCHES[kind] if is_plain and kind in _PLAIN_BATCHES else CommandKind.WRITES
 
     def propose(
-        self, kind: CommandKind, data: bytes, timeout_s: float, waiter: Waiter, tag: bytes, *, is_plain: bool
-    ) -> None:
-        """Propose a serialized request, in the batch of this loop iteration if it can join that.
+        self,
+        batch_kind: CommandKind,
+        kind: CommandKind,
+        data: bytes,
+        tag: bytes,
+        timeout_s: float,
+        waiter: Waiter,
+    ) -> Callable[[], None]:
+        """Propose a serialized request, in the batch of this loop iteration if it can join that. Return the
+        function to call after `waiter` was cancelled.
 
-        `waiter` gets what `propose_acked` returns or raises. `tag`: that of its session, if it has one.
+        `batch_kind` comes from `kind_for`. `tag`: that of its session, if it has one. `waiter` gets what
+        `propose_acked` returns or raises.
         """
-        if is_plain and kind in _PLAIN_BATCHES:
-            batch_kind = _PLAIN_BATCHES[kind]
-        else:
-            batch_kind, data = CommandKind.WRITES, PREFIXES[kind] + data
-        is_alone = tag and batch_kind == CommandKind.WRITES
-        batch = None if is_alone else self._batch_for(batch_kind, len(data), timeout_s, tag)
+        is_mixed = batch_kind == CommandKind.WRITES
+        if is_mixed:
+            data = PREFIXES[kind] + data
+        batch = None if tag and is_mixed else self._batch_for(batch_kind, len(data), timeout_s, tag)
         if batch is not None:
             batch.add(data, waiter, tag)
         else:
             batch = _Batch(batch_kind, timeout_s, 0)
             batch.add(data, waiter, tag)
-            self._propose(batch)
-
-    def join(
-        self,
-        request: PutRequest | TxnRequest,
-        data: bytes,
-        timeout_s: float,
-        waiter: Waiter,
-        tag: bytes = b"",
-    ) -> bool:
-        """Like `propose`, but return False if the request must be proposed alone."""
-        kind = CommandKind.PUTS if isinstance(request, PutRequest) else CommandKind.TXNS
-        batch = self._batch_for(kind, len(data), timeout_s, tag) if _can_share(request) else None
-        if batch is not None:
-            batch.add(data, waiter, tag)
-        return batch is not None
+            batch.propose(self._replica)
+        return batch.withdraw_if_abandoned
 
     def _batch_for(self, kind: CommandKind, size_bytes: int, timeout_s: float, tag: bytes) -> _Batch | None:
         needed_bytes = size_bytes + len(tag) + OVERHEAD_BYTES_MAX
-        if size_bytes > REQUEST_BYTES_MAX or needed_bytes > self._bytes_max:
+        if needed_bytes > self._bytes_max:
             return None
         key = kind, bool(tag), timeout_bucket(timeout_s)
         batch = self._open.get(key)
@@ -176,45 +210,10 @@ class WriteBatches:
         batch.free_bytes -= needed_bytes
         return batch
 
-    def forget_cancelled(self) -> None:
-        """Handle a cancelled call: withdraw the batches that nobody awaits any more, as far as that is
-        possible."""
-        for proposed, batch in self._proposed.items():
-            if not batch.is_awaited:
-                proposed.cancel()
-
     def _close(self, key: BatchKey, batch: _Batch) -> None:
         if self._open.get(key) is batch:  # otherwise it was full, and others have joined the next one
             del self._open[key]
-        self._propose(batch)
-
-    def _propose(self, batch: _Batch) -> None:
-        if not batch.is_awaited:
-            return
-        try:
-            proposed = self._replica.propose_acked_nowait(batch.command(), timeout_s=batch.timeout_s)
-        except Exception as error:
-            batch.fail(error)
-            return
-        self._proposed[proposed] = batch
-        proposed.add_done_callback(self._ended)
-
-    def _ended(self, proposed: asyncio.Future[AckedResult]) -> None:
-        batch = self._proposed.pop(proposed)
-        try:
-            done = proposed.result()
-        except asyncio.CancelledError:
-            return
-        except Exception as error:
-            batch.fail(error)
-        else:
-            batch.succeed(done)
-
-
-def _can_share(request: PutRequest | TxnRequest) -> bool:
-    if isinstance(request, PutRequest):
-        return is_plain_put(request)
-    return len(request.success) <= PUTS_AT_ONCE and is_plain(request)
+        batch.propose(self._replica)
 
 
 def _results(result: object) -> Iterable[object]:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import Counter
 from contextlib import closing
 from typing import NamedTuple
+from unittest import mock
 
 import pytest
 
@@ -58,6 +61,12 @@ class Member:
         self.server.counts.clear()
         return ((header, pb.AuthenticateResponse.FromString(response).token),)
 
+    async def entries_for(self, calls):
+        """Make calls at once. Return their answers, and how many log entries of each kind they took."""
+        with mock.patch.object(self.replica, "propose", wraps=self.replica.propose) as propose:
+            answers = await asyncio.gather(*calls)
+        return answers, Counter(CommandKind(each.args[0][0]).name for each in propose.call_args_list)
+
     @property
     def fast_calls(self):
         return sum(count for name, count in self.server.counts.items() if "fast" in name)
@@ -95,7 +104,11 @@ def replica_has(**attributes):
 
 
 def alarm(name):
-    return lambda member: fill(member.store, pb.AlarmRequest(action="ACTIVATE", memberID=1, alarm=name))
+    return pb.AlarmRequest(action="ACTIVATE", memberID=1, alarm=name)
+
+
+def applies(command):
+    return lambda member: fill(member.store, command)
 
 
 def learns_at_barrier(command):
@@ -127,8 +140,9 @@ CASES = {
     "no majority": Case(LINEARIZABLE, "timed out", replica_has(failure=NoQuorum("alone"))),
     "overloaded": Case(LINEARIZABLE, "too many requests", replica_has(failure=Overloaded("full"))),
     "stopping": Case(ALL, "server stopped", lambda member: member.server.gate.close()),
-    "space alarm": Case(WRITES - {"delete"}, "space exceeded", alarm("NOSPACE")),
-    "corruption alarm": Case(WRITES, "corrupt", alarm("CORRUPT")),
+    "space alarm": Case(WRITES - {"delete"}, "space exceeded", applies(alarm("NOSPACE"))),
+    "corruption alarm": Case(WRITES, "corrupt", applies(alarm("CORRUPT"))),
+    "alarm just raised": Case(WRITES, "corrupt", learns_at_barrier(alarm("CORRUPT")), user=("ada",)),
     "differing state": Case(
         WRITES, "corrupt", lambda member: setattr(member.context, "differing", {LocalReplica.node_id})
     ),
@@ -142,7 +156,7 @@ CASES = {
     "met ack policy": Case(arrange=replica_has(meets_policy_late=True)),
     "unmet ack policy": Case(WRITES, "ack policy", replica_has(meets_policy_late=True, ack_outcome=UNMET)),
     "bad ack option": Case(ALL, "x-ack-stage", metadata=(("x-ack-stage", "soon"),)),
-    "anonymous": Case(ALL, "user name is empty", lambda member: fill(member.store, ENABLE)),
+    "anonymous": Case(ALL, "user name is empty", applies(ENABLE)),
     "authentication just enabled": Case(LINEARIZABLE, "user name is empty", learns_at_barrier(ENABLE)),
     "permitted user": Case(user=("ada",)),
     "permitted bearer": Case(user=("ada", "authorization")),
@@ -179,3 +193,64 @@ def test_both_paths_refuse_the_same_requests(tmp_path, name):
         assert (code != "OK" and case.message in message) if kind in case.refused else code == "OK", kind
         if name in ("healthy", "traced", "no majority", "overloaded", "met ack policy", "unmet ack policy"):
             assert is_fast, kind
+
+
+# -- batches -----------------------------------------------------------------------------------------------
+
+CLIENTS = pytest.mark.parametrize(
+    ("metadata", "user"),
+    [((), None), (TRACED, None), (GENERAL_PATH, None), ((), "ada"), (GENERAL_PATH, "ada")],
+    ids=["fast", "traced", "general", "user", "general user"],
+)
+
+
+def entries_of_burst(path, metadata, user, command_kinds=tuple(CommandKind)):
+    """Return the log entries for 64 writes of each of five kinds that arrive together."""
+    kinds = ("put", "plain txn", "put with prev_kv", "txn that reads", "delete")
+
+    async def run():
+        with closing(Member(path, metadata)) as member:
+            login = await member.log_in(user) if user else ()
+            member.replica.command_kinds = command_kinds
+            answers, entries = await member.entries_for(
+                member.call(REQUESTS[kind], login) for kind in kinds * 64
+            )
+        assert {code for code, *_ in answers} == {"OK"}
+        return entries
+
+    return run_virtually(run())
+
+
+@CLIENTS
+def test_writes_that_arrive_together_share_entries(tmp_path, metadata, user):
+    assert entries_of_burst(tmp_path, metadata, user) == {"PUTS": 1, "TXNS": 1, "WRITES": 3}
+
+
+@CLIENTS
+def test_plain_writes_share_entries_without_the_extension(tmp_path, monkeypatch, metadata, user):
+    monkeypatch.setattr(txn, "compiled", None)
+    entries = entries_of_burst(tmp_path, metadata, user)
+    assert entries == {"PUTS": 1, "TXNS": 1, "PUT": 64, "TXN": 64, "DELETE_RANGE": 64}
+
+
+@CLIENTS
+def test_the_log_gets_only_batches_that_all_members_know(tmp_path, metadata, user):
+    entries = entries_of_burst(tmp_path, metadata, user, (CommandKind.PUTS,))
+    assert entries == {"PUTS": 1, "PUT": 64, "TXN": 128, "DELETE_RANGE": 64}
+
+
+def test_users_share_an_entry_but_not_their_permissions(tmp_path):
+    writes = [("ada", b"a/2"), ("ada", b"b/1"), ("all", b"b/2"), ("nobody", b"a/3"), ("ada", b"w/1")]
+
+    async def run():
+        with closing(Member(tmp_path)) as member:
+            logins = {name: await member.log_in(name) for name, _ in writes}
+            answers, entries = await member.entries_for(
+                member.call(update(key, or_get=True), logins[name]) for name, key in writes
+            )
+            denied = "PERMISSION_DENIED"
+            assert [code for code, *_ in answers] == ["OK", denied, "OK", denied, denied]
+            assert [key for _, key in writes if member.store.get_nowait(key)] == [b"a/2", b"b/2"]
+            assert entries == {"WRITES": 1}
+
+    run_virtually(run())

@@ -270,6 +270,26 @@ async def test_a_txn_that_asks_for_more_goes_alone(txns: Txns) -> None:
     assert sorted(txns.kinds) == [CommandKind.TXN, CommandKind.TXN, CommandKind.TXNS]
 
 
+@pytest.mark.parametrize(
+    ("write", "expected"),
+    [
+        (PutRequest(key=b"a"), True),
+        (PutRequest(), None),
+        (PutRequest(key=b"reserved"), None),
+        (create(b"a", RequestOp(request_delete_range={"key": b"b"})), True),
+        (create(b"a", RequestOp(request_delete_range={"key": b"reserved"})), None),
+        (create(b"a", *create(b"a").success), None),
+        (create(b"a", *create(b"b").success, *create(b"c").success), None),
+        (TxnRequest(compare=create(b"a").compare), None),
+    ],
+    ids=["put", "no key", "reserved", "txn", "reserved in txn", "key twice", "too long", "read-only"],
+)
+def test_only_valid_writes_may_join_a_batch(applied_by: None, write: Any, expected: bool | None) -> None:
+    kind, data = CommandKind(command_of(write)[0]), write.SerializeToString()
+    assert txn.check_small_write(kind, data, 2, b"r") is expected
+    assert txn.check_small_write(kind, data + b"\xff", 2, b"r") is None
+
+
 async def test_an_unmet_policy_names_the_revision_of_each_txn(txns: Txns) -> None:
     txns.replica.ack_outcome = PolicyUnmet(None, 0, acked=0, needed=1, state=AckState.SYNC)
     txns.replica.meets_policy_late = True
