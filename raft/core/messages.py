@@ -132,9 +132,9 @@ class HeartbeatReply(_Message):
 
 @message
 class RecoveryGoal(_Message):
-    """Tells a recovering member, in its run `run_id`, when it has recovered: once everything through `index`
-    is committed and durable there, it has everything that it ever acknowledged. The leader ignores its
-    earlier acknowledgements.
+    """Tells a recovering member, in its run `run_id`, when it has recovered: once the sender has committed
+    `index` in this term, and the member has the log up to there (recovery.py). The leader ignores its earlier
+    acknowledgements.
 
     With run id 0 it goes to a member that has acknowledged everything through `index`, but has less and does
     not know it: its disk was set back. Members that run release c576c7b ignore it.

@@ -352,6 +352,8 @@ class Raft:
                         f"two leaders in term {self.term}: {self.leader:x} and {message.sender:x}"
                     )
                 self.election_timer.put_off()
+                if self.recovery.run:
+                    self.recovery.note_commit(message.commit_index)
                 if isinstance(message, AppendEntries):
                     self._step_append(message)
                 else:
@@ -439,6 +441,7 @@ class Raft:
             self.term = term
             # Only here: a step down within a term keeps the vote (trap 12, Hazelcast PR 16643).
             self.voted_for = NO_NODE
+            self.recovery.enter_term()
 
     def become_follower(self, term: Term, leader: NodeId) -> None:
         """Follow `leader` in `term`; nobody yet if it is NO_NODE."""
@@ -1396,10 +1399,6 @@ class Raft:
     def _take_append(self) -> StorageAppend | None:
         log = self.log
         ends_recovery = self.recovery.run > 0 and self.recovery.may_end(self.log)
-        if ends_recovery and self.voted_for == NO_NODE:
-            # A member that was set back may have forgotten its vote in this term. One for the leader does no
-            # harm.
-            self.voted_for = self.leader
         vote_changed = self._last_hard_state[:2] != (self.term, self.voted_for)
         snapshot, self._snapshot = self._snapshot, None
         writes = log.in_progress <= log.last_index or vote_changed or snapshot is not None or ends_recovery

@@ -1,34 +1,44 @@
-"""What a member that lost durable data may promise, and when it has everything back.
+"""What a member that lost durable data may promise, and when it has recovered.
 
     normal --the log's end is found lost--> recovering --goal reached--> ending --durable--> normal
       '--another member knows that this one had more (set_back)--^
 
-While recovering, a member takes entries and snapshots as usual, and promises nothing: it grants no vote and
-no pre-vote, does not campaign, and its acknowledgements count for no commit, no read and no check-quorum. It
-stays a voter, so the others need a majority without it. Term and vote are not lost (the high-water mark is
-exact for those), so it cannot vote twice. (A member that was set back may have forgotten its vote: see
-`Raft._take_append`.)
+A member X that lost the end of its log has forgotten entries that it acknowledged. If its disk was rolled
+back to an older copy, it may also have forgotten terms, votes and configurations. So it cannot tell the
+current leader from a deposed one.
 
-The danger is this scenario. X acknowledged entries 91 to 100 to leader L of this very term, lost them, and
-says nothing. L commits 100 by X's word and dies. Z, which has 80, is elected by X: what was acknowledged to a
-client is gone. An entry of the leader's own term that is committed and durable at X is no proof of recovery
-either, since 90 may be one. So the leader has to take part:
+The rules
+---------
+1. While recovering, X takes entries and snapshots as usual, and promises nothing. It does not vote or
+   campaign, and its replies count for no commit, read or quorum check. It stays a voter, so the others need a
+   majority without it.
+2. Every reply of X carries the id of its run. At the first one, a leader forgets what X had, and appends a
+   new entry, the *goal*. It sends the goal's index and the run id in a RecoveryGoal, after each heartbeat.
+3. X has recovered when *that leader, in that term,* reports the goal as committed, and the log through the
+   goal is committed and durable at X. The index alone proves nothing: a deposed leader sets a goal just after
+   its own short log, and its successor has committed another entry there.
+4. X notes durably that it has recovered, and then replies without the run id. The leader counts X again when
+   such a reply acknowledges the goal, which a late reply from before the loss cannot do.
 
-* Every answer of X carries the id of its run. At the first one the leader forgets what X had, and sets a
-  goal, the index after the end of its log: no entry that X acknowledged, to this leader or to an earlier one,
-  and that can still be committed, stands there or later. The leader fills it with an empty entry of its term,
-  since there may be no other for days.
-* It sends X the goal in a RecoveryGoal, again at each answer to a heartbeat. With the run id, X does not take
-  a goal that an earlier run was given for its own.
-* X has recovered when everything through the goal is committed and durable here. It then has all that it ever
-  acknowledged and that was committed, or may be: in leaders' logs that is before the goal (Leader
-  Completeness; no leader was elected by X meanwhile). First it notes durably that it has recovered, then it
-  answers without the run id.
-* The leader counts X again when such an answer acknowledges the goal. A late one from before the loss cannot.
+Why that is safe
+----------------
+Until X has recovered, the others run ordinary Raft in which X has crashed, so the paper's properties hold.
+The run id proves that the goal was created after the loss. Let T be the term in which it was committed.
 
-A leader that is elected later begins from nothing, and sets a goal of its own. X may have recovered by the
-former leader's: then it votes, and goes on telling this leader its run id until it has reached its goal too.
-A single voter must not be started at all: nobody could give it what it lost (ADR 0014).
+* Entries. Whatever follows the goal in a log was created after it. So each entry that X acknowledged before
+  the loss, and that is ever committed, precedes the goal, and X has it again. An older entry of term T would
+  not do as a goal: X may have acknowledged later ones.
+* Terms. Every leader of a term after T has the goal when it is elected (Leader Completeness). So there was no
+  such leader before the loss, and X has forgotten no promise to one.
+* Votes. X may have voted in a term after T, and may now vote in it again. But the first candidate campaigned
+  without the goal, so it can never win that term. In T itself, X refuses every candidate, since none has an
+  entry of T.
+* Configurations. X makes no decision by its old configuration: the leader's decides whether the goal is
+  committed. Configurations are entries, so X has every committed one again before it votes.
+
+All this assumes that X learns of the loss before it promises anything. ADR 0019 says when it does not. A
+single voter must not be started at all: nobody could give it what it lost (ADR 0014). `tests/explorer` checks
+the rules on this code.
 
 Source: the fault model of Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST
 2018).
@@ -46,7 +56,7 @@ _RUN_MAX = (1 << 64) - 1
 class Recovery:
     """The part of the member that lost data. The leader's part is in leader.py."""
 
-    __slots__ = ("_goal_index", "_last_run", "_owed", "is_ending", "run")
+    __slots__ = ("_goal_index", "_last_run", "_leader_commit", "_owed", "is_ending", "run")
 
     def __init__(self, run: int) -> None:
         self.run = run
@@ -54,7 +64,9 @@ class Recovery:
         self._last_run = 0
         """Under which run id it was set back last."""
         self._goal_index: LogIndex = 0
-        """Once everything up to here is committed and durable, it has recovered."""
+        """The goal that the leader of this term has set; 0 if it has set none."""
+        self._leader_commit: LogIndex = 0
+        """The highest commit index that the leader of this term has reported."""
         self._owed: RecoveryGoal | None = None
         """The goal of a leader that has heard of the loss, and not yet of its end."""
         self.is_ending = False
@@ -68,8 +80,16 @@ class Recovery:
         self._owed = None
         self.is_ending = False
 
+    def enter_term(self) -> None:
+        """Forget what the previous term's leader has said. The next one sets a goal of its own."""
+        self._goal_index = self._leader_commit = 0
+
+    def note_commit(self, index: LogIndex) -> None:
+        """The leader of this term reports that its log is committed through `index`."""
+        self._leader_commit = max(self._leader_commit, index)
+
     def take_goal(self, goal: RecoveryGoal) -> None:
-        """The leader has set a goal for the run that `goal` names."""
+        """The leader of this term has set a goal for the run that `goal` names."""
         if goal.run_id == self.run:
             self._goal_index = goal.index
         elif not self.run:
@@ -91,9 +111,9 @@ class Recovery:
             self._goal_index > 0
             and not self.is_ending
             and not log.is_restoring
-            and self._goal_index <= min(log.commit_index, log.stable_index)
+            and self._goal_index <= min(self._leader_commit, log.commit_index, log.stable_index)
         )
 
     def end(self) -> None:
         """It is durable that this member has recovered."""
-        self.run = self._goal_index = 0
+        self.run = self._goal_index = self._leader_commit = 0

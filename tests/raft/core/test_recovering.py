@@ -441,26 +441,52 @@ def test_a_leader_notices_that_a_member_has_less_than_it_acknowledged():
     assert victim.disk.list == group[1].disk.list
 
 
-def test_a_recovered_member_has_voted_for_its_leader():
-    """It may have forgotten its vote in this term."""
+def test_a_recovered_member_gives_no_second_vote_in_its_term():
+    """It may have forgotten its vote, and then its leader too."""
     group = Group(3)
     group.campaign(1, without(3))
     group[3].core.set_back()
     group.tick(3)
-    assert not group[3].core.is_recovering and group[3].hard_state.voted_for == 1
+    group[3].restart()
+    assert not group[3].core.is_recovering
+    assert group[3].step(RequestVote(2, 3, 1, 0, 0)) == [RequestVoteReply(3, 2, 1, False)]
+
+
+def test_a_deposed_leaders_goal_is_not_reached_by_its_successors_entries():
+    """The member has forgotten term 2, in which it may have acknowledged much more."""
+    node = recovering(1, 1, commit=2)
+    run_id = node.core.run_id
+    node.step(heartbeat(2, 1, 1), RecoveryGoal(2, 1, 1, run_id, 3))
+    node.step(append(3, 1, 2, (2, 1), 2, commit=4))
+    assert node.core.commit_index == 3 and node.core.is_recovering
+    node.step(RecoveryGoal(3, 1, 2, run_id, 5), append(3, 1, 2, (3, 2), 2, 2, commit=5))
+    assert not node.core.is_recovering
+
+
+@pytest.mark.parametrize("snapshot_term", [1, 2, 3])
+def test_a_deposed_leaders_goal_is_not_reached_by_another_members_snapshot(snapshot_term):
+    """A later leader has committed the snapshot's last entry, which may be of any term (Figure 8)."""
+    node = recovering(1, 1, commit=2)
+    node.step(heartbeat(2, 1, 2), RecoveryGoal(2, 1, 2, node.core.run_id, 4))
+    assert node.offer(SnapshotMeta(4, snapshot_term, voters(1, 2, 3)))
+    node.settle()
+    assert node.core.applied_index == 4 and node.core.is_recovering
 
 
 def test_a_recovered_member_tells_its_run_until_it_reaches_a_new_leaders_goal() -> None:
-    """Seed 130: its acknowledgements could not be distinguished from those before the loss. The leader
-    ignored them until its window was full, and then sent nothing more."""
+    """Otherwise its acknowledgements could not be distinguished from those before the loss. The leader would
+    ignore them until its window was full, and then send nothing more."""
     node = Node(1, voters(1, 2, 3), MemoryLog(terms_log(1, 1)), HardState(1, 0, 2), recovering=True)
     run_id = node.core.run_id
     node.step(heartbeat(2, 1, 1), RecoveryGoal(2, 1, 1, run_id, 3))
-    node.step(append(3, 1, 2, (2, 1), 2, commit=3))
+    node.step(append(2, 1, 1, (2, 1), 1))
+    node.core.step(append(2, 1, 1, (3, 1), commit=3))
+    assert node.take_ready().append.ends_recovery
+    # Before that is durable, the leader of term 2 hears that it is recovering, and sets a goal of its own.
+    assert the(HeartbeatReply, node.step(heartbeat(3, 1, 2))).recovering == run_id
     assert not node.core.is_recovering
-    # The leader of term 2 has heard that it is recovering, and has set a goal of its own.
     node.step(RecoveryGoal(3, 1, 2, run_id, 6))
-    reply = the(AppendEntriesReply, node.step(append(3, 1, 2, (3, 2), 2, 2)))
+    reply = the(AppendEntriesReply, node.step(append(3, 1, 2, (3, 1), 2, 2)))
     assert (reply.match_index, reply.recovering) == (5, run_id)
     node.step(append(3, 1, 2, (5, 2), 2))
     reply = the(AppendEntriesReply, node.step(append(3, 1, 2, (6, 2))))
