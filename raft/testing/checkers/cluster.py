@@ -55,6 +55,7 @@ from raft.testing.checkers.invariants import (
     promises_survive_loss,
     recovering_grants_nothing,
     recovering_is_remembered,
+    recovery_is_complete,
     restore_goes_forward,
     snapshot_has_its_configuration,
     snapshot_is_committed,
@@ -122,7 +123,7 @@ class NodeRecord:
     """Whether the end of its log was lost since its last start. The next one will find out."""
     promised: list[Entry] = field(default_factory=list)
     """What was durable before the loss. Until the node has recovered, it counts as one that has these entries
-    and no others."""
+    and no others. From then on it must have those of them that are committed."""
     promised_match: LogIndex = 0
     """The index up to which `promised` equals the committed log."""
     believed: tuple[object, ...] = (None, None, None)
@@ -384,8 +385,9 @@ class Cluster:
                 self._run(stored_term_never_falls, record, append.hard_state)
                 record.hard_state = append.hard_state
             if append.ends_recovery:
+                if record.has_older_disk:
+                    self._void_forgotten_votes(record)
                 record.is_recovering = record.has_older_disk = False
-                record.promised = []
                 self.members_recovered += 1
             if append.snapshot is not None:
                 record.durable = self.with_snapshot(record.durable, append.snapshot)
@@ -462,6 +464,14 @@ class Cluster:
         self._run(one_vote_a_term, self, voter, term, candidate)
         self.votes.setdefault((voter, term), candidate)
 
+    def _void_forgotten_votes(self, record: NodeRecord) -> None:
+        """A node has recovered from an older disk. Its votes in later terms went to candidates that can no
+        longer win (raft/core/recovery.py), so it may vote again. `votes_only_from_voters` fails if one of
+        them wins by such a vote after all."""
+        for voter, term in list(self.votes):
+            if voter == record.node_id and term > record.hard_state.term:
+                del self.votes[voter, term]
+
     def _remember_entries(self, record: NodeRecord, first: LogIndex) -> None:
         log = record.log
         for index in range(first, len(log)):
@@ -534,8 +544,10 @@ class Cluster:
 
     def _extend_durable_match(self, record: NodeRecord) -> None:
         record.durable_match = self._match(record.durable, record.durable_match)
-        if record.is_recovering:
+        if record.promised:
             record.promised_match = self._match(record.promised, record.promised_match)
+            if not record.is_recovering:
+                self._run(recovery_is_complete, self, record)
 
     def _match(self, durable: list[Entry], match: LogIndex) -> LogIndex:
         committed = self.committed

@@ -475,6 +475,17 @@ def recovering_grants_nothing(record: NodeRecord, reply: RequestVoteReply) -> No
         )
 
 
+def recovery_is_complete(cluster: Cluster, record: NodeRecord) -> None:
+    """A node that has recovered has every committed entry that it had before the loss, also one that is
+    committed only later: a leader may have counted its acknowledgement (5.4.1)."""
+    if record.durable_match < record.promised_match:
+        raise Violation(
+            "recovery_is_complete",
+            f"node {record.node_id} has recovered with the committed log through {record.durable_match};"
+            f" before the loss it had {cluster.committed[record.promised_match][:2]}",
+        )
+
+
 def dropped_is_committed(
     cluster: Cluster, record: NodeRecord, first_index: LogIndex, previous_term: Term
 ) -> None:
@@ -583,6 +594,7 @@ INVARIANTS = (
     promises_survive_loss,
     recovering_is_remembered,
     recovering_grants_nothing,
+    recovery_is_complete,
     dropped_is_committed,
     dropped_is_flushed,
     flushed_state_survives,

@@ -206,6 +206,9 @@ CORE_BUGS = {
             direct=frozenset({"recovering_grants_nothing"}),
             conditions=lost_data.disks_lose_much,
         ),
+        CoreBug(
+            "recovers-by-any-commit", lost_data.RecoversByAnyCommit, conditions=lost_data.disks_lose_much
+        ),
         CoreBug("counts-the-recovering", lost_data.CountsTheRecovering, conditions=lost_data.disks_lose_much),
         CoreBug("keeps-the-old-match", lost_data.KeepsTheOldMatch, conditions=lost_data.disks_lose_much),
         CoreBug(

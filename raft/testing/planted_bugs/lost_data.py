@@ -6,7 +6,7 @@ from dataclasses import replace
 from random import Random
 
 from raft.core.leader import Leadership
-from raft.core.messages import PreVote, RequestVote
+from raft.core.messages import AppendEntries, PreVote, RecoveryGoal, RequestVote
 from raft.core.progress import Progress
 from raft.core.raft import Raft
 from raft.core.types import LogIndex
@@ -21,6 +21,16 @@ class VotesWhileRecovering(Raft):
         run, self.recovery.run = self.recovery.run, 0
         super()._step_vote_request(message)
         self.recovery.run = run
+
+
+class RecoversByAnyCommit(Raft):
+    """Has recovered once any entry of its leader's term is committed here, though it acknowledged more."""
+
+    def _step_append(self, message: AppendEntries) -> None:
+        super()._step_append(message)
+        if self.is_recovering and self.term_at(self.commit_index) == self.term:
+            goal = RecoveryGoal(self.leader, self.node_id, self.term, self.recovery.run, self.commit_index)
+            self.recovery.take_goal(goal)
 
 
 class _CountsEverybody(Leadership):

@@ -183,6 +183,15 @@ def recovering_is_remembered() -> None:
     cluster.recovered(1, HardState(1), log_of(1))
 
 
+def recovery_is_complete() -> None:
+    cluster = cluster_with(1, 1, on=(1, 2))
+    follow(cluster, 1, 1, commit_index=2)
+    cluster.data_lost(2)
+    cluster.recovered(2, HardState(1), [], lost_batch=2)
+    done = StorageAppendDone(1, 0, 0, ends_recovery=True)
+    cluster.append_durable(2, [StorageAppend((), None, True, (), done, ends_recovery=True)])
+
+
 def recovering_grants_nothing() -> None:
     cluster = cluster_with(1, 1)
     cluster.data_lost(3)
@@ -297,6 +306,7 @@ BREAKERS: dict[str, Callable[[], None]] = {
         promises_survive_loss,
         recovering_is_remembered,
         recovering_grants_nothing,
+        recovery_is_complete,
         applied_in_order_once,
         dropped_is_committed,
         dropped_is_flushed,
