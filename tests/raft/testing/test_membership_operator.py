@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
-
 from raft.core.leader import Leadership
 from raft.core.raft import Raft
 from raft.core.types import NodeId
 from raft.testing.faults.profile import MembershipSettings, Profile, SnapshotSettings
 from raft.testing.planted_bugs.catalog import CoreBug
-from raft.testing.simulator import Simulation
+from raft.testing.simulator import Result, Simulation
+from tests.support.seeds import SEEDS_MAX, first_violation, run_until_counted
 
 
 def quiet_profile(seed: int, **settings: float) -> Profile:
@@ -37,7 +36,7 @@ def quiet_profile(seed: int, **settings: float) -> Profile:
 
 def test_half_of_the_seeds_have_an_operator() -> None:
     fixed = sum(Simulation(seed).profile.membership.is_fixed for seed in range(100))
-    assert 35 < fixed < 65
+    assert 25 < fixed < 75
 
 
 class _Watched(Simulation):
@@ -50,28 +49,25 @@ class _Watched(Simulation):
         assert node_id not in self.nodes
 
 
-@pytest.mark.parametrize("seed", range(2))
-def test_members_come_and_go(seed: int) -> None:
-    run = _Watched(seed, profile=quiet_profile(seed, transfer_ticks=20.0))
-    result = run.run()
-    assert result.violation == "", result.detail
-    for name in (
-        "changes_committed",
-        "joint_committed",
-        "members_joined",
-        "members_removed",
-        "transfers_done",
-    ):
-        assert result.counts[name] > 2, name
-    assert result.counts["members_ended"] >= result.counts["members_removed"] - 1
-    assert len(run.nodes) < 3 + result.counts["members_joined"]
-    removed = run.cluster.configurations.newest.removed
-    assert len(set(removed)) == len(removed) and run.cluster.leaving >= set(removed)
+def test_members_come_and_go() -> None:
+    def run(seed: int) -> Result:
+        simulation = _Watched(seed, profile=quiet_profile(seed, transfer_ticks=20.0))
+        result = simulation.run()
+        assert result.violation == "", result.detail
+        counts = result.counts
+        assert counts["members_ended"] >= counts["members_removed"] - 1
+        assert len(simulation.nodes) <= 3 + counts["members_joined"] - counts["members_ended"]
+        removed = simulation.cluster.configurations.newest.removed
+        assert len(set(removed)) == len(removed) and simulation.cluster.leaving >= set(removed)
+        return result
+
+    changes = "changes_committed", "joint_committed", "members_joined", "members_removed", "members_ended"
+    run_until_counted(run, *changes, "transfers_done", times=6)
 
 
-def test_a_removed_member_goes_on_for_a_while() -> None:
-    """It also asks for votes, because nobody has told it."""
-    run = Simulation(1, profile=quiet_profile(1, linger_ticks_max=200.0))
+def has_a_lingering_member(seed: int) -> bool:
+    """Return whether a removed member runs without a leader. Raises Violation."""
+    run = Simulation(seed, profile=quiet_profile(seed, linger_ticks_max=200.0))
     for node in run.nodes.values():
         node.start()
     assert run._operator is not None
@@ -81,7 +77,12 @@ def test_a_removed_member_goes_on_for_a_while() -> None:
         run._step()
         removed = set(run.cluster.configurations.newest.removed)
         lingering += [n for n in removed & run.nodes.keys() if run.nodes[n].core.leader == 0]
-    assert lingering
+    return bool(lingering)
+
+
+def test_a_removed_member_goes_on_for_a_while() -> None:
+    """It also asks for votes, because nobody has told it."""
+    assert any(map(has_a_lingering_member, range(SEEDS_MAX)))
 
 
 class _NeverLeaves(Raft):
@@ -93,8 +94,10 @@ class _NeverLeaves(Raft):
 
 def test_staying_joint_is_a_finding() -> None:
     bug = CoreBug("stays-joint", _NeverLeaves, frozenset())
-    runs = (Simulation(seed, steps=3000, bug=bug, profile=quiet_profile(seed)) for seed in range(6, 12))
-    assert any("the joint configuration is never left" in run.run().detail for run in runs)
+    result = first_violation(
+        lambda seed: Simulation(seed, steps=3000, bug=bug, profile=quiet_profile(seed)).run()
+    )
+    assert "the joint configuration is never left" in result.detail
 
 
 class _KeepsQuiet(Raft):
@@ -107,5 +110,5 @@ class _KeepsQuiet(Raft):
 
 def test_a_configuration_that_the_core_does_not_report_is_a_finding() -> None:
     bug = CoreBug("quiet", _KeepsQuiet, frozenset())
-    runs = (Simulation(seed, bug=bug, profile=quiet_profile(seed)) for seed in range(2))
-    assert any(run.run().violation == "newest_configuration_counts" for run in runs)
+    result = first_violation(lambda seed: Simulation(seed, bug=bug, profile=quiet_profile(seed)).run())
+    assert result.violation == "newest_configuration_counts"

@@ -3,35 +3,28 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
-from raft.testing.faults.profile import Profile
-from raft.testing.runtime_simulator import RuntimeSimulation, runtime_profile
-from raft.testing.simulator import Simulation
-
-SEED = 0
-"""This seed has refusals, and elections because of them."""
+from raft.testing.runtime_simulator import run_runtime_seed
+from raft.testing.simulator import Simulation, run_seed
+from tests.support.seeds import safe_runs
 
 
 def test_refusals_replace_leaders_that_are_gone_and_some_that_are_not() -> None:
-    result = Simulation(SEED, steps=3000).run()
-    assert result.violation == ""
-    counts = result.counts
-    assert counts["refusals_told"] > counts["refusals_wrong"] > 0
-    assert counts["leaders_doubted"] > counts["failovers_by_refusal"] > 0
+    assert any(
+        run.counts["refusals_told"] > run.counts["refusals_wrong"] > 0
+        and run.counts["leaders_doubted"] > run.counts["failovers_by_refusal"] > 0
+        for run in safe_runs(partial(run_seed, steps=3000))
+    )
 
 
 def test_transports_tell_real_nodes_of_refusals() -> None:
-    result = RuntimeSimulation(SEED, steps=2000, profile=runtime_profile(SEED)).run()
-    assert result.violation == ""
-    counts = result.counts
-    assert counts["refusals_told"] > counts["leaders_doubted"] > 0
-
-
-def without(profile: Profile) -> Profile:
-    return replace(profile, refusals=False)
+    runs = safe_runs(partial(run_runtime_seed, steps=2000))
+    assert any(run.counts["refusals_told"] > run.counts["leaders_doubted"] > 0 for run in runs)
 
 
 def test_refusals_can_be_left_out() -> None:
-    run = Simulation(SEED, without=("refusals",), steps=1000)
-    assert run.profile == without(Simulation(SEED).profile)
+    seed = next(run.seed for run in safe_runs(partial(run_seed, steps=1000)) if run.counts["refusals_told"])
+    run = Simulation(seed, without=("refusals",), steps=1000)
+    assert run.profile == replace(Simulation(seed).profile, refusals=False)
     assert run.run().counts["refusals_told"] == 0

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
+from functools import partial
 from random import Random
 
 from raft.core.errors import InvariantViolation
@@ -10,38 +12,35 @@ from raft.core.types import LogIndex
 from raft.runtime import node, shared_rounds
 from raft.runtime.driver import Driver
 from raft.runtime.node import Node
-from raft.testing.faults.profile import grows_from_one
+from raft.testing.faults.profile import Profile, grows_from_one
 from raft.testing.planted_bugs.runtime import disks_are_old
 from raft.testing.runtime_simulator import RuntimeSimulation, run_runtime_seed, runtime_profile
+from raft.testing.simulator import Result
 from raft.testing.world.event_loop import TICK_S
+from tests.support.seeds import run_until_counted, safe_runs
 
 STEPS = 2000
 
-GROWING_SEEDS = (6, 26)
-"""Seeds in which an older copy leads alone, and so does an empty disk."""
+
+def run_under(conditions: Callable[[Profile, Random], Profile], seed: int) -> Result:
+    return RuntimeSimulation(seed, steps=STEPS, profile=conditions(runtime_profile(seed), Random(seed))).run()
 
 
 def test_members_return_with_older_and_empty_disks() -> None:
     """Some of them also start late."""
-    counts: Counter[str] = Counter()
-    for seed in (2, 3):
-        profile = disks_are_old(runtime_profile(seed), Random(seed))
-        result = RuntimeSimulation(seed, steps=STEPS, profile=profile).run()
-        assert not result.violation, f"seed {seed}: {result.violation}: {result.detail}"
-        counts += result.counts
-    assert counts["disks_set_back"] and counts["disks_emptied"] and counts["late_starts"]
+    run_until_counted(partial(run_under, disks_are_old), "disks_set_back", "disks_emptied", "late_starts")
 
 
 def test_the_first_member_of_a_grown_cluster_may_found_it_anew() -> None:
     """It has an empty disk, or a copy from when it was alone, and stops when it meets the others."""
-    counts: Counter[str] = Counter()
-    for seed in GROWING_SEEDS:
-        profile = grows_from_one(runtime_profile(seed), Random(seed))
-        result = RuntimeSimulation(seed, steps=STEPS, profile=profile).run()
-        assert not result.violation, f"seed {seed}: {result.violation}: {result.detail}"
-        counts += result.counts
-    assert counts["disks_set_back"] and counts["disks_emptied"] and counts["members_recovered"]
-    assert counts["answers_of_a_second_history"] and counts["second_histories_ended"]
+    run_until_counted(
+        partial(run_under, grows_from_one),
+        "disks_set_back",
+        "disks_emptied",
+        "members_recovered",
+        "answers_of_a_second_history",
+        "second_histories_ended",
+    )
 
 
 class _PatientNode(Node):
@@ -61,10 +60,8 @@ def test_commands_that_wait_for_each_other_survive_all_faults(monkeypatch) -> No
         return begin(rounds)
 
     monkeypatch.setattr(shared_rounds.SharedRounds, "begin", counted)
-    for seed in (2, 3):
-        result = run_runtime_seed(seed, steps=STEPS, node_class=_PatientNode)
-        assert not result.violation, f"seed {seed}: {result.violation}: {result.detail}"
-    assert sizes[1] and sizes[2]
+    runs = safe_runs(partial(run_runtime_seed, steps=STEPS, node_class=_PatientNode))
+    assert any(sizes[1] and sizes[2] for _ in runs)
 
 
 class _Stumbles(Driver):

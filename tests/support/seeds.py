@@ -1,0 +1,47 @@
+"""Searches through seeds, for tests that need a certain situation in a simulated cluster.
+
+Any change to the protocol or the simulator changes what each seed does. So a test never names the seed in
+which its situation occurs: it tries one after the other.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from raft.testing import Result
+
+SEEDS_MAX = 1000
+"""A search stops at its first hit, so a generous limit costs nothing. What occurs in one seed of a hundred is
+missed in one search of 23,000."""
+
+
+def safe_runs(run: Callable[[int], Result]) -> Iterator[Result]:
+    """Yield the result of each seed. A violation in any of them fails the test."""
+    for seed in range(SEEDS_MAX):
+        result = run(seed)
+        assert not result.violation, f"seed {seed}: {result.violation}: {result.detail}"
+        yield result
+
+
+def run_until_counted(run: Callable[[int], Result], *names: str, times: int = 1) -> Counter[str]:
+    """Run seeds until each named counter adds up to `times`, and return the totals of all counters. A
+    violation in any seed fails the test."""
+    counts: Counter[str] = Counter()
+    for result in safe_runs(run):
+        counts += result.counts
+        missing = [name for name in names if counts[name] < times]
+        if not missing:
+            return counts
+    pytest.fail(f"too few in {SEEDS_MAX} seeds: {', '.join(missing)}")
+
+
+def first_violation(run: Callable[[int], Result]) -> Result:
+    """Return the result of the first seed with a violation. The test fails if there is none."""
+    for seed in range(SEEDS_MAX):
+        result = run(seed)
+        if result.violation:
+            return result
+    pytest.fail(f"no violation in {SEEDS_MAX} seeds")
