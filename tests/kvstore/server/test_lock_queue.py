@@ -14,15 +14,18 @@ from kvstore import ApiContext, Store
 from kvstore.commands import CommandKind
 from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest
 from kvstore.server.lock_queue import Candidate, Candidates, prefix_of
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalReplica, command_of
+from tests.support.seeds import SEEDS_MAX
+from tests.support.virtual_loop import run_virtually
 
 NAME = b"lock"
 CLIENTS = 6
 ROUNDS = 5
 PATIENCE_S = 60.0
+"""In virtual time, which passes only while every client waits."""
 
 
 class Run:
@@ -72,9 +75,9 @@ class Run:
             await self.end_lease(lease_id)
             await self.pause()
 
-    async def go(self, patience_s: float) -> None:
+    async def go(self) -> None:
         clients = [asyncio.create_task(self.be_client(number)) for number in range(CLIENTS)]
-        done, waiting = await asyncio.wait(clients, timeout=patience_s)
+        done, waiting = await asyncio.wait(clients, timeout=PATIENCE_S)
         for client in waiting:
             client.cancel()
         await asyncio.gather(*done)
@@ -92,17 +95,17 @@ class Run:
             assert found.items[0][0] == candidate.key, "two have the lock"
 
 
-async def simulate(path: Path, seed: int, patience_s: float = PATIENCE_S) -> None:
+def simulate(path: Path, seed: int) -> None:
     store = Store(str(path))
     try:
-        await Run(store, seed).go(patience_s)
+        run_virtually(Run(store, seed).go())
     finally:
         store.close()
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_one_at_a_time_and_everybody_in_the_end(tmp_path: Path, seed: int) -> None:
-    await simulate(tmp_path, seed)
+def test_one_at_a_time_and_everybody_in_the_end(tmp_path: Path, seed: int) -> None:
+    simulate(tmp_path, seed)
 
 
 @pytest.fixture
@@ -154,6 +157,31 @@ async def test_who_goes_away_while_it_joins_is_no_candidate(
     assert (await run.candidates.first(NAME))[0] is None and joining.cancelled()
 
 
+@pytest.mark.parametrize("rejoins", [False, True])
+async def test_a_waiter_whose_key_vanishes_during_the_ack_wait_does_not_win(
+    run: Run, monkeypatch: pytest.MonkeyPatch, rejoins: bool
+) -> None:
+    """If it rejoins, its key exists again, but at the end of the queue."""
+    candidates, change = run.candidates, run.candidates.change
+    holder = await candidates.join(NAME, 1, b"", LocalCall())
+    waiter = await candidates.join(NAME, 2, b"", LocalCall())
+    await run.do(DeleteRangeRequest(key=holder.key))
+    monkeypatch.setattr(LocalReplica, "ack_wait_s", 1.0)
+
+    async def lose_the_key_meanwhile(txn: TxnRequest, call: LocalCall) -> object:
+        response = await change(txn, call)
+        await run.do(DeleteRangeRequest(key=waiter.key))
+        await candidates.join(NAME, 1, b"", LocalCall())
+        if rejoins:
+            await candidates.join(NAME, 2, b"", LocalCall())
+        return response
+
+    monkeypatch.setattr(candidates, "change", lose_the_key_meanwhile)
+    with pytest.raises(ApiError, match="session is expired"):
+        await candidates.wait_for_turn(NAME, waiter, LocalCall())
+    await all_have_left(run)
+
+
 async def only_oneself(
     self: Candidates, name: bytes, request: RangeRequest, original: Any = Candidates._range
 ) -> Any:
@@ -178,12 +206,12 @@ PLANTS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("found", PLANTS)
-async def test_planted_bugs_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, found: str) -> None:
+def test_planted_bugs_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, found: str) -> None:
     for name, planted in PLANTS[found].items():
         monkeypatch.setattr(Candidates, name, planted)
     with pytest.raises(AssertionError, match=found):
-        for seed in range(20):
-            await simulate(tmp_path / str(seed), seed, patience_s=0.5)
+        for seed in range(SEEDS_MAX):
+            simulate(tmp_path / str(seed), seed)
 
 
 @pytest.mark.parametrize("order", [1, -1])

@@ -4,20 +4,74 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
 from unittest import mock
 
 import pytest
 
 from kvstore.client import Client, LeaseLost
-from raft import Node
-from raft.testing import Result
+from raft import AckPolicy, Node
 from tests.kvstore.simulation import world
+from tests.sites.cluster import Sites, now_s, run_sites
 from tests.soak.watch_and_lock_clients import TTLS_S, Worker, Writer
+from tests.support.seeds import run_until_counted
 
 NAME = b"locks/0"
+TTL_S = 60
 
-SEED = 952
-"""About one seed in twenty has the right outage. If nodes change their order of events, look for another."""
+
+async def outage(sites: Sites, seconds: float) -> None:
+    """Kill the leader, and keep the other two apart for this long. Return when one of them leads."""
+    sites.is_cut = True
+    await sites.kill("n1")
+    await asyncio.sleep(seconds)
+    sites.is_cut = False
+    await sites.ready()
+
+
+async def take_lock(client: Client) -> None:
+    async with client.lock(NAME, ttl_s=TTL_S):
+        pass
+
+
+async def holder_survives(sites: Sites) -> None:
+    async with sites.client() as holder, sites.client() as rival:
+        async with holder.lock(NAME, ttl_s=TTL_S):
+            await outage(sites, TTL_S / 20)
+            taking = asyncio.create_task(take_lock(rival))
+            await asyncio.wait([taking], timeout=TTL_S / 2)
+            assert not taking.done(), "two have the lock"
+        await taking
+
+
+async def holder_dies(sites: Sites) -> None:
+    async with sites.client() as holder, holder.lock(NAME, ttl_s=TTL_S) as lock:
+        lock.abandon()  # as if its process had been killed
+    await outage(sites, TTL_S + 1)
+    began_s = now_s()
+    async with sites.client() as rival:
+        await take_lock(rival)
+    assert now_s() - began_s < TTL_S / 4, "waited for a dead holder"
+
+
+@pytest.mark.parametrize("script", [holder_survives, holder_dies])
+def test_only_a_living_holder_keeps_its_lock(tmp_path: Path, script) -> None:
+    run_sites(tmp_path, AckPolicy(), script)
+
+
+@pytest.mark.parametrize(
+    ("script", "quiet_s", "found"),
+    [
+        (holder_survives, 1e9, "two have the lock"),
+        pytest.param(holder_dies, 0.0, "waited for a dead holder", marks=pytest.mark.slow),
+    ],
+)
+def test_a_leader_that_misjudges_the_outage_is_found(
+    tmp_path: Path, script, quiet_s: float, found: str
+) -> None:
+    with mock.patch.object(Node, "quiet_s", quiet_s), pytest.raises(AssertionError, match=found):
+        run_sites(tmp_path, AckPolicy(), script)
 
 
 class Candidate(Worker):
@@ -40,18 +94,9 @@ class Candidate(Worker):
                     lock.abandon()  # as if its process had been killed
 
 
-def run() -> Result:
-    """A run in which a leader may end the lock of a living holder."""
-    with mock.patch.object(world, "CLIENTS", (Writer, *[Candidate] * 4)):
-        return world.run_store_seed(SEED, steps=2000)
-
-
-def test_a_living_holder_has_no_company() -> None:
-    result = run()
-    assert not result.violation, result.detail
-
-
 @pytest.mark.slow
-def test_ending_its_lease_too_early_is_found() -> None:
-    with mock.patch.object(Node, "quiet_s", 1e9):
-        assert "has the lock, and" in run().detail
+def test_a_living_holder_has_no_company_under_random_faults() -> None:
+    with mock.patch.object(world, "CLIENTS", (Writer, *[Candidate] * 4)):
+        run_until_counted(
+            partial(world.run_store_seed, steps=2000), "crashes", "clients: locks taken", times=10
+        )
