@@ -17,18 +17,19 @@ from xdist.scheduler import LoadScopeScheduling
 if TYPE_CHECKING:
     from tests.support.servers import Process
 
-# No deadline, because a busy machine is not a bug. CI always uses the same examples, so runs can be
-# repeated. Developers' machines search for new ones, where the finder can examine them.
+# No deadline, because a busy machine is not a bug. Every run uses the same examples, so that it can be
+# repeated. Only `--hypothesis-profile explore` draws new ones.
 hypothesis.settings.register_profile(
     "quorumlog",
     max_examples=15,
     deadline=None,
-    derandomize=os.environ.get("CI") == "true",
+    derandomize=True,
     print_blob=True,
     suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("quorumlog")
 hypothesis.settings.register_profile("thorough", max_examples=200)  # for ./tests/run --all
+hypothesis.settings.register_profile("explore", max_examples=1000, derandomize=False)
 
 # Tests start hundreds of processes. Without bytecode, each would compile all modules again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from random import randrange
 
 import pytest
 
@@ -16,7 +15,7 @@ def test_members_agree_whatever_their_pace(tmp_path: Path, seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_members_agree_in_new_histories(tmp_path: Path) -> None:
-    first = randrange(10**9)
-    for seed in range(first, first + 60):
+def test_members_agree_in_many_histories(tmp_path: Path) -> None:
+    """`python -m tests.soak.differential` explores new seeds."""
+    for seed in range(100, 160):
         run_history(seed, tmp_path / str(seed))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 from pathlib import Path
-from random import randrange
 from typing import Any
 
 import pytest
@@ -74,9 +73,7 @@ async def test_a_short_storm(tmp_path: Path) -> None:
 
 
 async def test_members_under_faults_answer_like_an_undisturbed_etcd(tmp_path: Path) -> None:
-    seed = randrange(10**9)
-    print("seed", seed)
-    async with beside_etcd(tmp_path, seed) as run:
+    async with beside_etcd(tmp_path, seed=1) as run:
         await run.run(writes=600)
         assert run.reads and run.ends
 

@@ -1,0 +1,32 @@
+# Runs the slow tests too, so that they cannot fail unnoticed until the next release.
+name: all tests
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: all-tests-${{ github.ref }}
+
+jobs:
+  all-tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container: # as in tests.yml
+      image: python:3.11-bookworm
+      options: --privileged --init --shm-size 4g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the compatibility tests build earlier releases
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # With CI=true, a skipped test is a failure. Some need MySQL 8, Python 3.14 or a newer etcd, which this
+      # image lacks.
+      - run: CI=false ./tests/run --all
+        env:
+          PYTHON: python3.11
