@@ -7,6 +7,7 @@
     nodes.py       runs nodes on the archived data
     archives.py    packs and unpacks that data
     record.py      writes the surface and the archives of a new release
+    versions.py    raises the version after that
     data/VERSION/  what `record.py` wrote. Never edit it: a test that fails has found a breaking change
 
 The table of releases is in tests/support/releases.py. docs/internals/releasing.md says how to add one.

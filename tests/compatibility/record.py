@@ -1,7 +1,7 @@
 """Records the surface and the stored data of this checkout, as those of a release.
 
-Run it on the commit of the release. It writes tests/compatibility/data/VERSION, and prints the row for the
-table in tests/support/releases.py.
+Run it on the commit of the release. It writes tests/compatibility/data/VERSION, raises the version of both
+distributions, and prints the row for the table in tests/support/releases.py.
 """
 
 from __future__ import annotations
@@ -11,8 +11,7 @@ import asyncio
 import shutil
 import subprocess
 import tempfile
-import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from coordinator.storage import encoding
@@ -23,6 +22,7 @@ from tests.compatibility.nodes import fixed_ports
 from tests.compatibility.scenarios import SCENARIOS, Scenario
 from tests.compatibility.surface import PARTS
 from tests.compatibility.surface.facts import recorded
+from tests.compatibility.versions import PROJECTS, begin_next_version, version_of
 from tests.support import ROOT
 from tests.support.releases import RELEASES, Formats
 
@@ -52,17 +52,22 @@ async def record_data(data: Path, scenarios: Iterable[Scenario]) -> None:
             print(f"{archive.name}: {archive.stat().st_size} bytes", flush=True)
 
 
-def main() -> None:
+def current_commit() -> str:
+    return subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, text=True).strip()
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser("python -m tests.compatibility.record", description=__doc__)
-    parser.parse_args()
-    version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-    if version in (release.version for release in RELEASES):
-        parser.error(f"{version} is already released. Set the new version in pyproject.toml first")
-    commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, text=True).strip()
+    parser.parse_args(arguments)
+    version = version_of(ROOT / PROJECTS[0])
+    if version.is_prerelease or str(version) in (release.version for release in RELEASES):
+        parser.error(f"{version} is not a new release. Set the version in {' and '.join(PROJECTS)} first")
+    commit = current_commit()
     with tempfile.TemporaryDirectory() as directory:
         record_surface(Path(directory))
         asyncio.run(record_data(Path(directory), SCENARIOS))
-        shutil.copytree(directory, DATA / version, dirs_exist_ok=True)
+        shutil.copytree(directory, DATA / str(version), dirs_exist_ok=True)
+    print(f"The version is now {begin_next_version(ROOT, version)}.")
     print("Add this row to RELEASES in tests/support/releases.py:")
     print(f'    Release("{version}", "{commit}", {current_formats()}),')
 

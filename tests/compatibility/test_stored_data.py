@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -14,12 +15,15 @@ from tests.compatibility.archives import like
 from tests.compatibility.nodes import Nodes, quorumlog
 from tests.compatibility.scenarios import (
     BANK,
+    DEPOT,
     SCENARIOS,
+    SESSIONS,
     SHOP,
     STORE,
     TRANSACTIONS,
     USERS,
     Scenario,
+    sessions,
     store,
     transactions,
 )
@@ -115,7 +119,7 @@ async def test_transactions_end(release: Release, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("fixed_ports")
 @pytest.mark.parametrize("library", ["current", "released"])
-@pytest.mark.parametrize(("scenario", "release"), recordings(SHOP, BANK))
+@pytest.mark.parametrize(("scenario", "release"), recordings(SHOP, BANK, DEPOT))
 async def test_a_service_finishes_its_work(
     scenario: Scenario, release: Release, library: str, tmp_path: Path
 ) -> None:
@@ -144,3 +148,16 @@ async def test_users_keep_their_permissions(release: Release, tmp_path: Path) ->
             await nodes.ctl("--user", APP, "put", "other", "red")
         with pytest.raises(AssertionError, match="user name is empty"):
             await nodes.ctl("get", "app/colour")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("source", ["state", "log"])
+@pytest.mark.parametrize("release", SESSIONS.releases, ids=str)
+async def test_retries_get_their_stored_responses(release: Release, source: str, tmp_path: Path) -> None:
+    expected = SESSIONS.unpack(release, tmp_path)
+    if source == "log":
+        shutil.rmtree(tmp_path / "n1" / "state")
+    with Nodes(tmp_path) as nodes:
+        await nodes.serve()
+        assert like(await sessions.write(nodes, expected["birth"]), expected) == expected

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from packaging.version import Version
 
 from tests.support import ROOT
 
@@ -50,12 +51,13 @@ RELEASES = (
     Release("0.2.0", "c5f6273", Formats(log=3, store=3, transactions=1)),
     Release("0.3.0", "7a785aa", Formats(log=3, store=3, transactions=4)),
     Release("0.4.0", "9eb008a", Formats(log=3, store=4, transactions=5)),
+    Release("0.5.0", "d180ed4", Formats(log=3, store=4, transactions=6)),  # it reports 0.4.0
 )
 
 
 def since(version: str) -> tuple[Release, ...]:
-    """Return this release and all later ones."""
-    return RELEASES[[each.version for each in RELEASES].index(version) :]
+    """Return this release and all later ones; none if it is not recorded yet."""
+    return tuple(each for each in RELEASES if Version(each.version) >= Version(version))
 
 
 FIRST = RELEASES[0]

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.compatibility import DATA, archives
-from tests.compatibility.scenarios import services, store, transactions, users
+from tests.compatibility.scenarios import services, sessions, store, transactions, users
 from tests.support.releases import Release, since
 
 
@@ -31,5 +31,7 @@ TRANSACTIONS = Scenario("transactions", transactions.create, since("0.2.0"))
 SHOP = Scenario("shop", partial(services.create, "shop"), since("0.3.0"))
 BANK = Scenario("bank", partial(services.create, "bank"), since("0.4.0"))
 USERS = Scenario("users", users.create, since("0.4.0"))
+SESSIONS = Scenario("sessions", sessions.create, since("0.5.0"))
+DEPOT = Scenario("depot", partial(services.create, "depot"), since("0.5.0"))
 
-SCENARIOS = (STORE, TRANSACTIONS, SHOP, BANK, USERS)
+SCENARIOS = (STORE, TRANSACTIONS, SHOP, BANK, USERS, SESSIONS, DEPOT)

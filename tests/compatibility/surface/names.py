@@ -29,6 +29,7 @@ MODULES: dict[str, tuple[str, ...] | None] = {
     "quorumlog": None,
     "quorumlog.outbox": None,
     "quorumlog.reservations": ("create_table", "return_expired"),
+    "quorumlog.tables": ("ddl",),
     "quorumlog.testing": None,
     "raft": None,
     "raft.testing": ("check",),
