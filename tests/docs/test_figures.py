@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from statistics import median
 
 import pytest
 
@@ -39,6 +40,13 @@ def test_the_headlines(page: str, heading: str) -> None:
     for result, figures in zip(results, measured, strict=True):
         for text, figure in zip(re.findall(r"\d+\.\d+", result), figures, strict=True):
             assert is_rounded(text, figure), f"{text}, but docs/benchmarks.md has {figure}"
+
+
+@pytest.mark.parametrize(("summary", "column"), [("all 27", 3), ("25 by CPU time", 7)])
+def test_the_summary_of_the_workloads_follows_from_their_table(summary: str, column: int) -> None:
+    rows = BENCH.split("\n| workload | quorumlog, per second |")[1].split("\n\n")[0].splitlines()[2:]
+    found = [float(cell) for row in rows if (cell := row.split(" | ")[column]) != "-"]
+    assert cells(summary) == [f"{of(found):.2f}" for of in (median, min, max)]
 
 
 def is_rounded(text: str, figure: str) -> bool:
