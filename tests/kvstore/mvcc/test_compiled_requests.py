@@ -1,6 +1,7 @@
 """The compiled code does exactly what the general path does, or declines and changes nothing."""
 
 from contextlib import closing
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -29,8 +30,9 @@ from kvstore.slices import run_at_once
 from kvstore.validation import check_delete_range, check_put, check_range, check_txn
 from raft import Command
 from tests.kvstore import strategies
+from tests.kvstore.model import Model
 from tests.kvstore.strategies import LEASE
-from tests.support.kvstore.helpers import fill
+from tests.support.kvstore.helpers import everything, fill
 from tests.support.kvstore.replicas import command_of
 
 pytestmark = pytest.mark.skipif(txn.compiled is None, reason="kvstore._apply is not compiled")
@@ -157,6 +159,22 @@ def test_ranges_answer_the_same(history, request):
         expected = RangeResponse(count=result.count, more=result.more)
         ranges.add_items(expected, result.items)
         assert RangeResponse.FromString(found) == expected
+
+
+def test_limited_ranges_see_every_combination_of_unwritten_changes():
+    """Each of four keys is in LevelDB or not, and then is put, deleted or left alone."""
+    puts = [PutRequest(key=key) for key in (b"a", b"b", b"c", b"d")]
+    fates = (product([None, put], [None, put, DeleteRangeRequest(key=put.key)]) for put in puts)
+    for combination in product(*fates):
+        written, unwritten = ([*filter(None, requests)] for requests in zip(*combination, strict=True))
+        state, model = state_after([written, unwritten], has_index=True), Model()
+        for write in written + unwritten:
+            model.write(write)
+        for request in (everything(limit=1), everything(limit=2), everything(limit=1, sort_order="DESCEND")):
+            found = txn.compiled.read(state.db, state.known_keys, state.pending, request.SerializeToString())
+            expected = model.read(request)
+            expected.ClearField("header")
+            assert RangeResponse.FromString(found) == expected, (written, unwritten, request)
 
 
 def apply_all(path, history, commands):

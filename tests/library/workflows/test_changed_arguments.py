@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
-from itertools import permutations
+from itertools import permutations, product
 
 import pytest
 from pydantic import BaseModel, SecretStr
 
-from quorumlog import NeedsAttention, Run
+from quorumlog import NeedsAttention, Refused, Run
 from quorumlog.workflows.digests import digest_of_call
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.operators import act
@@ -138,6 +139,36 @@ async def test_steps_that_have_changed_places_are_undone_with_their_own_results(
     await world.cancel("1")
     assert await outcome(world, reserving(diary, "cab"), []) == "rolled back: cancelled"
     assert sorted(diary.lines[6:]) == ["not a (a!)", "not b (b!)", "not c (c!)"]
+
+
+@pytest.mark.parametrize("fates", [*product(["done", "running", "refused"], repeat=2)][1:], ids="-".join)
+@virtually
+async def test_steps_may_change_places_only_if_both_are_done(world: World, diary: Diary, fates) -> None:
+    """Otherwise the replay halts at the first of them, before the function can act on a wrong outcome."""
+    fate_of = dict(zip("ab", fates, strict=True))
+
+    async def take(item: str) -> None:
+        diary.write(item)
+        if fate_of[item] == "refused":
+            raise Refused("sold out")
+        await asyncio.sleep(60 if fate_of[item] == "running" else 0)
+
+    def taking(items: str):
+        async def order(run: Run, basket: list[str]) -> None:
+            for item in items:
+                with suppress(Refused):
+                    await run.step(take, item, undo=charge)
+                diary.write(f"after {item}")
+            await run.event("go")
+
+        return order
+
+    await run_for(1, world, taking("ab"), ["a", "b"])
+    diary.lines.clear()
+    await world.send("1", "go")
+    with pytest.raises(NeedsAttention, match="have changed places"):
+        await outcome(world, taking("ba"), ["a", "b"])
+    assert diary.lines == []
 
 
 def paying(diary: Diary, make_arguments):

@@ -6,6 +6,7 @@ from collections import Counter, deque
 
 import pytest
 
+from raft.core.errors import DropReason
 from raft.core.ready import Proposed
 from raft.runtime.deadlines import Deadlines
 from raft.runtime.proposal_window import ProposalWindow
@@ -115,3 +116,26 @@ async def test_without_a_majority_little_enters_the_log() -> None:
     link.submit(600)
     link.drain()
     assert link.outcomes == {"OutcomeUnknown": 13, "NotLeader": 587}, "the window, and a probe at 1 and 3 s"
+
+
+ENDINGS = {
+    **{reason.name: lambda table, reason=reason: table.dropped(7, reason) for reason in DropReason},
+    "a later term": lambda table: table.applied_term(2),
+    "a snapshot": lambda table: table.skipped(1),
+    "its deadline": lambda table: table.expire(10.0),
+}
+
+
+@pytest.mark.parametrize("end", ENDINGS.values(), ids=ENDINGS)
+async def test_a_batch_that_ends_unapplied_makes_room_at_once(end) -> None:
+    window = ProposalWindow(len(VALUE), PERIOD_TICKS)
+    t = Table(window=window, batch_bytes_max=MIB)
+    futures = [t.submit(b"small"), t.submit(VALUE)]
+    t.hand(1, ticket=7)
+    futures.append(t.submit(b"next", due_s=100.0))
+    assert not t.offer(), "the window is full"
+    end(t.table)
+    assert t.offer()
+    assert (window.in_flight_bytes, window.free_bytes) == (0, len(VALUE))
+    t.table.fail_all()
+    assert all(future.exception() for future in futures)
