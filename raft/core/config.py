@@ -78,6 +78,10 @@ class Config:
     writes at a time, a message of its own costs an eighth of the work. It is still sent if somebody may wait
     for the commit there (`Leadership.prompt_index`)."""
 
+    asks_quorum_first: bool = False
+    """A round of reads goes only to the quorum that confirmed the previous one. The others get it with the
+    next heartbeat, or when the driver calls `Raft.widen_round`."""
+
     def __post_init__(self) -> None:
         self.validate()
 

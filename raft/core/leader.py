@@ -31,12 +31,14 @@ from raft.core.messages import (
     HeartbeatReply,
     Message,
     Propose,
+    ReadIndex,
+    ReadIndexReply,
     RecoveryGoal,
     TimeoutNow,
 )
 from raft.core.placement import LeaderReason, Placement
 from raft.core.progress import Flow, Inflights, Progress
-from raft.core.reads import ReadRounds
+from raft.core.reads import ReadRounds, Waiter
 from raft.core.status import PeerStatus
 from raft.core.types import (
     ENTRY_OVERHEAD_BYTES,
@@ -488,7 +490,7 @@ class Leadership:
         commit_index = self._log.commit_index
         if self.reads.waiting and commit_index >= self.noop_index and self.reads.begin(commit_index):
             self.reads.acked(self._config.node_id, self.reads.current)
-            self.send_heartbeats()
+            self._send_round()
 
     def _send_append(self, member: NodeId, *, even_if_empty: bool, is_repeated_probe: bool = False) -> bool:
         """Send an append if there is a reason to. Return whether another one may follow at once."""
@@ -665,8 +667,42 @@ class Leadership:
         self._ticks += 1
         self._recent_commits.append(self._log.commit_index)
 
+    def read_requested(self, request: ReadIndex) -> None:
+        """Answer another member's reads at once if they need no round (reads.py), or else let them wait."""
+        sender, commit_index = request.sender, self._log.commit_index
+        self.note_caller(sender)
+        if commit_index >= self.noop_index and self._is_confirmed_by(request):
+            own_id = self._config.node_id
+            self._send(
+                ReadIndexReply(own_id, sender, self.term, request.position, request.run_id, commit_index)
+            )
+        else:
+            self.reads.add(sender, Waiter(request.position, request.run_id))
+            self.has_changed = True
+
+    def _is_confirmed_by(self, request: ReadIndex) -> bool:
+        return request.confirms_leader and self._membership.has_quorum((self._config.node_id, request.sender))
+
+    def _send_round(self) -> None:
+        reads = self.reads
+        if self._config.asks_quorum_first and reads.quickest:
+            reads.unasked = [member for member in self._others if member not in reads.quickest]
+        self._send_heartbeats([member for member in self._others if member not in reads.unasked])
+
+    def widen_round(self) -> None:
+        """Send the round of reads to the members that have not been asked."""
+        self._send_heartbeats([member for member in self._others if member in self.reads.unasked])
+        self.reads.unasked = []
+
     def send_heartbeats(self) -> None:
-        for member in self._others:
+        """Send the periodic heartbeat. The next round of reads finds out again who is quickest."""
+        self.reads.quickest, self.reads.unasked = [], []
+        for progress in self.progress.values():
+            progress.is_checked = False
+        self._send_heartbeats(self._others)
+
+    def _send_heartbeats(self, members: Sequence[NodeId]) -> None:
+        for member in members:
             commit_index = min(self.progress[member].match_index, self._log.commit_index)
             self._send(
                 Heartbeat(
@@ -698,8 +734,11 @@ class Leadership:
             return
         progress.heard(self._ticks)
         progress.delay_ms, progress.reported_index = reply.delay_ms, reply.applied_index
-        if progress.flow is Flow.PROBE or progress.match_index < self._log.last_index:
-            # Everything in flight may have been lost: an empty append finds out.
+        is_behind = progress.match_index < self._log.last_index
+        if progress.flow is Flow.PROBE or (is_behind and not progress.is_checked):
+            # Everything in flight may have been lost: an empty append finds out. Rounds of reads bring
+            # thousands of these replies, and one check in each heartbeat interval is enough.
+            progress.is_checked = reply.read_position > 0
             self._send_append(reply.sender, even_if_empty=True, is_repeated_probe=is_probed)
         self.reads.acked(reply.sender, reply.read_position)
         self._maybe_time_out(reply.sender)

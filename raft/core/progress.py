@@ -91,6 +91,7 @@ class Progress:
         "heard_ticks",
         "inflights",
         "is_active",
+        "is_checked",
         "is_trusted",
         "match_index",
         "next_index",
@@ -125,6 +126,8 @@ class Progress:
         """Nothing is sent until an answer, or a heartbeat's reply, shows that the member is there. In
         REPLICATE this is set when the window is full. If the whole window was lost, a heartbeat's reply
         resumes sending (trap 33, etcd PR 14633)."""
+        self.is_checked = False
+        """A round of reads has caused a check for lost appends since the last periodic heartbeat."""
         self.is_active = False
         """It has answered since the last quorum check."""
         self.was_active = False

@@ -366,6 +366,7 @@ class Raft:
             case ReadIndexReply():
                 if message.run_id == self.run_id and self._reads.confirm(message.position):
                     self._read_states.append(ReadState(message.position, message.index))
+                    self._learn_commit(message.index)  # the reads wait until it is applied
             case _:
                 pass
 
@@ -401,9 +402,7 @@ class Raft:
                 self._maybe_append_goal(leadership)
                 self._finish_reads(leadership)
             case ReadIndex():
-                leadership.note_caller(message.sender)
-                leadership.reads.add(message.sender, Waiter(message.position, message.run_id))
-                leadership.has_changed = True
+                leadership.read_requested(message)
             case Propose():
                 leadership.note_caller(message.sender)
                 self._step_propose(message, leadership)
@@ -776,13 +775,16 @@ class Raft:
             )
         )
 
-    def _step_heartbeat(self, message: Heartbeat) -> None:
-        # The leader caps the commit index by what we have acknowledged. We cap it again, since a wrong number
-        # from outside must not end this process (trap 6, etcd #16220). But our disk may have lost what we
-        # acknowledged, or be an older copy, and hold other entries there: only a log that ends in this term
-        # is surely equal.
+    def _learn_commit(self, index: LogIndex) -> None:
+        """Take the leader's commit index from a message that names no log position."""
+        # Only a log that ends in this term is surely a prefix of the leader's. What we have acknowledged
+        # proves nothing, since our disk may have lost it, or be an older copy. And an index beyond our log
+        # must not end this process (trap 6, etcd #16220).
         if not self.is_recovering and self.log.last_term == self.term:
-            self.log.commit_to(min(message.commit_index, self.log.last_index))
+            self.log.commit_to(min(index, self.log.last_index))
+
+    def _step_heartbeat(self, message: Heartbeat) -> None:
+        self._learn_commit(message.commit_index)
         speed = self.placement.speed
         speed.quorum_delay_ms = message.quorum_delay_ms or speed.quorum_delay_ms  # a new leader knows none
         self._reason = message.reason
@@ -940,8 +942,20 @@ class Raft:
                 term=self.term,
                 position=reads.issued,
                 run_id=self.run_id,
+                confirms_leader=not (self.is_recovering or self.holds_votes),
             )
         )
+
+    @property
+    def partial_round(self) -> int:
+        """The number of the round of reads under way if some members were not asked, or else 0."""
+        leadership = self.leadership
+        return leadership.reads.current if leadership is not None and leadership.reads.unasked else 0
+
+    def widen_round(self) -> None:
+        """Ask them now, because the others are late (Config.asks_quorum_first)."""
+        if self.leadership is not None:
+            self.leadership.widen_round()
 
     def _finish_reads(self, leadership: Leadership) -> None:
         """Answer all reads that a quorum has confirmed. At the leader."""
@@ -1354,6 +1368,7 @@ class Raft:
         if self.leadership is not None:
             ready.snapshots_wanted, self.leadership.snapshots_wanted = self.leadership.snapshots_wanted, []
             ready.owes_commits = self.leadership.owes_commits
+            ready.has_partial_round = bool(self.leadership.reads.unasked)
         return ready
 
     def _check_invariants(self) -> None:

@@ -17,6 +17,11 @@ began get the commit index *at its beginning*. One round is under way at a time;
 wait for the next. No round begins before an entry of the leader's own term is committed: until then its
 commit index may be old (trap 36; paper section 8).
 
+A round proves that each member of a quorum was still in the leader's term at some moment after the reads
+began, so that no later leader had been elected by then. A follower's question proves the same of that
+follower, unless it has lost data. So if it and the leader are a quorum, as with three voters, the leader
+answers without a round (`Leadership.read_requested`). No clock is involved.
+
 A crash loses all of this, and the waiting clients' streams too. The random run id distinguishes an answer to
 an earlier run from one to this run.
 """
@@ -74,7 +79,7 @@ class ReadRounds:
     position covers the older ones.
     """
 
-    __slots__ = ("_acked", "_index", "current", "under_way", "waiting")
+    __slots__ = ("_acked", "_index", "current", "quickest", "unasked", "under_way", "waiting")
 
     def __init__(self) -> None:
         self.current = 0
@@ -84,6 +89,10 @@ class ReadRounds:
         """The nodes that get an answer when the current round is confirmed."""
         self.waiting: dict[NodeId, Waiter] = {}
         """The nodes that wait for the next round."""
+        self.quickest: list[NodeId] = []
+        """The quorum that confirmed the last round; empty if all members are to be asked next time."""
+        self.unasked: list[NodeId] = []
+        """The members to which the round under way has not been sent."""
 
     def add(self, node_id: NodeId, waiter: Waiter) -> None:
         """Let `node_id` wait for the next round."""
@@ -111,5 +120,6 @@ class ReadRounds:
         if not self.under_way or membership.quorum_index(self._acked) < self.current:
             return None
         confirmed = ConfirmedRound(self._index, self.under_way)
-        self.under_way = {}
+        self.under_way, self.unasked = {}, []
+        self.quickest = [member for member, number in self._acked.items() if number == self.current]
         return confirmed

@@ -272,12 +272,14 @@ class TimeoutNow(_message.Message):
     def __init__(self, reason: _Optional[int] = ...) -> None: ...
 
 class ReadIndex(_message.Message):
-    __slots__ = ("position", "run_id")
+    __slots__ = ("position", "run_id", "confirms_leader")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
+    CONFIRMS_LEADER_FIELD_NUMBER: _ClassVar[int]
     position: int
     run_id: int
-    def __init__(self, position: _Optional[int] = ..., run_id: _Optional[int] = ...) -> None: ...
+    confirms_leader: bool
+    def __init__(self, position: _Optional[int] = ..., run_id: _Optional[int] = ..., confirms_leader: _Optional[bool] = ...) -> None: ...
 
 class ReadIndexReply(_message.Message):
     __slots__ = ("position", "run_id", "index")

@@ -235,6 +235,7 @@ class NodeConfig:
             learners_max=self.learners_max,
             tick_ms=max(round(self.tick_interval_s * 1000), 1),
             delays_commits=True,
+            asks_quorum_first=True,
         )
 
 

@@ -42,6 +42,7 @@ from raft.runtime.acks.waits import AckWaits
 from raft.runtime.applier import Applier
 from raft.runtime.config import NodeConfig
 from raft.runtime.deadlines import Deadlines
+from raft.runtime.deferred_messages import DeferredMessages
 from raft.runtime.log_stalls import StallDetector
 from raft.runtime.log_writer import LogWriter
 from raft.runtime.membership.group import Group
@@ -72,10 +73,6 @@ TICKS_AVERAGED = 8
 
 FLUSHES_PER_LOG = 4
 """The state machine is flushed at least this many times per `log_bytes_max` of log."""
-
-COMMIT_DELAY_S = 0.005
-"""How long a leader waits for an append on which to piggyback a new commit index; up to twice as long if
-another commit follows. With few writes at a time, the next one usually comes sooner."""
 
 DELAY_MS_MAX = 1 << 31
 """A heartbeat's reply has 32 bits for it."""
@@ -143,7 +140,7 @@ class Driver:
         # Scheduled callbacks
         self._turn_due, self._stopped = False, False
         self._tick_timer: asyncio.TimerHandle | None = None
-        self._commit_timer: asyncio.TimerHandle | None = None
+        self._deferred = DeferredMessages(core, self.wake)
         self._next_tick_s = self._next_high_water_s = 0.0
         self._tick_delay_s = 0.0
         """How late ticks are, on average."""
@@ -269,10 +266,10 @@ class Driver:
         self._stopped = True
         if self.snapshots is not None:
             self.snapshots.stop()
-        for timer in (self._tick_timer, self._commit_timer):
-            if timer is not None:
-                timer.cancel()
-        self._tick_timer = self._commit_timer = None
+        self._deferred.stop()
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
+        self._tick_timer = None
         self._rounds.cancel_timer()
         self._messages.clear()
 
@@ -534,22 +531,6 @@ class Driver:
             if has_own:
                 self.proposals.feed()
 
-    def _schedule_commit_broadcast(self) -> None:
-        self._commit_timer = self._loop.call_later(
-            COMMIT_DELAY_S, self._broadcast_commit, self._core.commit_index
-        )
-
-    def _broadcast_commit(self, commit_index: LogIndex) -> None:
-        self._commit_timer = None
-        core = self._core
-        if not core.owes_commits:
-            return
-        if core.commit_index > commit_index:
-            self._schedule_commit_broadcast()  # an append has probably carried the earlier commit
-        else:
-            core.tell_commits()
-            self.wake()
-
     def _feed_reports(self, outgoing: list[Message]) -> None:
         """Tell the core what is durable and what was not sent. Add the replies that may now be sent to
         `outgoing`."""
@@ -631,8 +612,10 @@ class Driver:
                 self._finish(ready.append, outgoing)
             elif ready.append.snapshot is not None and self.snapshots is not None:
                 self.snapshots.append_held_back()
-        if ready.owes_commits and self._commit_timer is None:
-            self._schedule_commit_broadcast()
+        if ready.owes_commits:
+            self._deferred.commit_deferred()
+        if ready.has_partial_round:
+            self._deferred.round_deferred()
         for node_id in ready.snapshots_wanted:
             if self.snapshots is not None:
                 self.snapshots.want(node_id)

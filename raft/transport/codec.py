@@ -330,7 +330,7 @@ _ENCODERS: Final[dict[type, tuple[str, _Encoder]]] = {
     m.TimeoutNow: ("timeout_now", lambda x, _: pb.TimeoutNow(reason=x.reason)),
     m.ReadIndex: (
         "read_index",
-        lambda x, _: dict(position=x.position, run_id=x.run_id),
+        lambda x, _: dict(position=x.position, run_id=x.run_id, confirms_leader=x.confirms_leader),
     ),
     m.ReadIndexReply: (
         "read_index_reply",
@@ -580,7 +580,7 @@ _DECODERS: Final[dict[str, _Decoder]] = {
     "applied": lambda e, x: m.Applied(e.sender, e.to, e.term, x.index),
     "state_request": lambda e, x: m.StateRequest(e.sender, e.to, e.term, x.index),
     "timeout_now": lambda e, x: m.TimeoutNow(e.sender, e.to, e.term, x.reason),
-    "read_index": lambda e, x: m.ReadIndex(e.sender, e.to, e.term, x.position, x.run_id),
+    "read_index": lambda e, x: m.ReadIndex(e.sender, e.to, e.term, x.position, x.run_id, x.confirms_leader),
     "read_index_reply": lambda e, x: m.ReadIndexReply(e.sender, e.to, e.term, x.position, x.run_id, x.index),
     "propose": _decode_propose,
     "propose_reply": lambda e, x: m.ProposeReply(

@@ -58,6 +58,7 @@ from raft.core.messages import (
     Heartbeat,
     MemberAcks,
     Message,
+    ReadIndexReply,
 )
 from raft.core.raft import Raft
 from raft.core.ready import Ready
@@ -471,6 +472,8 @@ class AckWatch:
         for message in outgoing:
             if isinstance(message, (AppendEntries, Heartbeat)):
                 told[message.to] = max(told.get(message.to, 0), message.commit_index)
+            elif isinstance(message, ReadIndexReply):
+                told[message.to] = max(told.get(message.to, 0), message.index)
         is_steady = is_on and ack.state is AckState.SYNC and membership is view.membership
         if is_steady and ack.policy.wait_no_replica and not (self.is_due or self._interest or wants_applied):
             return self._useful_reports(view)

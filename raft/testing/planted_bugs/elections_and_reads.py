@@ -6,6 +6,7 @@ something stays broken in it (faults/lasting.py): otherwise the cluster stays av
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
@@ -67,18 +68,17 @@ class ComparesLengthOnly(Raft):
 class _TellsRawCommit(Leadership):
     __slots__ = ()
 
-    def send_heartbeats(self) -> None:
-        for member in self._members:
-            if member != self._config.node_id:
-                self._send(
-                    Heartbeat(
-                        sender=self._config.node_id,
-                        to=member,
-                        term=self.term,
-                        commit_index=self._log.commit_index,
-                        read_position=self.reads.current,
-                    )
+    def _send_heartbeats(self, members: Sequence[NodeId]) -> None:
+        for member in members:
+            self._send(
+                Heartbeat(
+                    sender=self._config.node_id,
+                    to=member,
+                    term=self.term,
+                    commit_index=self._log.commit_index,
+                    read_position=self.reads.current,
                 )
+            )
 
 
 class _OtherLeadership(Raft):

@@ -96,7 +96,7 @@ MESSAGES = st.one_of(
     st.builds(m.Applied, **ENVELOPE, index=NUMBERS),
     st.builds(m.StateRequest, **ENVELOPE, index=NUMBERS),
     st.builds(m.TimeoutNow, **ENVELOPE),
-    st.builds(m.ReadIndex, **ENVELOPE, position=NUMBERS, run_id=IDS),
+    st.builds(m.ReadIndex, **ENVELOPE, position=NUMBERS, run_id=IDS, confirms_leader=st.booleans()),
     st.builds(m.ReadIndexReply, **ENVELOPE, position=NUMBERS, run_id=IDS, index=NUMBERS),
     st.builds(
         m.Propose,

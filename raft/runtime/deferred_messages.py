@@ -1,0 +1,75 @@
+"""Timers for the messages that a leader defers, because they usually turn out to be unnecessary.
+
+    a new commit index      the next append carries it (Config.delays_commits)
+    a round of reads        the quorum that was quickest last time confirms it (Config.asks_quorum_first)
+
+The next heartbeat would make up for both. These timers do so sooner, and only affect latency.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+
+from raft.core.raft import Raft
+from raft.core.types import LogIndex
+
+COMMIT_DELAY_S = 0.002
+"""How long a leader waits for an append on which to piggyback a new commit index; up to twice as long if
+another commit follows. A client that writes in a loop usually sends its next write sooner."""
+
+ROUND_DELAY_S = 0.003
+"""How long a round of reads waits for the quickest quorum before the other members are asked too; up to twice
+as long if it closely follows another round."""
+
+
+class DeferredMessages:
+    """Owned by the driver. `wake` makes it take the core's next Ready."""
+
+    def __init__(self, core: Raft, wake: Callable[[], None]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._core = core
+        self._wake = wake
+        self._commit_timer: asyncio.TimerHandle | None = None
+        self._round_timer: asyncio.TimerHandle | None = None
+        self._last_deferred_s = -math.inf
+
+    def stop(self) -> None:
+        for timer in (self._commit_timer, self._round_timer):
+            if timer is not None:
+                timer.cancel()
+
+    def commit_deferred(self) -> None:
+        """Handle `Ready.owes_commits`."""
+        previous_s, self._last_deferred_s = self._last_deferred_s, self._loop.time()
+        if self._last_deferred_s - previous_s > 2 * COMMIT_DELAY_S:
+            # Writes are rare, so no append is likely to follow, and watches may wait at the followers.
+            self._core.tell_commits()
+        elif self._commit_timer is None:
+            self._check_commit(0)
+
+    def _check_commit(self, overdue_index: LogIndex) -> None:
+        core, self._commit_timer = self._core, None
+        if not core.owes_commits:
+            return
+        if core.commit_index > overdue_index:  # an append has probably carried the earlier commit
+            self._commit_timer = self._loop.call_later(COMMIT_DELAY_S, self._check_commit, core.commit_index)
+        else:
+            core.tell_commits()
+            self._wake()
+
+    def round_deferred(self) -> None:
+        """Handle `Ready.has_partial_round`."""
+        if self._round_timer is None:
+            self._check_round(0)
+
+    def _check_round(self, overdue_round: int) -> None:
+        current, self._round_timer = self._core.partial_round, None
+        if not current:
+            return
+        if current != overdue_round:
+            self._round_timer = self._loop.call_later(ROUND_DELAY_S, self._check_round, current)
+        else:
+            self._core.widen_round()
+            self._wake()

@@ -1,0 +1,79 @@
+"""When a leader sends the messages that it has deferred. On virtual time, with a real core."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raft.core.messages import AppendEntries, Heartbeat, HeartbeatReply
+from raft.runtime.deferred_messages import COMMIT_DELAY_S, ROUND_DELAY_S, DeferredMessages
+from tests.raft.core.helpers.node import voters
+from tests.raft.core.helpers.one_node import accept, leader_in, of_kind
+from tests.support.virtual_loop import run_virtually
+
+
+class Leader:
+    def __init__(self):
+        self.node = leader_in(voters(1, 2, 3), delays_commits=True, asks_quorum_first=True)
+        self.sent = []
+        self.deferred = DeferredMessages(self.node.core, self.settle)
+
+    def settle(self):
+        self.sent += self.node.settle()
+
+    def write(self):
+        index = self.node.core.propose([b"x"]).first_index
+        self.settle()
+        self.sent += accept(self.node, 2, index)
+        self.deferred.commit_deferred()
+        self.settle()
+
+    def read(self, confirmed_by=None):
+        position = self.node.core.read_index()
+        self.settle()
+        self.deferred.round_deferred()
+        if confirmed_by:
+            self.node.step(HeartbeatReply(confirmed_by, 1, 1, read_position=position))
+
+    def announced_commits(self):
+        appends = of_kind(AppendEntries, self.sent)
+        return [append.commit_index for append in appends if append.to == 2 and not append.entries]
+
+    def rounds_sent_to(self, member):
+        return [one.read_position for one in of_kind(Heartbeat, self.sent) if one.to == member]
+
+
+def test_rare_commits_are_announced_at_once():
+    async def main():
+        leader = Leader()
+        for index in (2, 3, 4):
+            leader.write()
+            assert leader.announced_commits()[-1] == index
+            await asyncio.sleep(3 * COMMIT_DELAY_S)
+
+    run_virtually(main())
+
+
+def test_of_a_series_of_commits_only_the_first_and_the_last_are_announced():
+    async def main():
+        leader = Leader()
+        for _ in range(10):
+            leader.write()
+            await asyncio.sleep(COMMIT_DELAY_S / 2)
+        await asyncio.sleep(2 * COMMIT_DELAY_S)
+        assert leader.announced_commits() == [2, 11]
+
+    run_virtually(main())
+
+
+def test_the_other_follower_is_asked_only_when_the_quickest_is_late():
+    async def main():
+        leader = Leader()
+        for _ in range(10):
+            leader.read(confirmed_by=3)
+            await asyncio.sleep(ROUND_DELAY_S / 3)
+        leader.read()
+        assert leader.rounds_sent_to(2) == [1]
+        await asyncio.sleep(2.1 * ROUND_DELAY_S)
+        assert leader.rounds_sent_to(2) == [1, 11]
+
+    run_virtually(main())
