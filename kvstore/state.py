@@ -51,8 +51,9 @@ from kvstore.mvcc.keys import (
     request_span,
 )
 from kvstore.mvcc.known_keys import learn_slice
+from kvstore.mvcc.pages import PageCache
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted
-from kvstore.mvcc.ranges import PageCounts, RangeResult, check_revision, range_over
+from kvstore.mvcc.ranges import RangeResult, check_revision, range_over
 from kvstore.mvcc.view import KnownKeys, Overlay, SnapshotView
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
@@ -122,7 +123,7 @@ class State(ABC):
         """The users and roles."""
         self.leases = database.leases
         self.sessions = database.sessions
-        self._pages = PageCounts()
+        self._pages = PageCache()
         self._delayed: Overlay | None = None
         """The changes of the last groups of commands, if LevelDB does not have them yet."""
         self._written_index = facts.applied_index

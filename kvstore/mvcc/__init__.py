@@ -2,7 +2,7 @@
 
 Read keys.py first: it shows the layout of the records in LevelDB. view.py is how reads and commands see them.
 
-    reading     ranges.py serves Range, history.py finds past versions
+    reading     ranges.py serves Range, history.py finds past versions, pages.py speeds up paginated lists
     writing     txn.py has Put and Txn, deletes.py has DeleteRange
     removing    compaction.py removes the versions that a compaction discards
     observing   change_feed.py notifies subscribers in this process; hashing.py compares members

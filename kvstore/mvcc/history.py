@@ -142,25 +142,6 @@ def _is_deleted_since(
     )
 
 
-def changed_since(
-    view: View, start: bytes, stop: bytes, revision: int, events_max: int
-) -> list[bytes] | None:
-    """Return, in order, the keys that have changed after `revision`. All others are as they were then. Return
-    None if there are too many events to read. `start`, `stop`: a range of `c` records."""
-    if view.revision - revision > events_max or view.may_hide(start, stop):
-        return None
-    keys: set[bytes] = set()
-    read_bytes = 0
-    events = view.items(*(EVENT + pack_revision(main + 1, 0) for main in (revision, view.revision)))
-    for count, (_, event) in enumerate(events, 1):
-        read_bytes += len(event)
-        if count > events_max or read_bytes > EVENTS_BYTES:
-            return None
-        if start <= LATEST + (key := key_of_event(event)) < stop:
-            keys.add(key)
-    return sorted(keys)
-
-
 def version_at(view: View, key: bytes, revision: int) -> bytes | None:
     """Return the `k` record of a key as of `revision`, or None if it was not alive."""
     prefix = index_prefix(key)

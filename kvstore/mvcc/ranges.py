@@ -10,7 +10,6 @@ The rules are those of etcd 3.5, including its quirks, since clients rely on the
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator
 from heapq import merge
 from itertools import chain, islice
@@ -22,23 +21,21 @@ from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.history import (
     COUNT_CHUNK,
     alive_at,
-    changed_since,
     count_all,
     gap_end,
     lookup,
     stored_at,
-    version_at,
 )
 from kvstore.mvcc.keys import (
     HEADER_BYTES,
     LATEST,
-    LATEST_END,
     REVISION_BYTES,
     Span,
     index_key,
     request_span,
     unpack_header,
 )
+from kvstore.mvcc.pages import PageCache
 from kvstore.mvcc.view import SnapshotView, View
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
@@ -55,12 +52,8 @@ times in memory while it is sent. Not configurable: a txn that exceeds it must f
 
 SORT_RUN = 2048
 
-REWOUND_MAX = 1024
-"""A read at an old revision takes the latest versions, and undoes up to this many events."""
-
-PAGE_COUNTS_MAX = 1024
-PAGE_KEY_BYTES_MAX = 4096
-"""Counts for longer keys, which are rare, are not cached."""
+PAGE_UNITS_MAX = 1024
+"""A range with few keys may have a long history. So its diff may cost as much as a full page, up to this."""
 
 ITEM_BYTES = 64
 """The overhead that is charged per item, in addition to its bytes."""
@@ -101,32 +94,10 @@ def check_revision(view: View, revision: int) -> None:
         raise COMPACTED.error()
 
 
-class PageCounts:
-    """A cache of how many keys follow each recently read page, by revision.
-
-    Every response includes the count of its whole range. Without this cache, a paginated read would recount
-    the remaining keys for each page.
-    """
-
-    def __init__(self) -> None:
-        self._counts: dict[tuple[int, Span], int] = {}
-
-    def of(self, revision: int, span: Span) -> int | None:
-        """Return how many keys `span` had at `revision`, if it directly follows a remembered page."""
-        return self._counts.get((revision, span))
-
-    def note(self, revision: int, span: Span, count: int) -> None:
-        if len(span.key) > PAGE_KEY_BYTES_MAX or len(span.end or b"") > PAGE_KEY_BYTES_MAX:
-            return
-        self._counts[revision, span] = count
-        if len(self._counts) > PAGE_COUNTS_MAX:
-            del self._counts[next(iter(self._counts))]
-
-
 def range_over(
     view: View,
     request: RangeRequest,
-    pages: PageCounts | None = None,
+    pages: PageCache | None = None,
     share: AnswerShare | None = None,
     hidden: Span | None = None,
 ) -> Sliced[RangeResult]:
@@ -144,17 +115,12 @@ def range_over(
         raise COMPACTED.error()
     if span.is_empty:
         return RangeResult([], 0, False, view.revision)
-    as_of = revision or view.revision
-    known = changed = None
-    if span.overlaps(hidden):
-        pages = None  # its counts include the hidden keys
-    elif span.end is not None:
-        known, changed = yield from _count_by_index(view, span, revision, request.limit)
-        if known is None and pages is not None:
-            known = pages.of(as_of, span)
+    pages = pages or PageCache()
+    parts = []
+    for visible in span.without(hidden):
+        parts.append((yield from _find(view, visible, revision, request.limit, pages)))
     if request.count_only:
-        count = (yield from _count_visible(view, span, hidden, revision)) if known is None else known
-        return RangeResult([], count, False, view.revision)
+        return RangeResult([], (yield from _total(view, parts, revision, pages)), False, view.revision)
     order, target = request.sort_order, request.sort_target
     if order == RangeRequest.ASCEND and target == RangeRequest.KEY:
         order = RangeRequest.NONE
@@ -169,23 +135,17 @@ def range_over(
     late_values = sorts and not by_value and limit > 0 and not revision and not request.keys_only
     headers_only = late_values or (request.keys_only and not by_value)
     fetch = limit + 1 if cut_first and limit else 0
-    if changed is None:
-        found: Iterator[Item | None] = chain.from_iterable(
-            _stored(view, part, revision) for part in span.without(hidden)
-        )
-    else:
-        found = _rewound(view, span, revision, changed)
+    found = chain.from_iterable([part.items for part in parts])
     items, count = yield from _collect(found, fetch, headers_only, wanted, share)
     if fetch and len(items) == fetch and span.end is not None:
-        rest = Span(items[-1][0] + b"\x00", span.end)
-        count = count + (yield from _count_visible(view, rest, hidden, revision)) if known is None else known
+        count = yield from _total(view, parts, revision, pages)
     if sorts:
         items = yield from _sort(items, target, order == RangeRequest.DESCEND, limit + 1 if limit else 0)
     more = bool(limit) and len(items) > limit
     if more:
         del items[limit:]
-        if pages is not None and fetch and not sorts:
-            pages.note(as_of, Span(items[-1][0] + b"\x00", span.end), count - limit)
+        if fetch and not sorts and not span.overlaps(hidden):
+            pages.note_count(revision or view.revision, Span(items[-1][0] + b"\x00", span.end), count - limit)
     if late_values:
         items = yield from _with_values(view, items, share)
     elif request.keys_only and by_value:
@@ -210,6 +170,30 @@ def _filter(request: RangeRequest) -> Callable[[bytes], bool] | None:
 
 
 # -- finding ------------------------------------------------------------------------------------------
+
+
+class _Part(NamedTuple):
+    """A part of a range that has no hidden keys."""
+
+    span: Span
+    items: Iterator[Item | None]
+    key_count: int | None
+    """None if the index cannot tell."""
+
+
+def _find(view: View, span: Span, revision: int, limit: int, pages: PageCache) -> Sliced[_Part]:
+    """Choose how to read `span` as of `revision` (0: now); see kvstore.mvcc.pages."""
+    count = None if span.end is None else view.count(*span.latest())
+    if count is None or not revision:
+        return _Part(span, _stored(view, span, revision), count)
+    diff = None
+    # A command that is replayed after a crash may see events of deletes that it has yet to make.
+    if isinstance(view, SnapshotView):
+        units = max(count, min(limit, PAGE_UNITS_MAX))
+        diff = yield from pages.diff(view, span, revision, units, has_more=0 < limit < count)
+    if diff is None:
+        return _Part(span, _stored(view, span, revision), None)
+    return _Part(span, diff.old_items(view, span.key), count - diff.growth(span.key))
 
 
 def _collect(
@@ -266,47 +250,26 @@ def _stored(view: View, span: Span, revision: int) -> Iterator[Item | None]:
             yield key, stored_at(view, version, key)
 
 
-def _rewound(view: View, span: Span, revision: int, changed: list[bytes]) -> Iterator[Item | None]:
-    """Like `_stored`, but read history only for the keys that have `changed` since `revision`."""
-    keys, is_changed = deque(changed), set(changed).__contains__
-    for item in chain(view.items(*span.latest()), [(LATEST_END, b"")]):
-        while keys and LATEST + keys[0] <= item[0]:
-            key = keys.popleft()
-            if (stored := lookup(view, key, revision)) is not None:
-                yield key, stored
-        if item[1] and not is_changed(key := item[0][1:]):
-            yield key, item[1]
-
-
-def _count_by_index(
-    view: View, span: Span, revision: int, limit: int
-) -> Sliced[tuple[int | None, list[bytes] | None]]:
-    """Return how many keys a range had at `revision` (0: now), and which have changed since. Return None for
-    both if that takes a scan."""
-    count = view.count(*span.latest())
-    if count is None or not revision:
-        return count, None
-    # Reading an event costs less than reading a key's history.
-    changed = changed_since(view, *span.latest(), revision, min(limit if limit > 0 else count, REWOUND_MAX))
-    if changed is None:
-        return None, None
-    for key in changed:
-        count += (version_at(view, key, revision) is not None) - (view.get(LATEST + key) is not None)
-        yield
-    return count, changed
-
-
-def _count_visible(view: View, span: Span, hidden: Span | None, revision: int) -> Sliced[int]:
-    count = 0
-    for part in span.without(hidden):
-        count += yield from _count(view, part, revision)
-    return count
+def _total(view: View, parts: list[_Part], revision: int, pages: PageCache) -> Sliced[int]:
+    """Return the number of keys in all parts. Scan only what neither the index nor earlier pages counted."""
+    total, as_of = 0, revision or view.revision
+    for span, _, count in parts:
+        if span.end is None:
+            count = int(lookup(view, span.key, revision) is not None)
+        elif count is None:
+            if (nearest := pages.nearest_count(as_of, span)) is None:
+                count = yield from _count(view, span, revision)
+            else:
+                first, count = nearest
+                if first < span.key:
+                    count -= yield from _count(view, Span(first, span.key), revision)
+            pages.note_count(as_of, span, count)
+        total += count
+    return total
 
 
 def _count(view: View, span: Span, revision: int) -> Sliced[int]:
     count = 0
-    if span.end is None:
-        return 0 if lookup(view, span.key, revision) is None else 1
     if revision:
         for record in alive_at(view, *span.latest(), revision):
             if record is None:

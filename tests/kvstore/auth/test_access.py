@@ -15,7 +15,8 @@ import ngrpc
 from kvstore.commands import CommandKind
 from kvstore.key_ranges import prefix_range
 from kvstore.mvcc.keys import Span
-from kvstore.mvcc.ranges import PageCounts, range_over
+from kvstore.mvcc.pages import PageCache
+from kvstore.mvcc.ranges import range_over
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand, PublishRequest
@@ -204,7 +205,7 @@ def twins(tmp_path_factory: pytest.TempPathFactory):
                 extra = [{"request_put": {"key": hidden + b"%d" % turn}}] if hidden else []
                 visible = put(b"b" if key.startswith(b"a\x00") else key, value=b"%d" % (turn % 3))
                 fill(store, pb.TxnRequest(success=[{"request_put": visible}, *extra]))
-        yield full, bare, PageCounts()
+        yield full, bare, PageCache()
 
 
 @given(st.lists(strategies.ranges(), min_size=5, max_size=5))

@@ -1,0 +1,170 @@
+"""Keeps the cost of a paginated list linear, although each page includes the count of all remaining keys.
+
+A client reads all pages at one revision, perhaps each from another member, while others write. A member has
+two ways to serve a page, and remembers enough for each that the next page does not start over:
+
+    from the latest keys    The index counts them, and a `KeyDiff` corrects that by the keys that were
+                            created or deleted since the revision. Each event is read once for the whole list.
+    from history            Without the index, or if the events would cost more than the range's history. Only
+                            the keys between the nearest earlier page and this one are counted.
+
+What is remembered are facts about fixed revisions, so no write invalidates them.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from typing import Final, NamedTuple, TypeVar
+
+from kvstore.mvcc.history import lookup
+from kvstore.mvcc.keys import EVENT, Span, key_of_event, pack_revision, stored_of_event, unpack_header
+from kvstore.mvcc.view import SnapshotView
+from kvstore.slices import Sliced
+
+COUNTS_MAX: Final = 1024
+DIFFS_MAX: Final = 128
+DIFF_BYTES_MAX: Final = 256 * 1024
+"""A diff holds a few thousand keys, and all of them together take at most 32 MiB."""
+KEY_OVERHEAD_BYTES: Final = 48
+BOUND_BYTES_MAX: Final = 4096
+"""Nothing is remembered of ranges with longer bounds, which are rare."""
+
+EVENT_UNIT_BYTES: Final = 2048
+"""An event costs one unit, like a record of history, and one more for so many bytes."""
+SLICE_UNITS: Final = 256
+
+Name = TypeVar("Name")
+Fact = TypeVar("Fact")
+
+
+class KeyDiff(NamedTuple):
+    """Which keys of `span` exist at only one of two revisions. Concurrent reads share it."""
+
+    span: Span
+    old_revision: int
+    new_revision: int
+    units_left: int
+    """What further events may cost, before it is cheaper to read history."""
+    created: Sequence[bytes] = ()
+    deleted: Sequence[bytes] = ()
+    """Both are sorted."""
+    size_bytes: int = 0
+
+    def advanced(self, view: SnapshotView) -> Sliced[KeyDiff | None]:
+        """Return the diff up to the revision of `view`; None if that costs too much time or memory. The view
+        must have no range tombstone over the span, since its events may be unwritten."""
+        if view.revision - self.new_revision > self.units_left:
+            return None
+        created, deleted, size_bytes = [*self.created], [*self.deleted], self.size_bytes
+        first, end = self.span
+        units, pause_at = 0, SLICE_UNITS
+        bounds = (EVENT + pack_revision(main + 1, 0) for main in (self.new_revision, view.revision))
+        for _, event in view.items(*bounds):
+            key = key_of_event(event)
+            if first <= key and (not end or key < end):
+                if not (stored := stored_of_event(event, key)):
+                    size_bytes += _add(key, deleted, opposite=created)
+                elif unpack_header(stored)[2] == 1:  # the key's first version
+                    size_bytes += _add(key, created, opposite=deleted)
+            units += 1 + len(event) // EVENT_UNIT_BYTES
+            if units > self.units_left or size_bytes > DIFF_BYTES_MAX:
+                return None
+            if units >= pause_at:
+                pause_at = units + SLICE_UNITS
+                yield
+        units_left = self.units_left - units
+        return KeyDiff(self.span, self.old_revision, view.revision, units_left, created, deleted, size_bytes)
+
+    def growth(self, first: bytes) -> int:
+        """Return by how much the number of keys from `first` on has grown."""
+        created, deleted = (len(keys) - bisect_left(keys, first) for keys in (self.created, self.deleted))
+        return created - deleted
+
+    def old_items(self, view: SnapshotView, first: bytes) -> Iterator[tuple[bytes, bytes] | None]:
+        """Yield (key, stored) from `first` on as of the old revision; None at yield points. `view` is at the
+        new one. History is read only for the keys that have changed."""
+        revision = self.old_revision
+        deleted = [*reversed(self.deleted[bisect_left(self.deleted, first) :])]
+
+        def from_history(key: bytes) -> Iterator[tuple[bytes, bytes] | None]:
+            if (stored := lookup(view, key, revision)) is not None:
+                yield key, stored
+            yield None
+
+        for record, stored in view.items(*Span(first, self.span.end).latest()):
+            key = record[1:]
+            while deleted and deleted[-1] < key:
+                yield from from_history(deleted.pop())
+            if unpack_header(stored)[1] <= revision:
+                yield key, stored
+            else:
+                yield from from_history(key)
+        yield from chain.from_iterable(map(from_history, reversed(deleted)))
+
+
+def _add(key: bytes, keys: list[bytes], opposite: list[bytes]) -> int:
+    """Add a key to one side of a diff, or cancel it against the other. Return the change of size in bytes."""
+    at = bisect_left(opposite, key)
+    if at < len(opposite) and opposite[at] == key:
+        del opposite[at]
+        return -len(key) - KEY_OVERHEAD_BYTES
+    insort(keys, key)
+    return len(key) + KEY_OVERHEAD_BYTES
+
+
+class PageCache:
+    """What a member remembers of recent lists. The pages of a list share the revision and the range's end."""
+
+    def __init__(self) -> None:
+        self._counts: dict[tuple[int, Span], int] = {}
+        self._diffs: dict[tuple[int, bytes | None], KeyDiff | None] = {}
+        """None: the diff has cost too much, so the rest of the list is read from history."""
+
+    def diff(
+        self, view: SnapshotView, span: Span, revision: int, units: int, *, has_more: bool
+    ) -> Sliced[KeyDiff | None]:
+        """Return a diff from `revision` to `view` that covers `span`, as `KeyDiff.advanced` does.
+
+        `units`: what a new diff may cost. `has_more`: whether further pages are likely.
+        """
+        name, empty = (revision, span.end), KeyDiff(span, revision, revision, units)
+        diff = self._diffs.get(name, empty)
+        if diff is None:
+            return None
+        if span.key < diff.span.key or view.revision < diff.new_revision:
+            diff = empty
+        elif view.may_hide(*diff.span.latest()):  # a large delete among the earlier pages
+            diff = diff._replace(span=span)
+        diff = yield from diff.advanced(view)
+        if (has_more or name in self._diffs) and _has_short_bounds(span):
+            _remember(self._diffs, name, diff, DIFFS_MAX)
+        return diff
+
+    def nearest_count(self, revision: int, span: Span) -> tuple[bytes, int] | None:
+        """Return the first key and the count of the smallest known range that ends with `span`."""
+        if (count := self._counts.get((revision, span))) is not None:
+            return span.key, count
+        earlier = (
+            (key, count)
+            for (counted_at, (key, end)), count in self._counts.items()
+            if counted_at == revision and end == span.end and key < span.key
+        )
+        return max(earlier, default=None)
+
+    def note_count(self, revision: int, span: Span, count: int) -> None:
+        if _has_short_bounds(span):
+            _remember(self._counts, (revision, span), count, COUNTS_MAX)
+
+
+def _has_short_bounds(span: Span) -> bool:
+    return max(len(span.key), len(span.end or b"")) <= BOUND_BYTES_MAX
+
+
+def _remember(cache: dict[Name, Fact], name: Name, fact: Fact, count_max: int) -> None:
+    """Store a fact, and evict the one that was stored least recently."""
+    cache.pop(name, None)
+    cache[name] = fact
+    if len(cache) > count_max:
+        del cache[next(iter(cache))]
