@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -24,6 +25,7 @@ from coordinator.participants import Answer
 from coordinator.storage import digests, encoding, keys
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.queries import Query
+from coordinator.testing.disk import Disk
 from coordinator.transaction import Branch, CallKey, Result, Status, Transaction
 from tests.support.coordinator.world import (
     RETENTION_S,
@@ -540,6 +542,23 @@ async def test_a_fenced_executor_writes_nothing() -> None:
         lost, done = await world.client.timeline("g")
         assert (lost.result, lost.node, done.result) == (Result.LOST, one.name, Result.DONE)
         assert done.epoch > earlier["epoch"]
+
+
+@virtually
+async def test_a_node_that_has_missed_a_change_of_the_executors_accepts_a_saga() -> None:
+    """After it has installed a snapshot, a node knows only the old registry until it has reloaded."""
+    async with World() as world:
+        await world.client.submit(saga("first"))
+        await world.finished("first")
+        snapshot = Disk()
+        snapshot.install(world.disk)
+        snapshot.write(Write({}, {keys.REGISTRY: snapshot.items[keys.REGISTRY].value}))
+        with mock.patch.object(world.disk, "followers", []):  # the reload has yet to happen
+            world.disk.install(snapshot)
+            await world.client.submit(saga())
+        world.disk.install(world.disk)
+        assert (await world.finished("g")).status is Status.SUCCEED
+        assert world.participants.count("g").total() == 2
 
 
 @virtually
