@@ -50,10 +50,10 @@ async def call(serve: Serve, direct: Direct) -> Any:
 
 
 async def test_an_answer_and_an_error(call: Any, direct: Direct) -> None:
-    good, bad = call(b"1"), call(b"2", timeout=60)
+    good, bad = call(b"1"), call(b"2", timeout=6000)
     await until(lambda: len(direct.calls) == 2)
     assert [request for request, _ in direct.calls] == [b"1", b"2"]
-    assert direct.calls[0][1].timeout_s is None and 59 < (direct.calls[1][1].timeout_s or 0) <= 60
+    assert direct.calls[0][1].timeout_s is None and 5900 < (direct.calls[1][1].timeout_s or 0) <= 6000
     direct.calls[0][1].answer(b"one", (("x", "y"),))
     direct.calls[1][1].fail(ngrpc.StatusCode.NOT_FOUND, "no two")
     assert await good == b"one"

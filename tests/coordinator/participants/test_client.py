@@ -6,7 +6,6 @@ import asyncio
 import errno
 import gzip
 import socket
-import time
 from ipaddress import ip_address
 
 import aiohappyeyeballs
@@ -109,6 +108,18 @@ async def start(connections):
 @pytest.fixture
 async def participants(start):
     return await start(AllowList(["127.0.0.1"]))
+
+
+@pytest.fixture
+async def advance_clock(monkeypatch):
+    """Moves the loop's clock forward, so that a long timeout expires exactly when the test wants it to."""
+    loop = asyncio.get_running_loop()
+
+    def advance(seconds):
+        before = loop.time
+        monkeypatch.setattr(loop, "time", lambda: before() + seconds)
+
+    return advance
 
 
 def request_to(url, **others):
@@ -316,10 +327,14 @@ async def test_an_endless_answer(raw_service, participants):
     assert "64 KiB" in answer.detail
 
 
-async def test_no_answer(raw_service, participants):
-    answer = await participants.call(request_to(await raw_service(None), timeout_s=0.1))
+async def test_no_answer(raw_service, participants, advance_clock):
+    asked = asyncio.Event()
+    calling = asyncio.create_task(participants.call(request_to(await raw_service(None, asked=asked))))
+    await asked.wait()
+    advance_clock(60)
+    answer = await calling
     assert (answer.result, answer.was_sent) == (Result.TIMEOUT, True)
-    assert answer.detail == "no complete answer within 0.1 s"
+    assert answer.detail == "no complete answer within 60 s"
 
 
 async def test_no_connection_in_time(start):
@@ -450,20 +465,21 @@ async def test_the_next_instance_is_tried_if_one_is_not_there(service, start, ow
     assert len(service.requests) == 4
 
 
-async def test_the_next_instance_is_tried_if_one_is_silent(service, start, monkeypatch):
+async def test_the_next_instance_is_tried_if_one_is_silent(service, start, monkeypatch, advance_clock):
     """Its machine is off, and its lease has not ended yet."""
-    monkeypatch.setattr(client, "INSTANCE_CONNECT_S", 0.01)
+    monkeypatch.setattr(client, "INSTANCE_CONNECT_S", 15)
 
     async def look_up(name):
         if name == "off":
-            await asyncio.sleep(20)
+            advance_clock(15)
+            await asyncio.Event().wait()
         return [ip_address("127.0.0.1")]
 
     registry = Registry(pay=[f"off:{service.port}", f"on:{service.port}"])
     participants = await start(AllowList(["127.0.0.1"], look_up=look_up), find_service=registry.find)
 
     def answer():
-        time.sleep(0.02)  # the limit is for the connection alone
+        advance_clock(15)  # the limit is for the connection alone
         return web.Response()
 
     service.answer = answer

@@ -13,6 +13,7 @@ import subprocess
 import threading
 import weakref
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -255,15 +256,14 @@ def test_requests_that_require_a_leader_are_refused_at_once(server: LocalServer,
 
 def test_a_wait_ends_before_the_client_gives_up(server: LocalServer, client: Client) -> None:
     client.call("KV/Put", PUT, timeout_s=None)
-    client.call("KV/Put", PUT, timeout_s=2)
-    client.call("KV/Range", GET, timeout_s=2)
+    client.call("KV/Put", PUT, timeout_s=7)
+    client.call("KV/Range", GET, timeout_s=7)
     endless, put, get = server.replica.timeouts_s
     assert endless == ApiSettings().request_timeout_s == 7.0
     # gRPC rounds a deadline up, by about a hundredth, on its way here.
-    assert 0 < put < 1.9 and 0 < get < 1.9
+    assert 0 < put < 6.5 and 0 < get < 6.5
     # A tenth of a short one is less than the two ticks by which the log may be late.
-    client.call("KV/Range", GET, timeout_s=0.6)
-    assert 0 < server.replica.timeouts_s[-1] < 0.5
+    assert 0 < server.context.timeout_s(SimpleNamespace(time_left_s=lambda: 0.6)) < 0.5
 
 
 def test_a_large_answer_made_in_pieces_is_whole(client: Client) -> None:

@@ -244,6 +244,7 @@ def test_waiting_with_a_limit_an_event_and_the_end(url: str) -> None:
         return run.event("paid")
 
     with flows:
+        wait.start("1")  # `submit` returns before the workflow exists
         future = wait.submit("1")
         with pytest.raises(TimeoutError):
             future.result(timeout=0.05)
