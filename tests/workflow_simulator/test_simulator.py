@@ -105,7 +105,7 @@ def test_the_actions_of_an_operator_break_no_invariant():
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["snapshots", "late writes", "lost writes", "restore"])
 def test_workflows_meet_each_fault_of_the_store(fault):
-    assert any(simulate(seed).counts[fault] for seed in range(100))
+    assert any(simulate(seed).counts[fault] for seed in range(SEEDS_MAX))
 
 
 def test_the_page_lists_each_planted_bug_with_its_symptoms():

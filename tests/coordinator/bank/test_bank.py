@@ -13,6 +13,7 @@ from coordinator.storage.kv import Write
 from coordinator.transaction import CallStatus
 from tests.coordinator.bank.cluster import Node
 from tests.coordinator.bank.simulation import simulate
+from tests.support.seeds import SEEDS_MAX
 
 
 @pytest.mark.parametrize(
@@ -86,8 +87,8 @@ def ignore(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
 )
 def test_a_planted_bug_is_found(plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    # Start at 12: this seed or one of the next few finds each bug.
-    seed, problems = next((seed, found) for seed in range(12, 42) if (found := simulate(seed)))
+    # The first seed affects only how long the search takes.
+    seed, problems = next((seed, found) for seed in range(12, SEEDS_MAX) if (found := simulate(seed)))
     # An exception may also mean that the planted code no longer fits the program.
     assert not [problem for problem in problems if "Traceback" in problem]
     assert simulate(seed) == problems, "the same seed is another run"

@@ -36,6 +36,7 @@ from kvstore.checking.linearizability import check_linearizable
 from kvstore.checking.logs import LogEntry, NodeLog, is_quorum
 from kvstore.checking.verdict import Evidence, Report, check_history
 from tests.support.histories import Run, Scribe, random_run
+from tests.support.seeds import SEEDS_MAX
 
 LENGTH = 40
 
@@ -260,7 +261,7 @@ def test_one_change_is_found(spoil: Spoil) -> None:
     """The first run has no unknown outcomes. In the second one, the logs must settle some outcomes,
     because a write with an unknown outcome could otherwise explain the change."""
     count = 0
-    for seed in range(60):
+    for seed in range(SEEDS_MAX):
         rng = random.Random(seed)
         run = random_run(rng, LENGTH, lost_share=0.1 if seed % 2 else 0.0)
         wanted = spoil(run, rng)
@@ -273,7 +274,9 @@ def test_one_change_is_found(spoil: Spoil) -> None:
         report = check_history(run.history, evidence)
         assert report.status == "wrong", seed
         assert kinds(report) & wanted, (seed, report.violations)
-    assert count >= 20
+        if count == 30:
+            return
+    pytest.fail(f"only {count} histories could be changed in this way")
 
 
 def test_logs_that_contradict_acknowledged_writes_do_not_explain_gaps() -> None:

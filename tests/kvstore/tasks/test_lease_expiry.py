@@ -26,6 +26,7 @@ from kvstore.tasks.lease_expiry import LeaseExpiry, Stopwatch
 from tests.kvstore.transfer import install
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalReplica
+from tests.support.seeds import SEEDS_MAX
 
 
 class Member:
@@ -134,7 +135,7 @@ PLANTS: dict[str, tuple[str, Any]] = {
 def test_planted_bugs_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setattr(Lease, *PLANTS[name])
     with pytest.raises(AssertionError):
-        for seed in range(20):
+        for seed in range(SEEDS_MAX):
             simulate(tmp_path / str(seed), seed)
 
 

@@ -28,6 +28,7 @@ from kvstore.watch.hub import WatchHub
 from kvstore.watch.watcher import Watcher
 from tests.kvstore.transfer import install
 from tests.support.kvstore.helpers import fill
+from tests.support.seeds import SEEDS_MAX
 
 
 async def next_reply(stream):
@@ -257,7 +258,7 @@ PLANTED = {
 async def test_planted_bugs_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setattr(*PLANTED[name])
     with pytest.raises(AssertionError):
-        for seed in range(40):
+        for seed in range(SEEDS_MAX):
             store = Store(str(tmp_path / str(seed)))
             try:
                 await run(store, monkeypatch, seed)

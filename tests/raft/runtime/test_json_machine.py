@@ -14,7 +14,8 @@ import pytest
 from raft import Command, JsonMachine, StateMachineError
 from raft.runtime.json_machine import COMMAND_DEPTH_MAX, KEPT_BYTES_MAX, encode_command
 from raft.storage.errors import FormatTooNew
-from raft.testing import check
+from raft.testing import Result, check
+from tests.support.seeds import run_until_counted
 
 
 def pay(balances: dict[str, int], command: Any) -> object:
@@ -46,9 +47,14 @@ def draw_command(random: Random) -> list[object]:
 
 def test_it_keeps_the_contract() -> None:
     """Also when nodes crash and get snapshots. The state is compared without a `digest`."""
-    met = check(lambda directory: JsonMachine(pay, {"a": 10}), draw_command, seeds=[2])
-    for name in ("restarts_from_flushed_state", "compactions", "snapshots_installed"):
-        assert met[name], name
+
+    def run(seed: int) -> Result:
+        counts = check(
+            lambda _: JsonMachine(pay, {"a": 10}), draw_command, seeds=[seed], in_second_process=seed == 0
+        )
+        return Result(seed, counts=counts)
+
+    run_until_counted(run, "restarts_from_flushed_state", "compactions", "snapshots_installed")
 
 
 def test_a_command_that_raises_changes_nothing(tmp_path: Path) -> None:

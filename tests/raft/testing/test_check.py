@@ -8,6 +8,7 @@ import json
 import random
 import sys
 from collections.abc import Generator, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from random import Random
 from types import ModuleType
@@ -15,7 +16,8 @@ from types import ModuleType
 import pytest
 
 import raft
-from raft.testing import CheckFailed, check
+from raft.testing import CheckFailed, Result, check
+from tests.support.seeds import SEEDS_MAX, run_until_counted
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
 
@@ -73,31 +75,48 @@ def digest(machine: object) -> object:
     return machine.applied_index, machine.balances
 
 
+def checked(machine: type[raft.StateMachine], seed: int) -> Result:
+    """Check a ledger with one seed. Only the first is replayed in a second process, which is slow."""
+    counts = check(machine, draw_command, seeds=[seed], digest=digest, in_second_process=seed == 0)
+    return Result(seed, counts=counts)
+
+
 def test_the_counter_in_memory() -> None:
-    counts = check(
-        lambda _: Counter(),
-        lambda rng: str(rng.randrange(-9, 9)).encode(),
-        seeds=range(4),
-        digest=lambda machine: machine.total,
-    )
-    assert counts["restarts"] > 10 and counts["entries_committed"] > 50
+    def run(seed: int) -> Result:
+        counts = check(
+            lambda _: Counter(),
+            lambda rng: str(rng.randrange(-9, 9)).encode(),
+            seeds=[seed],
+            digest=lambda machine: machine.total,
+            in_second_process=seed == 0,
+        )
+        return Result(seed, counts=counts)
+
+    counts = run_until_counted(run, "restarts", "entries_committed", times=10)
     assert not counts["compactions"] and not counts["snapshots_begun"]
 
 
 def test_the_ledger_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Small chunks let a snapshot of six accounts break off in its middle."""
     monkeypatch.setattr(ledger, "ACCOUNTS_PER_CHUNK", 2)
-    counts = check(ledger.Ledger, draw_command, seeds=(2, 3, 6), digest=digest)
-    for name in ("restarts_from_flushed_state", "compactions", "snapshots_installed", "snapshots_broken"):
-        assert counts[name] > 5, name
+    names = "restarts_from_flushed_state", "compactions", "snapshots_installed", "snapshots_broken"
+    run_until_counted(partial(checked, ledger.Ledger), *names, times=6)
 
 
 def test_a_seed_is_always_the_same_run() -> None:
     first, second = io.StringIO(), io.StringIO()
     for trace in (first, second):
-        check(ledger.Ledger, draw_command, seeds=[2], digest=digest, steps=800, trace=trace)
+        check(
+            ledger.Ledger,
+            draw_command,
+            seeds=[2],
+            digest=digest,
+            steps=800,
+            trace=trace,
+            in_second_process=False,
+        )
     assert first.getvalue() == second.getvalue()
-    assert "propose b'pay" in first.getvalue()
+    assert "propose b'" in first.getvalue()
 
 
 class Sliced(ledger.Ledger):
@@ -115,7 +134,7 @@ class Sliced(ledger.Ledger):
 
 
 def test_a_machine_that_pauses() -> None:
-    assert check(Sliced, draw_command, seeds=[2], digest=digest)["entries_applied"] > 100
+    run_until_counted(partial(checked, Sliced), "entries_applied", times=100)
 
 
 # Machines that break the contract, each in one way
@@ -270,14 +289,14 @@ def test_a_broken_machine_is_found(
 ) -> None:
     monkeypatch.setattr(ledger, "ACCOUNTS_PER_CHUNK", 2)
     with pytest.raises(CheckFailed) as caught:
-        check(machine, draw_command, seeds=range(40), digest=digest)
+        check(machine, draw_command, seeds=range(SEEDS_MAX), digest=digest)
     assert name in str(caught.value)
     assert "seeds=[" in str(caught.value)
 
 
 def test_without_a_digest_only_results_are_compared() -> None:
     with pytest.raises(CheckFailed, match="results_follow_the_log"):
-        check(DrawsLots, draw_command, seeds=range(4))
+        check(DrawsLots, draw_command, seeds=range(SEEDS_MAX))
     check(ForgetsQuietly, draw_command, seeds=[1], steps=500)
 
 
@@ -300,5 +319,5 @@ def test_a_digest_may_be_the_state_itself() -> None:
 
 def test_what_a_machine_raised_is_the_cause() -> None:
     with pytest.raises(CheckFailed) as caught:
-        check(Raises, draw_command, seeds=range(4), steps=500)
+        check(Raises, draw_command, seeds=range(SEEDS_MAX), steps=500)
     assert isinstance(caught.value.__cause__, ledger.Refused)

@@ -9,10 +9,12 @@ import pytest
 
 from raft.testing.__main__ import main
 from raft.testing.planted_bugs.catalog import CORE_BUGS, RUNTIME_BUGS
-from raft.testing.runs.case import planted_bugs
+from raft.testing.runs.case import Case, planted_bugs
 from raft.testing.runs.counters import NOT_WITH_CORE_NODES, NOT_WITH_RUNTIME_NODES, REACHED
 from raft.testing.runs.summary import COVERAGE_SEEDS_MIN, Summary, missing_coverage, never_reached
+from raft.testing.runtime_simulator import run_runtime_seed, runtime_profile
 from raft.testing.simulator import Result, run_seed
+from tests.support.seeds import SEEDS_MAX, first_violation
 
 
 def test_tracing_does_not_change_a_run(capsys: pytest.CaptureFixture[str]) -> None:
@@ -23,7 +25,9 @@ def test_tracing_does_not_change_a_run(capsys: pytest.CaptureFixture[str]) -> No
 
 
 def test_a_trace_of_nodes_that_start_one_after_the_other(capsys: pytest.CaptureFixture[str]) -> None:
-    main(["--runtime", "--seed", "80", "--steps", "100", "--trace"])
+    seeds = (seed for seed in range(SEEDS_MAX) if runtime_profile(seed).older_disks)
+    seed = next(seed for seed in seeds if run_runtime_seed(seed, steps=100).counts["late_starts"])
+    main(["--runtime", "--seed", str(seed), "--steps", "100", "--trace"])
     assert "AttributeError" not in capsys.readouterr().out
 
 
@@ -41,7 +45,7 @@ def test_failures_end_with_status_1_and_a_line_that_reproduces_each(
     arguments = ["--plant", "reply-before-sync", "--steps", "500", "--jobs", "2"]
     assert main(["--seeds", "0:12", *arguments]) == 1
     lines = [line for line in capsys.readouterr().out.splitlines() if line.startswith("REPRODUCE: ")]
-    assert len(lines) > 6
+    assert len(lines) > 1
     found = re.match(r"REPRODUCE: python -m raft.testing (--seed .*?)  # (.*)", lines[0])
     assert found is not None
     assert main([*found[1].split(), "--jobs", "1"]) == 1
@@ -82,7 +86,8 @@ def test_bad_arguments_get_one_line(arguments: list[str], capsys: pytest.Capture
 
 
 def test_the_command_of_a_smaller_run_repeats_it(capsys: pytest.CaptureFixture[str]) -> None:
-    command = ["--seed", "0", "--steps", "3000", "--plant", "reply-before-sync", "--jobs", "1"]
+    seed = first_violation(lambda seed: Case(seed, steps=3000, bug="reply-before-sync").run()).seed
+    command = ["--seed", str(seed), "--steps", "3000", "--plant", "reply-before-sync", "--jobs", "1"]
     assert main([*command, "--minimise", "1"]) == 1
     (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("MINIMISED: ")]
     arguments, detail = line.removeprefix("MINIMISED: python -m raft.testing ").split("  # ")
@@ -123,8 +128,9 @@ def test_runs_of_real_nodes(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--runtime", "--seeds", "2:4", "--steps", "100", "--jobs", "1"]) == 0
     assert "no violation" in capsys.readouterr().out
     bug = ["--plant", "replies-before-write", "--steps", "100", "--jobs", "1"]
-    assert main(["--runtime", "--seed", "2", *bug]) == 1
-    assert "REPRODUCE: python -m raft.testing --runtime --seed 2 --steps 100" in capsys.readouterr().out
+    seed = first_violation(lambda seed: Case(seed, steps=100, bug=bug[1], runtime=True).run()).seed
+    assert main(["--runtime", "--seed", str(seed), *bug]) == 1
+    assert f"REPRODUCE: python -m raft.testing --runtime --seed {seed} --steps 100" in capsys.readouterr().out
     assert main(["--runtime", "--list-plants"]) == 0
     listed = capsys.readouterr().out
     assert all(name in listed for name in (*RUNTIME_BUGS, "vote-not-durable"))

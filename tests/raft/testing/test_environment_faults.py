@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
+from raft.testing import Result
 from raft.testing.faults.environment import NO_FAULTS, EnvironmentFaults, draw_speed
 from raft.testing.faults.parts import PARTS, left_out, parts_of
 from raft.testing.faults.profile import draw_profile
 from raft.testing.simulator import Simulation
 from raft.testing.world.clock import TICK
+from tests.support.seeds import run_until_counted
 
 
 def test_every_kind_of_fault_is_drawn() -> None:
@@ -58,8 +60,9 @@ def test_a_write_waits_for_an_earlier_one_that_hangs() -> None:
 
 def test_faults_of_the_profile_reach_the_nodes() -> None:
     environment = EnvironmentFaults(stall_ticks=5.0, slow_node_ticks=5.0, shape_ticks=10.0, speeds=2.0)
-    profile = replace(left_out(Simulation(1).profile, PARTS), environment=environment)
-    simulation = Simulation(1, steps=3000, profile=profile)
-    assert simulation.run().violation == ""
-    counts = simulation.counts
-    assert counts["disk_stalls"] and counts["slow_nodes"] and counts["partitions"]
+
+    def run(seed: int) -> Result:
+        profile = replace(left_out(Simulation(seed).profile, PARTS), environment=environment)
+        return Simulation(seed, steps=3000, profile=profile).run()
+
+    run_until_counted(run, "disk_stalls", "slow_nodes", "partitions")

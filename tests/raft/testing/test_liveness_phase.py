@@ -142,11 +142,16 @@ def test_the_end_of_an_earlier_pause_does_not_wake_a_node_paused_for_ever() -> N
 
 def test_a_silent_snapshot_transfer_is_given_up() -> None:
     """Seed 2789: the sender was paused for ever, and the receiver asked nobody else for its missing state."""
-    simulation = Simulation(1, steps=600, profile=profile_of(1, voters=3))
+    profile = profile_of(1, voters=3)
+    # Otherwise the receiver, which is up to date, would decline the snapshot.
+    profile = replace(profile, snapshots=replace(profile.snapshots, looks_at_header=False))
+    simulation = Simulation(1, steps=600, profile=profile)
     assert not simulation.run().violation
     sender, receiver = simulation.nodes[2], simulation.nodes[1]
     sender.sender.want(1)
+    end = simulation.clock.now + STALL_TICKS * TICK
     while receiver.receiver._incoming is None:
+        assert simulation.clock.now < end, "the transfer does not begin"
         simulation.clock.step()
     sender.pause()
     end = simulation.clock.now + 2 * STALL_TICKS * TICK

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
+
+import pytest
 
 from raft.core.leader import Leadership
 from raft.core.raft import Raft
@@ -94,10 +97,14 @@ class _NeverLeaves(Raft):
 
 def test_staying_joint_is_a_finding() -> None:
     bug = CoreBug("stays-joint", _NeverLeaves, frozenset())
-    result = first_violation(
-        lambda seed: Simulation(seed, steps=3000, bug=bug, profile=quiet_profile(seed)).run()
-    )
-    assert "the joint configuration is never left" in result.detail
+    for seed in range(SEEDS_MAX):
+        simulate = partial(Simulation, seed, steps=1000, profile=quiet_profile(seed))
+        result = simulate(bug=bug).run()
+        if "the joint configuration is never left" in result.detail:
+            return
+        if result.violation:  # the bug can also stall a cluster in other ways
+            assert result.violation == "liveness" and not simulate().run().violation, result.detail
+    pytest.fail(f"not found in {SEEDS_MAX} seeds")
 
 
 class _KeepsQuiet(Raft):

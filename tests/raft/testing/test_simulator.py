@@ -7,6 +7,8 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
+from itertools import islice
 
 import pytest
 
@@ -17,6 +19,7 @@ from raft.testing.planted_bugs.catalog import CoreBug
 from raft.testing.runs.counters import NOT_WITH_CORE_NODES, REACHED, add_counts
 from raft.testing.runtime_simulator import run_runtime_seed
 from raft.testing.simulator import Result, Simulation, run_seed
+from tests.support.seeds import first_violation, run_until_counted, safe_runs
 
 REACHED_BY_REAL_NODES = (
     "crashes_of_all",
@@ -87,30 +90,23 @@ def test_a_run_does_not_depend_on_the_hash_seed(arguments: tuple[str, ...]) -> N
 
 @pytest.mark.slow
 def test_runs_meet_everything_that_is_counted() -> None:
-    """They do so within the seeds that every run of the tests goes through."""
-    counts = add_counts(run_seed(seed).counts for seed in range(40))
+    run_until_counted(run_seed, *(name for name in REACHED if name not in NOT_WITH_CORE_NODES))
+
+
+@pytest.mark.slow
+def test_the_main_events_are_frequent() -> None:
+    counts = add_counts(result.counts for result in islice(safe_runs(run_seed), 40))
     assert counts["leaders_elected"] > 200 and counts["tail_truncations"] > 40
     assert counts["compactions"] > 200 and counts["snapshots_installed"] > 10
-    expected = [name for name in REACHED if name not in NOT_WITH_CORE_NODES]
-    for seed in range(40, 300):
-        if all(counts[name] for name in expected):
-            break
-        counts = add_counts([counts, run_seed(seed).counts])
-    assert [name for name in expected if not counts[name]] == []
+    counts = add_counts(
+        result.counts for result in islice(safe_runs(partial(run_runtime_seed, steps=2000)), 30)
+    )
+    assert counts["leaders_elected"] > 150 and counts["writes_acknowledged"] > 700
 
 
 @pytest.mark.slow
 def test_runs_of_real_nodes_meet_most_of_it() -> None:
-    results = [run_runtime_seed(seed, steps=2000) for seed in range(30)]
-    counts = add_counts(result.counts for result in results)
-    assert counts["leaders_elected"] > 150 and counts["writes_acknowledged"] > 700
-    for seed in range(30, 120):
-        if all(counts[name] for name in REACHED_BY_REAL_NODES):
-            break
-        results.append(run_runtime_seed(seed, steps=2000))
-        counts = add_counts([counts, results[-1].counts])
-    assert [(result.seed, result.detail) for result in results if result.violation] == []
-    assert [name for name in REACHED_BY_REAL_NODES if not counts[name]] == []
+    run_until_counted(partial(run_runtime_seed, steps=2000), *REACHED_BY_REAL_NODES)
 
 
 class _Deaf(Raft):
@@ -132,10 +128,10 @@ def test_a_cluster_that_does_nothing_fails() -> None:
     result = Simulation(1, steps=200, bug=CoreBug("deaf", _Deaf), profile=profile).run()
     assert result.violation == "liveness"
     assert "no common leader" in result.detail
-    assert run_runtime_seed(3, steps=100, make_core=_Deaf).violation == "liveness"
+    assert first_violation(partial(run_runtime_seed, steps=100, make_core=_Deaf)).violation == "liveness"
 
 
 def test_a_failed_assertion_of_the_core_is_a_finding() -> None:
-    result = Simulation(1, bug=CoreBug("wrong", _Wrong)).run()
+    result = first_violation(lambda seed: Simulation(seed, bug=CoreBug("wrong", _Wrong)).run())
     assert result.violation == "no_exception.InvariantViolation"
     assert "two and two are five" in result.detail
