@@ -42,7 +42,8 @@ class FirstVote(StartMemory):
         self.own = directory.starts.own
         is_new = not (core.last_index or core.term or directory.is_joined)
         self._is_founding = is_new and not config.founds_by_majority
-        others = directory.members if is_new else core.membership.effective.voters
+        membership = core.membership.effective
+        others = directory.members if is_new else membership.voters | membership.voters_outgoing
         self._awaited = set(others) - {config.node_id}
         self._logged_missing: tuple[str, ...] = ()
         """The missing members that were logged last."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raft.core.raft import Raft
-from raft.core.types import HardState
+from raft.core.types import HardState, Membership
 from raft.runtime.config import NodeConfig
 from raft.runtime.membership.first_vote import WAIT_AFTER_COPY_S, FirstVote
 from raft.runtime.membership.members import initial_membership
@@ -17,7 +17,14 @@ from tests.support.raft.cluster import Cluster, until
 TICKS = 10
 
 
-def starts(size: int = 3, *, has_log: bool, founds_by_majority: bool = False, is_copied: bool = False):
+def starts(
+    size: int = 3,
+    *,
+    has_log: bool,
+    founds_by_majority: bool = False,
+    is_copied: bool = False,
+    membership=None,
+):
     """Return the core of member 1 of `size` at its start, and its FirstVote."""
     members = {i: InitialMember(f"n{i}", (f"http://n{i}:2380",)) for i in range(1, size + 1)}
     settings = {"node_id": 1, "cluster_id": 9, "members": members}
@@ -31,7 +38,7 @@ def starts(size: int = 3, *, has_log: bool, founds_by_majority: bool = False, is
         config.core_config(1),
         log=MemoryLog(terms_log(1) if has_log else []),
         hard_state=HardState(int(has_log)),
-        membership=initial_membership(members),
+        membership=membership or initial_membership(members),
         applied_index=0,
         random=FixedTimeout(),
     )
@@ -70,6 +77,13 @@ def test_a_restarted_member_waits_for_others_but_not_for_long():
     assert ticks_held(core, vote) == TICKS
     core, vote = starts(has_log=True)
     assert vote.missing == () and ticks_held(core, vote, frozenset({2, 3})) == 1
+
+
+def test_in_a_joint_configuration_it_also_waits_for_the_outgoing_voters():
+    """One of them may be the only member that has seen a later start."""
+    joint = Membership(frozenset({1, 2}), voters_outgoing=frozenset({1, 2, 3}))
+    core, vote = starts(has_log=True, membership=joint)
+    assert ticks_held(core, vote, frozenset({2})) == TICKS
 
 
 def test_a_voter_alone_doubts_a_copied_directory():
