@@ -1,0 +1,89 @@
+"""Explores every state that small clusters of the real Raft core can reach, and checks safety in each.
+
+A model is either exhausted, or stopped at the depth up to which all traces were checked. Exit status: 0 if
+there was no violation, else 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import time
+from dataclasses import replace
+
+from tests.explorer.member import event_names
+from tests.explorer.models import MODELS, Model
+from tests.explorer.planted_bugs import BUGS, NO_BUG
+from tests.explorer.search import STATES_MAX, Result, explore
+from tests.explorer.states import StateSpace, parse_events
+
+
+def parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.explorer", description=__doc__)
+    parser.add_argument("models", nargs="*", metavar="MODEL", help="the models to explore (default: all)")
+    parser.add_argument("--list", action="store_true", help="describe the models and their bounds")
+    parser.add_argument(
+        "--states", type=int, default=STATES_MAX, metavar="N", help="stop a model at N states (%(default)s)"
+    )
+    parser.add_argument("--plant", choices=BUGS, metavar="BUG", help="explore a core with this planted bug")
+    parser.add_argument(
+        "--allow",
+        action="append",
+        default=[],
+        type=events,
+        metavar="EVENT",
+        help=f"widen the bounds by one event, such as '2,3 restart'. Events: {', '.join(event_names())}",
+    )
+    parser.add_argument("--delays", type=int, metavar="N", help="let N messages of any type be delayed")
+    parser.add_argument("--json", action="store_true", help="print one JSON object for each model")
+    options = parser.parse_args(arguments)
+    if unknown := set(options.models) - MODELS.keys():
+        parser.error(f"unknown model {min(unknown)!r}; --list shows them")
+    return options
+
+
+def events(text: str) -> str:
+    if any(event.what.split()[0] not in event_names() for event in parse_events(text)):
+        raise ValueError(text)
+    return text
+
+
+def widened(model: Model, options: argparse.Namespace) -> Model:
+    budgets = dict(model.budgets)
+    for text in options.allow:
+        budgets[text] = budgets.get(text, 0) + 1
+    if options.delays is not None:
+        model = replace(model, delays=options.delays, delayable=())
+    return replace(model, budgets=budgets)
+
+
+def show_progress(result: Result) -> None:
+    if sys.stderr.isatty():
+        print(f"depth {result.depth}: {result.states:,} states", end="\r", file=sys.stderr)
+
+
+def main(arguments: list[str] | None = None) -> int:
+    options, status = parse_arguments(arguments), 0
+    for name in options.models or MODELS:
+        model = widened(MODELS[name], options)
+        if options.list:
+            print(model.describe(), end="\n\n")
+            continue
+        begin_s = time.process_time()
+        result = explore(StateSpace(model, BUGS.get(options.plant, NO_BUG)), options.states, show_progress)
+        cpu_s = round(time.process_time() - begin_s, 1)
+        if options.json:
+            print(json.dumps({"model": name, "cpu_s": cpu_s, **vars(result)}, default=str), flush=True)
+        else:
+            print(f"{name:26} {result.states:10,} states {cpu_s:6} s   {result.verdict}", flush=True)
+        if result.violation is not None:
+            status = 1
+            if not options.json:
+                header = [f"# {result.violation}", f"# model: {name}", f"# bug: {options.plant or 'none'}"]
+                print(*header, *result.trace, sep="\n")
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

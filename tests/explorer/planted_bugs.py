@@ -1,0 +1,115 @@
+"""Bugs that the explorer must find: the simulator's bugs in the core, and some that need a rarer order of
+events than a random run is likely to draw."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from raft.core.leader import Leadership
+from raft.core.messages import Message, PreVote, ReadIndex, ReadIndexReply, RecoveryGoal, RequestVote
+from raft.core.raft import Raft
+from raft.core.types import Membership, Term
+from raft.testing.nodes.core_node import CoreNode
+from raft.testing.planted_bugs.catalog import CORE_BUGS, CoreBug
+
+
+class KeepsDeposedGoal(Raft):
+    """Keeps a recovery goal when the term changes, as releases up to 0.5.0 did."""
+
+    def _enter_term(self, term: Term) -> None:
+        goal_index = self.recovery._goal_index
+        super()._enter_term(term)
+        self.recovery._goal_index = goal_index
+
+
+class UncommittedGoal(Raft):
+    """Recovers as soon as it has stored the goal, so it may have forgotten a vote that can still count."""
+
+    def has_ready(self) -> bool:
+        recovery = self.recovery
+        if 0 < recovery._goal_index <= self.stable_index and self.log.last_term == self.term:
+            recovery._goal_index = min(recovery._goal_index, self.commit_index)
+        return super().has_ready()
+
+
+class TakesGoalOfEarlierRun(Raft):
+    """Takes a late recovery goal that was set before it lost data again."""
+
+    def _step_recovery_goal(self, message: RecoveryGoal) -> None:
+        super()._step_recovery_goal(replace(message, run_id=self.recovery.run or message.run_id))
+
+
+class TakesReadOfEarlierRun(Raft):
+    """Serves a read at the index that it was given for another one, before it restarted."""
+
+    def _step_follower(self, message: Message) -> None:
+        if isinstance(message, ReadIndexReply):
+            message = replace(message, run_id=self.run_id)
+        super()._step_follower(message)
+
+
+def _confirming(rule: Callable[[Membership, ReadIndex], bool]) -> type[Raft]:
+    """Return a core that answers a follower's reads without a round whenever `rule` allows it."""
+
+    class OtherLeadership(Leadership):
+        __slots__ = ()
+
+        def _is_confirmed_by(self, request: ReadIndex) -> bool:
+            return rule(self._membership, request)
+
+    class Core(Raft):
+        def become_leader(self) -> None:
+            super().become_leader()
+            self._leading().__class__ = OtherLeadership
+
+    return Core
+
+
+def _any_member(membership: Membership, request: ReadIndex) -> bool:
+    return request.confirms_leader and len(membership.voters) <= 3
+
+
+def _new_voters(membership: Membership, request: ReadIndex) -> bool:
+    return request.confirms_leader and Membership(membership.voters).has_quorum((request.sender, request.to))
+
+
+def _even_if_recovering(membership: Membership, request: ReadIndex) -> bool:
+    return membership.has_quorum((request.sender, request.to))
+
+
+class TrustsTransferTarget(Raft):
+    """Votes for the target of a transfer without comparing logs, though the transfer may have timed out."""
+
+    def _step_vote_request(self, message: RequestVote | PreVote) -> None:
+        if isinstance(message, RequestVote) and message.forced:
+            message = replace(message, last_term=message.term)
+        super()._step_vote_request(message)
+
+
+class SuspicionSkipsLogCheck(Raft):
+    """Votes for the first candidate while it suspects its leader, to fail over faster."""
+
+    def _step_vote_request(self, message: RequestVote | PreVote) -> None:
+        if self.election_timer.is_doubting:
+            message = replace(message, last_term=message.term)
+        super()._step_vote_request(message)
+
+
+NO_BUG = CoreBug("none", Raft)
+
+BUGS = {
+    bug.name: bug
+    for bug in (
+        CoreBug("keeps-deposed-goal", KeepsDeposedGoal),
+        CoreBug("uncommitted-goal", UncommittedGoal),
+        CoreBug("takes-goal-of-earlier-run", TakesGoalOfEarlierRun),
+        CoreBug("takes-read-of-earlier-run", TakesReadOfEarlierRun),
+        CoreBug("any-member-confirms", _confirming(_any_member)),
+        CoreBug("new-voters-confirm", _confirming(_new_voters)),
+        CoreBug("recovering-member-confirms", _confirming(_even_if_recovering)),
+        CoreBug("trusts-transfer-target", TrustsTransferTarget),
+        CoreBug("suspicion-skips-log-check", SuspicionSkipsLogCheck),
+        *(bug for bug in CORE_BUGS.values() if bug.node is CoreNode),
+    )
+}

@@ -1,0 +1,188 @@
+"""What must hold in every state: the five properties of the paper's Figure 3, and five of our own.
+
+They see only `Observation`s, and count quorums with the simulator's code, not with the core's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from raft.core.acks.types import AckState
+from raft.core.ready import ReadState
+from raft.core.types import Entry, EntryKind, LogIndex, Membership, NodeId, Term
+from raft.testing.checkers.configurations import ConfigurationHistory, quorum_value
+from raft.testing.checkers.invariants import Violation
+from tests.raft.core.helpers.notation import show_entry
+
+Log = tuple[Entry, ...]
+"""Always from index 1 on: a snapshot stands for the entries that it has applied."""
+
+
+class Observation(NamedTuple):
+    """What the properties see of one member."""
+
+    node_id: NodeId
+    run: int
+    leader_term: Term
+    """The term that it leads; 0 if it does not lead."""
+    log: Log
+    durable: Log
+    commit_index: LogIndex
+    applied: Log
+    is_recovering: bool
+    before_loss: frozenset[Entry]
+    """Everything that was durable when it lost data. It may have acknowledged all of that."""
+    last_read: int
+    reads: tuple[ReadState, ...]
+
+    def has_promised(self, entry: Entry) -> bool:
+        """Whether it may count for a commit of `entry`. While it recovers, only its former promises count."""
+        return entry in (self.before_loss if self.is_recovering else self.durable)
+
+
+class Read(NamedTuple):
+    node_id: NodeId
+    position: int
+    committed_index: LogIndex
+    """What was committed anywhere when the read began. Clients may have been told of all of it."""
+
+
+class History(NamedTuple):
+    """What the properties remember of the past."""
+
+    initial: Membership
+    leaders: frozenset[tuple[Term, NodeId]] = frozenset()
+    committed: Log = ()
+    commit_terms: tuple[Term, ...] = ()
+    """For each committed entry, the term of the leader that committed it."""
+    waiting_reads: frozenset[Read] = frozenset()
+
+
+def check_step(
+    history: History, before: Observation, after: Observation, members: Sequence[Observation]
+) -> History:
+    """Check a step of one member, and return the longer history. `members` are all of them, after the step.
+    Raises Violation."""
+    if after.leader_term and after.leader_term != before.leader_term:
+        election_safety(history, after)
+        history = history._replace(leaders=history.leaders | {(after.leader_term, after.node_id)})
+    if entries := after.log[len(history.committed) : after.commit_index]:
+        history = history._replace(
+            committed=history.committed + entries,
+            commit_terms=history.commit_terms + (after.leader_term,) * len(entries),
+        )
+        holders = [member.node_id for member in members if member.has_promised(entries[-1])]
+        commit_has_a_quorum(history, before, holders)
+        ack_policy_is_met(history, holders)
+    leader_append_only(before, after)
+    state_machine_safety(history, after)
+    for member in members:
+        log_matching(after, member)
+        leader_completeness(history, member)
+        recovery_is_complete(history, member)
+        only_complete_logs_can_win(history, member, members)
+    return _follow_reads(history, before, after)
+
+
+def election_safety(history: History, leader: Observation) -> None:
+    """A term is won at most once."""
+    for term, earlier in history.leaders:
+        if term == leader.leader_term:
+            raise Violation("election_safety", f"{leader.node_id} wins term {term}, which {earlier} has won")
+
+
+def leader_append_only(before: Observation, after: Observation) -> None:
+    if 0 < before.leader_term == after.leader_term and after.log[: len(before.log)] != before.log:
+        raise Violation("leader_append_only", f"leader {after.node_id} removes entries from its log")
+
+
+def log_matching(one: Observation, other: Observation) -> None:
+    for own, theirs in zip(one.log, other.log, strict=False):
+        if own.term == theirs.term and one.log[: own.index] != other.log[: own.index]:
+            detail = f"{one.node_id} and {other.node_id} differ at or before {show_entry(own)}"
+            raise Violation("log_matching", detail)
+
+
+def leader_completeness(history: History, member: Observation) -> None:
+    for entry, term in zip(history.committed, history.commit_terms, strict=True):
+        if member.leader_term > term and entry not in member.log:
+            detail = f"{member.node_id} leads term {member.leader_term} without {show_entry(entry)}"
+            raise Violation("leader_completeness", detail)
+
+
+def state_machine_safety(history: History, member: Observation) -> None:
+    for entry in (*member.log[: member.commit_index], *member.applied):
+        if entry not in history.committed:
+            detail = f"{member.node_id} takes {show_entry(entry)} for committed, and it is not"
+            raise Violation("state_machine_safety", detail)
+
+
+def only_complete_logs_can_win(history: History, member: Observation, members: Sequence[Observation]) -> None:
+    """If all members restarted now, none could be elected without a committed entry. This finds a lost write
+    even if the model has no budget left for that election."""
+    if member.is_recovering or not history.committed or history.committed[-1] in member.durable:
+        return
+    votes = [
+        voter.node_id
+        for voter in members
+        if not voter.is_recovering and _last_position(voter.durable) <= _last_position(member.durable)
+    ]
+    membership = ConfigurationHistory.of(history.initial, member.durable).newest
+    if membership.is_voter(member.node_id) and quorum_value(membership, votes.count):
+        detail = f"{votes} could elect {member.node_id} without {show_entry(history.committed[-1])}"
+        raise Violation("only_complete_logs_can_win", detail)
+
+
+def _last_position(log: Log) -> tuple[Term, LogIndex]:
+    return (log[-1].term, len(log)) if log else (0, 0)
+
+
+def recovery_is_complete(history: History, member: Observation) -> None:
+    """A member that has recovered has every committed entry that it had before the loss."""
+    for entry in history.committed:
+        if not member.is_recovering and entry in member.before_loss and entry not in member.durable:
+            detail = f"{member.node_id} has recovered without {show_entry(entry)}"
+            raise Violation("recovery_is_complete", detail)
+
+
+def commit_has_a_quorum(history: History, leader: Observation, holders: list[NodeId]) -> None:
+    """An entry is committed only by a quorum of the newest configuration that the leader had."""
+    log = max(leader.log, history.committed, key=len)
+    if not quorum_value(ConfigurationHistory.of(history.initial, log).newest, holders.count):
+        detail = f"{show_entry(history.committed[-1])} is committed, and only {holders} have it"
+        raise Violation("commit_has_a_quorum", detail)
+
+
+def ack_policy_is_met(history: History, holders: list[NodeId]) -> None:
+    """A commit ends at a command only if enough members have stored it, or the policy has degraded."""
+    entry = history.committed[-1]
+    ack = ConfigurationHistory.of(history.initial, history.committed).newest.ack
+    if entry.kind != EntryKind.COMMAND or not ack.policy.is_on or ack.state is AckState.DEGRADED:
+        return
+    if len(holders) <= ack.policy.requirement.replicas:
+        raise Violation("ack_policy_is_met", f"{show_entry(entry)} is committed, and only {holders} have it")
+
+
+def reads_are_linearizable(read: Read, index: LogIndex) -> None:
+    """A read sees everything that was committed before it began."""
+    if index < read.committed_index:
+        detail = (
+            f"{read.node_id} reads at index {index}, although {read.committed_index} was committed before"
+        )
+        raise Violation("reads_are_linearizable", detail)
+
+
+def _follow_reads(history: History, before: Observation, after: Observation) -> History:
+    own = {read for read in history.waiting_reads if read.node_id == after.node_id}
+    waiting = set(history.waiting_reads - own)
+    if after.run != before.run:
+        own.clear()
+    elif after.last_read > before.last_read:
+        own.add(Read(after.node_id, after.last_read, len(history.committed)))
+    for read in own:
+        if indexes := [index for position, index in after.reads if position >= read.position]:
+            reads_are_linearizable(read, min(indexes))
+        else:
+            waiting.add(read)
+    return history._replace(waiting_reads=frozenset(waiting))

@@ -1,0 +1,115 @@
+"""The core is safe in every model, and every model finds its planted bugs."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raft.testing.checkers.invariants import Violation
+from tests.explorer.__main__ import main
+from tests.explorer.member import Member
+from tests.explorer.models import MODELS
+from tests.explorer.objects import fingerprint
+from tests.explorer.planted_bugs import BUGS, NO_BUG
+from tests.explorer.search import explore, replay
+from tests.explorer.states import Delay, Event, StateSpace
+
+TRACES = sorted((Path(__file__).parent / "traces").glob("*.txt"))
+SHORT_RUN_STATES = 5_000
+
+
+def assert_safe(result):
+    assert result.violation is None, "\n".join(["", *result.trace])
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_a_short_run_is_safe(name):
+    assert_safe(explore(StateSpace(MODELS[name], NO_BUG), SHORT_RUN_STATES))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MODELS)
+def test_every_state_is_safe(name):
+    result = explore(StateSpace(MODELS[name], NO_BUG))
+    assert_safe(result)
+    assert result.is_exhausted
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MODELS)
+def test_the_model_finds_its_planted_bugs(name):
+    model = MODELS[name]
+    assert model.finds
+    for bug in model.finds:
+        result = explore(StateSpace(model, BUGS[bug]))
+        assert isinstance(result.violation, Violation), bug
+        with pytest.raises(Violation, match=result.violation.invariant):
+            replay(StateSpace(model, BUGS[bug]), result.trace)
+
+
+def check_trace(text):
+    """The core survives the trace. The planted bug that it names does not, so it has not gone stale."""
+    header = dict(re.findall(r"^# (model|bug): (.+)$", text, re.MULTILINE))
+    trace = [line for line in text.splitlines() if not line.startswith("#")]
+    model = MODELS[header["model"]]
+    replay(StateSpace(model, NO_BUG), trace)
+    if header["bug"] != NO_BUG.name:
+        with pytest.raises(Violation):
+            replay(StateSpace(model, BUGS[header["bug"]]), trace)
+
+
+@pytest.mark.parametrize("path", TRACES, ids=lambda path: path.stem)
+def test_saved_trace(path):
+    check_trace(path.read_text())
+
+
+def test_a_violation_is_printed_as_a_trace_that_can_be_saved(capsys):
+    assert main(["reads", "--plant", "stale-read"]) == 1
+    summary, trace = capsys.readouterr().out.split("\n", 1)
+    # The shortest: a campaign, a vote and a commit of two messages each, and the read.
+    assert summary.endswith("VIOLATION after 6 steps")
+    check_trace(trace)
+
+
+def test_the_report_tells_a_stopped_search_from_an_exhausted_one(capsys):
+    assert main(["reads", "--states", "100"]) == 0
+    assert re.search(r"stopped at depth \d$", capsys.readouterr().out)
+    assert main(["reads", "--states", "100", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["is_exhausted"] is False
+    tiny = replace(MODELS["reads"], budgets={"1 write": 1}, delays=0)
+    assert explore(StateSpace(tiny, NO_BUG)).verdict == "exhausted"
+
+
+class Shadowed(StateSpace):
+    """Also gives each input to members that are never copied or shared."""
+
+    def initial(self):
+        self.shadows = {node_id: Member(node_id, self._model, NO_BUG) for node_id in self._model.members}
+        return super().initial()
+
+    def take(self, state, step):
+        after = super().take(state, step)
+        if isinstance(step, Event) and after != state:
+            self.shadows[step.node_id].handle(step.what)
+        elif not isinstance(step, Event | Delay):
+            self.shadows[step.packet.value.to].receive(step.packet.value)
+        return after
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_stored_reactions_are_those_of_a_running_member(name):
+    """This fails if copies share something mutable, or if an ignored attribute affects what a member does."""
+    space, choices = Shadowed(MODELS[name], NO_BUG), random.Random(name)
+    for _ in range(5):
+        state = space.initial()
+        for _ in range(60):
+            if steps := list(space.steps(state)):
+                state = space.take(state, choices.choice(steps))
+        for stored in state.members:
+            shadow = space.shadows[stored.member.node_id]
+            assert fingerprint(stored.member, space.ignored) == fingerprint(shadow, space.ignored)
