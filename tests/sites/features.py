@@ -97,10 +97,11 @@ async def range_reads(trial, client):
     async def read(name):
         async with trial.sites.client([name]) as reader:
             async for _ in trial.rounds(0.2):
-                expected = set(acknowledged)
+                expected, was_cut = set(acknowledged), trial.sites.is_cut
                 with suppress(ClientError):
                     found = {kv.key for kv in await reader.get_prefix("range/", timeout_s=0.6)}
                     assert expected <= found or trial.may_lose, f"a range read at {name} is stale"
+                    assert not (name == "n3" and was_cut and trial.sites.is_cut), "a minority has answered"
                     answered.add(name)
 
     await asyncio.gather(write(), *map(read, ZONES))

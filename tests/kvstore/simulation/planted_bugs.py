@@ -18,8 +18,6 @@ class PlantedBug(NamedTuple):
     replacement: Any
     found_by: str
     """A pattern in what the judge says."""
-    seeds_max: int
-    """In so many seeds, counted from 0, it must be found."""
 
 
 def _add_too_early(hub: WatchHub, watcher: Watcher, add: Any = WatchHub.add) -> None:
@@ -34,15 +32,15 @@ async def _do_not_wait(kv: DirectKv, timeout_s: float) -> None:
 PLANTED_BUGS: Final = {
     # The member may be behind, or know nothing of a new leader.
     "a get does not wait for the log": PlantedBug(
-        DirectKv, "_wait_for_log", _do_not_wait, "a read saw revision", 20
+        DirectKv, "_wait_for_log", _do_not_wait, "a read saw revision"
     ),
     # Its deletes are removed with the rest (etcd #18089).
     "a watch from the compact revision misses an event": PlantedBug(
-        State, "events_begin", property(lambda store: store.compact_revision), "lost", 60
+        State, "events_begin", property(lambda store: store.compact_revision), "lost"
     ),
     # The member knows less than the client, and tells it everything that it learns from now on.
     "a watch that resumes at a member that is behind gets an event twice": PlantedBug(
-        WatchHub, "add", _add_too_early, "twice|came after|refused", 20
+        WatchHub, "add", _add_too_early, "twice|came after|refused"
     ),
     # The clock of the leases moves twice a second. So it is late when a lease is renewed.
     "a lease does not get the time that its clock is late": PlantedBug(
@@ -50,14 +48,13 @@ PLANTED_BUGS: Final = {
         "begun",
         classmethod(lambda cls, ttl_s, clock_ms: cls(ttl_s, clock_ms + ttl_s * 1000)),
         "early",
-        40,
     ),
     # It has decided that before the renewal, and its command comes after it.
     "a deposed leader revokes a lease that was renewed": PlantedBug(
-        Lease, "is_over", lambda lease, clock_ms: True, "early", 40
+        Lease, "is_over", lambda lease, clock_ms: True, "early"
     ),
     # The first attempt was committed, and its member died before it answered.
     "a write that is retried in its session is executed again": PlantedBug(
-        Sessions, "are_new", lambda sessions, tags, index: True, "was applied at .* and at", 20
+        Sessions, "are_new", lambda sessions, tags, index: True, "was applied at .* and at"
     ),
 }

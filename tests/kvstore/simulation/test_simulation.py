@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
+import ngrpc
 from raft.testing import Result
 from tests.kvstore.simulation.planted_bugs import PLANTED_BUGS
 from tests.kvstore.simulation.world import run_store_seed
+from tests.support.seeds import first_violation, run_until_counted
 
 PAGE = Path(__file__).parents[3] / "docs" / "internals" / "planted-bugs.md"
 
@@ -24,10 +27,18 @@ def run_well(seed: int, **options: int) -> Result:
 
 def test_clients_are_told_what_happened() -> None:
     """A short run, which is the same each time."""
-    first, second = (run_well(1, steps=600) for _ in range(2))
-    assert first == second
-    for what in ("writes acknowledged", "events", "renewals", "locks taken", "compactions"):
-        assert first.counts[f"clients: {what}"], what
+    assert run_well(1, steps=600) == run_well(1, steps=600)
+
+
+def test_clients_use_every_feature_and_both_paths() -> None:
+    done = ("writes acknowledged", "range reads", "events", "renewals", "locks taken", "compactions")
+    fast = () if ngrpc.WHY_GRPCIO else ("Range", "Put", "DeleteRange", "Txn")
+    run_until_counted(
+        partial(run_store_seed, steps=600),
+        *(f"clients: {what}" for what in done),
+        *(f"{method} on the fast path" for method in fast),
+        "LeaseGrant on the general path",
+    )
 
 
 @pytest.mark.slow
@@ -48,18 +59,14 @@ def test_many_seeds_under_ack_policies() -> None:
 @pytest.mark.parametrize("name", PLANTED_BUGS)
 def test_a_planted_bug_is_found(name: str) -> None:
     bug = PLANTED_BUGS[name]
-    for seed in range(bug.seeds_max):
-        with mock.patch.object(bug.target, bug.name, bug.replacement):
-            result = run_store_seed(seed)
-        if result.violation:
-            assert re.search(bug.found_by, result.detail), f"seed {seed}: {result.violation}: {result.detail}"
-            run_well(seed)
-            return
-    pytest.fail(f"not found in {bug.seeds_max} seeds")
+    with mock.patch.object(bug.target, bug.name, bug.replacement):
+        result = first_violation(run_store_seed)
+    assert re.search(bug.found_by, result.detail), f"seed {result.seed}: {result.violation}: {result.detail}"
+    run_well(result.seed)
 
 
 def test_the_page_has_the_planted_bugs() -> None:
     page = PAGE.read_text(encoding="utf-8")
     for name, bug in PLANTED_BUGS.items():
-        assert f"| {name} | {bug.seeds_max} |" in page
+        assert f"* {name}\n" in page
         assert bug.name in vars(bug.target)
