@@ -43,6 +43,7 @@ class Watched:
             write_delay_max=TICK // 20,
             clients=2,
             think_ticks_max=8.0,
+            timeout_ticks=ELECTION_TICKS / 2,  # so that clients soon leave a member without a leader
         )
         self.simulation = make(seed, profile=profile, without=(STOPS,) if make is RuntimeSimulation else ())
         for node in self.simulation.nodes.values():
