@@ -223,16 +223,18 @@ class Channel:
     async def close(self, grace: float | None = None) -> None:
         """Accept no new calls, and close the connection. Calls in flight have `grace` seconds to finish."""
         self.is_closed = True
-        if self._dialling is not None:
-            self._dialling.cancel()
-            await asyncio.wait([self._dialling])
-        links = list(self._links)
-        if links and grace:
+        try:
+            if self._dialling is not None:
+                self._dialling.cancel()
+                await asyncio.wait([self._dialling])
+            if self._links and grace:
+                for link in self._links:
+                    link.http2.leave()
+                await asyncio.wait([link.closed for link in self._links], timeout=grace)
+        finally:  # also if this call is cancelled
+            links = list(self._links)
             for link in links:
-                link.http2.leave()
-            await asyncio.wait([link.closed for link in links], timeout=grace)
-        for link in links:
-            link.end("the channel was closed")
+                link.end("the channel was closed")
         if links:
             await asyncio.wait([link.closed for link in links])
 

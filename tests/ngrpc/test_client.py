@@ -398,6 +398,15 @@ async def test_closing_with_calls_under_way(serve: Serve) -> None:
     await closing
 
 
+async def test_a_cancelled_close_ends_the_connection(serve: Serve) -> None:
+    channel = ngrpc.insecure_channel(f"127.0.0.1:{await serve({})}")
+    link = await channel.link()
+    closing = asyncio.create_task(channel.close())
+    await asyncio.sleep(0)
+    closing.cancel()
+    await until(link.closed.done)
+
+
 async def test_a_closed_channel_begins_no_call(serve: Serve) -> None:
     """As with grpcio. A CancelledError would end the caller's task without a word."""
     async with ngrpc.insecure_channel(f"127.0.0.1:{await serve({})}") as channel:
