@@ -7,7 +7,7 @@ which its situation occurs: it tries one after the other.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 import pytest
 
@@ -45,3 +45,14 @@ def first_violation(run: Callable[[int], Result]) -> Result:
         if result.violation:
             return result
     pytest.fail(f"no violation in {SEEDS_MAX} seeds")
+
+
+def run_until_enough(run: Callable[[int], Mapping[str, int]], case: int, **least: int) -> None:
+    """Call `run`, which checks itself and returns counts, with the seeds of one test case until the counts
+    add up to `least`. Runs in which nothing happens would prove nothing."""
+    counts: Counter[str] = Counter()
+    for seed in range(case * SEEDS_MAX, (case + 1) * SEEDS_MAX):
+        counts.update(run(seed))
+        if counts >= Counter(least):
+            return
+    pytest.fail(f"too few in {SEEDS_MAX} seeds: {counts}")

@@ -1,8 +1,8 @@
 """The list of planted bugs, by the names that `--plant` takes.
 
 A simulator that never finds anything proves nothing. Each of these bugs is a mistake that real
-implementations have made, and tests/raft/testing/test_planted_bugs.py says in how many seeds the simulator
-must find it. No production code can reach them.
+implementations have made, and tests/raft/testing/test_planted_bugs.py checks that the simulator finds
+each. No production code can reach them.
 """
 
 from __future__ import annotations

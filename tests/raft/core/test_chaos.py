@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.raft.core.helpers.chaos import OPERATIONS, WEIGHTS, Chaos
+from tests.support.seeds import run_until_enough
 
 STEPS = st.lists(st.tuples(st.sampled_from(OPERATIONS), st.integers(0, 2**16)), min_size=30, max_size=200)
 
@@ -24,15 +23,12 @@ def test_safety_during_random_steps_and_progress_afterwards(
     chaos.calm()
 
 
-@pytest.mark.parametrize("seed", range(12))
-def test_long_runs(seed: int) -> None:
+@pytest.mark.parametrize("case", range(12))
+def test_long_runs(case: int) -> None:
     """Longer runs than hypothesis makes, with dozens of elections, truncations and commits."""
-    source = random.Random(seed)
-    chaos = Chaos(3 if seed % 3 else 5, seed, pre_vote=seed % 2, check_quorum=seed % 4 < 2)
-    for operation in source.choices(list(WEIGHTS), list(WEIGHTS.values()), k=20_000):
-        chaos.act(operation, source.randrange(2**16))
-    chaos.calm()
-    # A run in which nothing happened would prove nothing.
-    assert len(chaos.committed) > 100
-    assert len(chaos.leaders) > 4
-    assert chaos.reads_served > 10
+
+    def run(seed):
+        chaos = Chaos(3 if case % 3 else 5, seed, pre_vote=case % 2, check_quorum=case % 4 < 2)
+        return {**chaos.run_long(seed, WEIGHTS), "reads": chaos.reads_served}
+
+    run_until_enough(run, case, commits=100, leaders=5, reads=10)

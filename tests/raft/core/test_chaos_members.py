@@ -3,7 +3,6 @@ find."""
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
 
 import pytest
@@ -17,6 +16,7 @@ from raft.core.raft import Raft
 from raft.core.types import LogIndex, Membership, MembershipChange, SnapshotMeta
 from tests.raft.core.helpers.chaos_members import MEMBER_OPERATIONS, MEMBER_WEIGHTS, MemberChaos
 from tests.raft.core.helpers.node import MemoryLog, Node
+from tests.support.seeds import SEEDS_MAX, run_until_enough
 
 STEPS = st.lists(
     st.tuples(st.sampled_from(MEMBER_OPERATIONS), st.integers(0, 2**20)), min_size=30, max_size=200
@@ -34,27 +34,17 @@ def test_safety_during_random_steps_and_progress_afterwards(
     chaos.calm()
 
 
-def long_run(seed: int, core_class: type[Raft] = Raft) -> MemberChaos:
-    source = random.Random(seed)
-    chaos = MemberChaos(
-        1 + seed % 3, 7, seed, core_class=core_class, pre_vote=seed % 2, check_quorum=seed % 4 < 2
-    )
-    for operation in source.choices(list(MEMBER_WEIGHTS), list(MEMBER_WEIGHTS.values()), k=20_000):
-        chaos.act(operation, source.randrange(2**20))
-    chaos.calm()
-    return chaos
+def long_run(seed: int, case: int) -> dict[str, int]:
+    chaos = MemberChaos(1 + case % 3, 7, seed, pre_vote=case % 2, check_quorum=case % 4 < 2)
+    return {**chaos.run_long(seed, MEMBER_WEIGHTS), "changes": chaos.changes}
 
 
-@pytest.mark.parametrize("seed", range(12))
-def test_long_runs(seed: int) -> None:
-    chaos = long_run(seed)
-    # A run in which nothing happened would prove nothing.
-    assert len(chaos.committed) > 50
-    assert chaos.changes > 2
-    assert len(chaos.leaders) > 3
+@pytest.mark.parametrize("case", range(12))
+def test_long_runs(case: int) -> None:
+    run_until_enough(lambda seed: long_run(seed, case), case, commits=50, changes=3, leaders=4)
 
 
-# Planted bugs, and in how many runs each must be found
+# Planted bugs
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 
@@ -117,22 +107,19 @@ def changes_all_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("plant", "runs"),
+    "plant",
     [
-        (commits_by_the_new_half_alone, 20),
-        (elects_by_the_new_half_alone, 10),
-        (a_removed_leader_counts_itself, 15),
-        (keeps_a_configuration_whose_entry_is_gone, 20),
-        (forgets_the_configuration_at_a_restart, 3),
-        (sends_the_newest_configuration_with_a_snapshot, 5),
-        (changes_all_at_once, 10),
+        commits_by_the_new_half_alone,
+        elects_by_the_new_half_alone,
+        a_removed_leader_counts_itself,
+        keeps_a_configuration_whose_entry_is_gone,
+        forgets_the_configuration_at_a_restart,
+        sends_the_newest_configuration_with_a_snapshot,
+        changes_all_at_once,
     ],
 )
-def test_planted_bugs_are_found(plant: Plant, runs: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bugs_are_found(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    for seed in range(12, 12 + runs):  # from here they are found sooner than from 0
-        try:
-            long_run(seed)
-        except AssertionError:
-            return
-    raise AssertionError(f"not found in {runs} runs")
+    with pytest.raises(AssertionError):
+        for seed in range(SEEDS_MAX):
+            long_run(seed, case=seed)

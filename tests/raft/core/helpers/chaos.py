@@ -267,6 +267,14 @@ class Chaos:
 
     # Afterwards, without faults, all members must agree
 
+    def run_long(self, seed: int, weights: dict[str, float]) -> dict[str, int]:
+        """Take many random steps, end the faults, and return how much has happened."""
+        source = random.Random(seed)
+        for operation in source.choices(list(weights), list(weights.values()), k=20_000):
+            self.act(operation, source.randrange(2**20))
+        self.calm()
+        return {"commits": len(self.committed), "leaders": len(self.leaders)}
+
     def calm(self) -> None:
         """Restart all, and lose no more messages: there must be a leader, a commit, equal logs, and answers
         to all reads."""
