@@ -186,14 +186,13 @@ def _find(view: View, span: Span, revision: int, limit: int, pages: PageCache) -
     count = None if span.end is None else view.count(*span.latest())
     if count is None or not revision:
         return _Part(span, _stored(view, span, revision), count)
-    diff = None
     # A command that is replayed after a crash may see events of deletes that it has yet to make.
     if isinstance(view, SnapshotView):
         units = max(count, min(limit, PAGE_UNITS_MAX))
         diff = yield from pages.diff(view, span, revision, units, has_more=0 < limit < count)
-    if diff is None:
-        return _Part(span, _stored(view, span, revision), None)
-    return _Part(span, diff.old_items(view, span.key), count - diff.growth(span.key))
+        if diff is not None:
+            return _Part(span, diff.old_items(view, span.key), count - diff.growth(span.key))
+    return _Part(span, _stored(view, span, revision), None)
 
 
 def _collect(
