@@ -117,6 +117,8 @@ class State(ABC):
         self._swept = facts.swept
         self._range_tombstones: list[RangeTombstone] = list(facts.range_tombstones)
         self.base = facts.base
+        self.format = facts.format
+        """The format of the state (`mvcc.keys.META_FORMAT`), which decides where new values are stored."""
         self.alarms = facts.alarms
         """The alarms that clients have activated."""
         self.auth = Auth(facts.auth_record)

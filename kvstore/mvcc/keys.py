@@ -67,6 +67,8 @@ FORMAT_WITH_LEASES = 3
 """The format in the header of a backup with leases. Releases that do not know leases refuse to restore it."""
 FORMAT_WITH_AUTH = 4
 """The same for a backup with users or roles. An older release would serve its keys to everybody."""
+FORMAT_WITH_VALUE_FILES = 5
+"""Stored under META_FORMAT once a state may keep large values in files beside LevelDB (ADR 0039)."""
 
 INDEX_TERMINATOR = b"\x00\x01"
 INDEX_TOMBSTONE = b"\x01"

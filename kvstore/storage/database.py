@@ -15,6 +15,7 @@ from kvstore.mvcc.alarms import Alarm, unpack_alarms
 from kvstore.mvcc.compaction import NOTHING_SWEPT
 from kvstore.mvcc.keys import (
     FORMAT,
+    FORMAT_WITH_VALUE_FILES,
     FORMATS_READ,
     META_ALARMS,
     META_AUTH,
@@ -61,6 +62,7 @@ class StateFacts(NamedTuple):
     base: bytes = b""
     alarms: frozenset[Alarm] = frozenset()
     auth_record: bytes | None = None
+    format: int = FORMAT
 
     @property
     def is_empty(self) -> bool:
@@ -227,9 +229,9 @@ def _read_facts(db: Any, slot: str) -> StateFacts:
         db.put(META_FORMAT, META_NUMBER.pack(FORMAT))
         return StateFacts()
     (found,) = META_NUMBER.unpack(form)
-    if found not in FORMATS_READ:
-        raise StateFormatUnknown(slot, found, FORMAT)
-    if found != FORMAT:
+    if found not in (*FORMATS_READ, FORMAT_WITH_VALUE_FILES):
+        raise StateFormatUnknown(slot, found, FORMAT_WITH_VALUE_FILES)
+    if found < FORMAT:
         db.put(META_FORMAT, META_NUMBER.pack(FORMAT))
     facts = StateFacts()
     position = db.get(META_POSITION, verify_checksums=True)
@@ -237,6 +239,7 @@ def _read_facts(db: Any, slot: str) -> StateFacts:
         facts = StateFacts(*POSITION.unpack(position))
     range_tombstones = db.iterator(prefix=META_RANGE_TOMBSTONE, verify_checksums=True)
     return facts._replace(
+        format=max(found, FORMAT),
         swept=db.get(META_SWEPT, NOTHING_SWEPT, verify_checksums=True),
         base=db.get(META_BASE, b"", verify_checksums=True),
         alarms=unpack_alarms(db.get(META_ALARMS, b"", verify_checksums=True)),

@@ -22,6 +22,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
+from collections.abc import Iterable
 from contextlib import suppress
 from threading import Lock, Thread
 from time import monotonic, sleep
@@ -127,6 +128,13 @@ def _lower_compaction_priority(level_db: Any) -> None:
         thread = Thread(target=begin, name="kvstore begin")
         thread.start()
         thread.join()
+
+
+def bulk_load(level_db: Any, records: Iterable[tuple[bytes, bytes]], state_format: int) -> None:
+    """Add `records` to a state that is not active yet, and will have `state_format`. Raises plyvel.Error."""
+    with level_db.write_batch() as batch:
+        for record, value in records:
+            batch.put(record, value)
 
 
 def sync_level_db(level_db: Any) -> None:
