@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from kvstore.tasks.auto_compaction import AutoCompaction as AutoCompaction
     from kvstore.tasks.auto_compaction import AutoCompactor as AutoCompactor
     from kvstore.tasks.lease_expiry import LeaseExpiry as LeaseExpiry
+    from kvstore.tasks.publication import adopt_newest_format as adopt_newest_format
     from kvstore.tasks.publication import allow_put_batches as allow_put_batches
     from kvstore.tasks.publication import publish_labels as publish_labels
     from kvstore.tasks.publication import publish_member as publish_member
@@ -95,7 +96,12 @@ else:
         "kvstore.mvcc.keys": ("split_stored",),
         "kvstore.mvcc.txn": ("PlainOutcome", "encode_batch", "encode_txn"),
         "kvstore.replica": ("Replica", "ReplicaStatus"),
-        "kvstore.tasks.publication": ("allow_put_batches", "publish_labels", "publish_member"),
+        "kvstore.tasks.publication": (
+            "adopt_newest_format",
+            "allow_put_batches",
+            "publish_labels",
+            "publish_member",
+        ),
         "kvstore.tasks.space": ("Space", "SpaceLimits", "SpaceWatch"),
         "kvstore.tasks.state_comparison": ("StateComparison",),
         "kvstore.store": ("Store", "open_or_rebuild"),

@@ -41,6 +41,8 @@ class CommandKind(IntEnum):
     """quorumlogpb.SessionCommand: a command that changes keys, and is applied at most once."""
     WRITES = 13
     """quorumlogpb.WritesRequest: a batch of any puts, deletes and txns that change only single keys."""
+    FORMAT = 14
+    """quorumlogpb.StorageUpgradeRequest: raises the storage format to 5. A later one needs another kind."""
 
 
 KIND_BYTES = 1

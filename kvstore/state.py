@@ -44,6 +44,7 @@ from kvstore.mvcc.keys import (
     FORMAT,
     FORMAT_WITH_AUTH,
     FORMAT_WITH_LEASES,
+    FORMAT_WITH_VALUE_FILES,
     INDEXED,
     LATEST,
     META_MEMBER,
@@ -59,6 +60,7 @@ from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background, run_sliced
 from kvstore.snapshots.backup import SnapshotHeader, backup_records, snapshot_pieces
+from kvstore.snapshots.shared_values import share_values
 from kvstore.snapshots.source import StateSource
 from kvstore.storage import leveldb, plyvel
 from kvstore.storage.database import Database
@@ -352,15 +354,30 @@ class State(ABC):
 
     # -- the whole state: backups, and snapshots for other members ----------------------------------------
 
-    async def backup(self, cluster_id: int, member_id: int, time_ms: int) -> AsyncGenerator[bytes, None]:
+    async def backup(
+        self,
+        cluster_id: int,
+        member_id: int,
+        time_ms: int,
+        *,
+        old_format: bool = False,
+        has_footer: bool = False,
+    ) -> AsyncGenerator[bytes, None]:
         """Yield the state as it is now, in the format of kvstore.snapshots.backup, piece by piece.
 
         Each piece, which may be empty, is produced on demand in one short step. The caller must yield to the
         event loop between pieces, and close the generator: until then it pins LevelDB's tables.
+
+        `old_format`: write what release 0.5.0 reads, whatever the state's format. `has_footer`: add etcd's.
         """
         with _Reading(self) as view:
+            records = backup_records(view)
+            if self.format == FORMAT_WITH_VALUE_FILES and not old_format:
+                form, records = self.format, share_values(view, records)
+            else:
+                form = FORMAT_WITH_AUTH if self.auth.record else FORMAT_WITH_LEASES if self.leases else FORMAT
             header = SnapshotHeader(
-                FORMAT_WITH_AUTH if self.auth.record else FORMAT_WITH_LEASES if self.leases else FORMAT,
+                form,
                 cluster_id,
                 member_id,
                 self.applied_index,
@@ -369,14 +386,15 @@ class State(ABC):
                 self.compact_revision,
                 time_ms,
             )
-            for piece in self._full_scan(view, snapshot_pieces(header, backup_records(view)), BACKUP_ENDED):
+            pieces = snapshot_pieces(header, records, has_footer=has_footer)
+            for piece in self._full_scan(view, pieces, BACKUP_ENDED):
                 yield piece
 
     def open_snapshot(self) -> SnapshotSource:
         """Open a snapshot of the current state to send to another member. Raises ApiError, StateError."""
         self._check_usable()
         database = self._database
-        return StateSource(self._view(), lambda error: self._read_error(error, database))
+        return StateSource(self._view(), self.format, lambda error: self._read_error(error, database))
 
     def _full_scan(
         self, view: SnapshotView, work: Generator[Part, None, T], ended: Fault

@@ -72,6 +72,7 @@ _COMMANDS: Final = {
     "members": ("members", "member", "move-leader"),
     "ack": ("ack",),
     "sessions": ("sessions",),
+    "storage": ("storage",),
     "snapshot": ("snapshot",),
     "force_new_cluster": ("force-new-cluster",),
     "wal": ("wal",),

@@ -25,7 +25,7 @@ from kvstore.client.login import Login
 from kvstore.client.operations import Delete, Put, Range, SortOrder, SortTarget, Txn, prefix_range
 from kvstore.client.service import SERVICE_TTL_S, Registration, follow
 from kvstore.client.watch import WatchEvent, follow_prefix, watch
-from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2, session_pb2
+from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2, session_pb2, storage_pb2
 from kvstore.registry import PREFIX as SERVICES
 from kvstore.registry import ServiceInstance, check_name, instances_from, prefix_of
 from kvstore.text.words import split_list
@@ -615,6 +615,12 @@ class Client:
         """Turn exactly-once writes on in a cluster that was upgraded. This rules out a downgrade."""
         await self._calls.read(wire.SESSIONS_ENABLE, session_pb2.SessionsEnableRequest(), timeout_s)
 
+    async def storage_upgrade(self, *, timeout_s: float | None = None) -> int:
+        """Switch the cluster to the newest storage format, and return its number. This rules out a downgrade.
+        It is safe to repeat."""
+        response = await self._write(wire.STORAGE_UPGRADE, storage_pb2.StorageUpgradeRequest(), timeout_s)
+        return response.format
+
     async def move_leader(self, endpoint: str, target_id: int, *, timeout_s: float | None = None) -> None:
         """Transfer leadership to another voter. `endpoint` must be the leader's, and one of
         `self.endpoints`."""
@@ -654,7 +660,9 @@ class Client:
         request = build(rpc_pb2.HashKVRequest, revision=revision)
         return results.hash_kv_from(await self._calls.ask(endpoint, wire.HASH_KV, request, timeout_s))
 
-    async def snapshot(self, *, timeout_s: float | None = None) -> AsyncGenerator[bytes, None]:
+    async def snapshot(
+        self, *, old_format: bool = False, timeout_s: float | None = None
+    ) -> AsyncGenerator[bytes, None]:
         """Stream a backup of the whole state in chunks, in the format of kvstore/snapshots/backup.py.
 
         It contains the state at the time of the call, or a later one. `timeout_s` applies to each chunk.
@@ -662,12 +670,14 @@ class Client:
         only if the stream ends without an error and the chunks pass the checks of `kvstore.snapshots.backup`.
         Only quorumlog supports this (other servers answer UNIMPLEMENTED). Close the generator
         (contextlib.aclosing) if you leave it early.
+
+        `old_format`: ask for a backup that release 0.5.0 can restore, whatever the cluster's storage format.
         """
-        async with aclosing(
-            self._calls.stream(wire.SNAPSHOT, backup_pb2.SnapshotRequest(), timeout_s)
-        ) as pieces:
+        request = backup_pb2.SnapshotRequest(accepts_version_2=not old_format)
+        async with aclosing(self._calls.stream(wire.SNAPSHOT, request, timeout_s)) as pieces:
             async for response in pieces:
-                yield response.data
+                if response.data:
+                    yield response.data
 
     # Helpers
 

@@ -21,7 +21,7 @@ import ngrpc
 from kvstore.client.acks import report_from
 from kvstore.client.endpoints import TLS_PREFIX
 from kvstore.client.errors import APPLIED_TRAILER, ClientError, Unavailable, classify
-from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2, session_pb2
+from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2, session_pb2, storage_pb2
 from kvstore.printable import printable
 
 _RECONNECT_BACKOFF_MS_MAX = 500
@@ -78,6 +78,7 @@ MEMBER_REMOVE: Final = Method("/etcdserverpb.Cluster/MemberRemove", rpc_pb2.Memb
 MEMBER_UPDATE: Final = Method("/etcdserverpb.Cluster/MemberUpdate", rpc_pb2.MemberUpdateResponse, True)
 MEMBER_PROMOTE: Final = Method("/etcdserverpb.Cluster/MemberPromote", rpc_pb2.MemberPromoteResponse, True)
 MEMBER_REPLACE: Final = Method("/quorumlogpb.Cluster/MemberReplace", cluster_pb2.MemberReplaceResponse, True)
+STORAGE_UPGRADE: Final = Method("/quorumlogpb.Storage/Upgrade", storage_pb2.StorageUpgradeResponse, True)
 ACK_SET: Final = Method("/quorumlogpb.Ack/Set", ack_pb2.AckSetResponse, True)
 ACK_SET_LABELS: Final = Method("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsResponse, True)
 ACK_GET: Final = Method("/quorumlogpb.Ack/Get", ack_pb2.AckGetResponse, False)

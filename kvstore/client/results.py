@@ -161,6 +161,8 @@ class MemberStatus:
     """Other members that get no messages from this one now, by id, each with the reason."""
     leader_reason: str = ""
     """Why the leader was elected; "" if the member does not know, or does not report it."""
+    storage_format: int = 0
+    """The format of its state and its backups; 0 from etcd, and from release 0.5.0 and earlier ones."""
 
     @property
     def is_leader(self) -> bool:
@@ -266,6 +268,7 @@ def status_from(message: rpc_pb2.StatusResponse) -> MemberStatus:
         release=message.release,
         unreached={member.ID: member.reason for member in message.unreached},
         leader_reason=message.leaderReason,
+        storage_format=message.storageFormat,
     )
 
 

@@ -61,13 +61,14 @@ class StoppedMember:
             raise StorageError(f"there is no state in {found.path} that could be saved without the log")
         return index
 
-    def save(self, file: BinaryIO) -> None:
+    def save(self, file: BinaryIO, *, old_format: bool = False) -> None:
         """Write a backup. Raises StateError, OSError."""
-        asyncio.run(self._save(file))
+        asyncio.run(self._save(file, old_format))
 
-    async def _save(self, file: BinaryIO) -> None:
+    async def _save(self, file: BinaryIO, old_format: bool) -> None:
         cluster_id, node_id, _ = self._identity
-        async for piece in self.store.backup(cluster_id, node_id, int(time.time() * 1000)):
+        now_ms = int(time.time() * 1000)
+        async for piece in self.store.backup(cluster_id, node_id, now_ms, old_format=old_format):
             file.write(piece)
 
     def close(self) -> None:

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvstore/pb/backup.proto\x12\x0bquorumlogpb\"\x11\n\x0fSnapshotRequest\" \n\x10SnapshotResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32Z\n\x0bMaintenance\x12K\n\x08Snapshot\x12\x1c.quorumlogpb.SnapshotRequest\x1a\x1d.quorumlogpb.SnapshotResponse\"\x00\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvstore/pb/backup.proto\x12\x0bquorumlogpb\",\n\x0fSnapshotRequest\x12\x19\n\x11\x61\x63\x63\x65pts_version_2\x18\x01 \x01(\x08\" \n\x10SnapshotResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32Z\n\x0bMaintenance\x12K\n\x08Snapshot\x12\x1c.quorumlogpb.SnapshotRequest\x1a\x1d.quorumlogpb.SnapshotResponse\"\x00\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,9 +32,9 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvstore.pb.backup_pb2', _gl
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_SNAPSHOTREQUEST']._serialized_start=40
-  _globals['_SNAPSHOTREQUEST']._serialized_end=57
-  _globals['_SNAPSHOTRESPONSE']._serialized_start=59
-  _globals['_SNAPSHOTRESPONSE']._serialized_end=91
-  _globals['_MAINTENANCE']._serialized_start=93
-  _globals['_MAINTENANCE']._serialized_end=183
+  _globals['_SNAPSHOTREQUEST']._serialized_end=84
+  _globals['_SNAPSHOTRESPONSE']._serialized_start=86
+  _globals['_SNAPSHOTRESPONSE']._serialized_end=118
+  _globals['_MAINTENANCE']._serialized_start=120
+  _globals['_MAINTENANCE']._serialized_end=210
 # @@protoc_insertion_point(module_scope)

@@ -5,8 +5,10 @@ from typing import ClassVar as _ClassVar, Optional as _Optional
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class SnapshotRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("accepts_version_2",)
+    ACCEPTS_VERSION_2_FIELD_NUMBER: _ClassVar[int]
+    accepts_version_2: bool
+    def __init__(self, accepts_version_2: _Optional[bool] = ...) -> None: ...
 
 class SnapshotResponse(_message.Message):
     __slots__ = ("data",)

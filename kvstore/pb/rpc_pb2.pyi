@@ -585,7 +585,7 @@ class DowngradeVersionTestRequest(_message.Message):
     def __init__(self, ver: _Optional[str] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("header", "version", "dbSize", "leader", "raftIndex", "raftTerm", "raftAppliedIndex", "errors", "dbSizeInUse", "isLearner", "storageVersion", "dbSizeQuota", "downgradeInfo", "release", "unreached", "leaderReason")
+    __slots__ = ("header", "version", "dbSize", "leader", "raftIndex", "raftTerm", "raftAppliedIndex", "errors", "dbSizeInUse", "isLearner", "storageVersion", "dbSizeQuota", "downgradeInfo", "release", "unreached", "leaderReason", "storageFormat")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     DBSIZE_FIELD_NUMBER: _ClassVar[int]
@@ -602,6 +602,7 @@ class StatusResponse(_message.Message):
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     UNREACHED_FIELD_NUMBER: _ClassVar[int]
     LEADERREASON_FIELD_NUMBER: _ClassVar[int]
+    STORAGEFORMAT_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     version: str
     dbSize: int
@@ -618,7 +619,8 @@ class StatusResponse(_message.Message):
     release: str
     unreached: _containers.RepeatedCompositeFieldContainer[UnreachedMember]
     leaderReason: str
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., version: _Optional[str] = ..., dbSize: _Optional[int] = ..., leader: _Optional[int] = ..., raftIndex: _Optional[int] = ..., raftTerm: _Optional[int] = ..., raftAppliedIndex: _Optional[int] = ..., errors: _Optional[_Iterable[str]] = ..., dbSizeInUse: _Optional[int] = ..., isLearner: _Optional[bool] = ..., storageVersion: _Optional[str] = ..., dbSizeQuota: _Optional[int] = ..., downgradeInfo: _Optional[_Union[DowngradeInfo, _Mapping]] = ..., release: _Optional[str] = ..., unreached: _Optional[_Iterable[_Union[UnreachedMember, _Mapping]]] = ..., leaderReason: _Optional[str] = ...) -> None: ...
+    storageFormat: int
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., version: _Optional[str] = ..., dbSize: _Optional[int] = ..., leader: _Optional[int] = ..., raftIndex: _Optional[int] = ..., raftTerm: _Optional[int] = ..., raftAppliedIndex: _Optional[int] = ..., errors: _Optional[_Iterable[str]] = ..., dbSizeInUse: _Optional[int] = ..., isLearner: _Optional[bool] = ..., storageVersion: _Optional[str] = ..., dbSizeQuota: _Optional[int] = ..., downgradeInfo: _Optional[_Union[DowngradeInfo, _Mapping]] = ..., release: _Optional[str] = ..., unreached: _Optional[_Iterable[_Union[UnreachedMember, _Mapping]]] = ..., leaderReason: _Optional[str] = ..., storageFormat: _Optional[int] = ...) -> None: ...
 
 class UnreachedMember(_message.Message):
     __slots__ = ("ID", "reason")

@@ -13,6 +13,7 @@
     election.py       v3electionpb.Election
     lock_queue.py     the wait queue of a lock or an election
     command_kinds.py  commands that not every release knows, while members are upgraded
+    storage_format.py quorumlogpb.Storage: the switch to the newest storage format
     watch.py          etcdserverpb.Watch: changes, as they happen
     cluster.py        the members, and how they change
     maintenance.py    status, hashes, alarms, moving the leader
@@ -53,6 +54,7 @@ from kvstore.server.lock import LockService
 from kvstore.server.lock_queue import Candidates
 from kvstore.server.maintenance import MaintenanceService
 from kvstore.server.sessions import SessionService
+from kvstore.server.storage_format import StorageService
 from kvstore.server.watch import WatchService
 
 __all__ = [
@@ -86,6 +88,7 @@ def build_methods(context: ApiContext) -> dict[str, AnyMethod]:
         *ClusterService(context).methods(),
         *AckService(context).methods(),
         *AuthService(context).methods(),
+        *StorageService(context).methods(),
         *BackupService(context).methods(),
     ]
     settings = context.settings

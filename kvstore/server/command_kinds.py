@@ -79,7 +79,16 @@ async def allow(member: Member, kind: CommandKind, timeout_s: Callable[[], float
     if kind in replica.command_kinds:
         return
     await replica.read_barrier(timeout_s=timeout_s())
-    published = await _published_members(member, timeout_s())
+    await check_known(member, kind, timeout_s())
+    await replica.allow_command_kind(kind, timeout_s=timeout_s())
+    await replica.read_barrier(timeout_s=timeout_s())
+    if kind not in replica.command_kinds:  # a member that runs release c576c7b has just become the leader
+        raise TIMEOUT.error()
+
+
+async def check_known(member: Member, kind: CommandKind, timeout_s: float) -> None:
+    """Raise ApiError unless all members that have ever run know `kind`. Call it after a read barrier."""
+    published = await _published_members(member, timeout_s)
     outdated = [
         published[member_id].name if member_id in published else f"{member_id:x}"
         for member_id in started_members(member)
@@ -90,10 +99,6 @@ async def allow(member: Member, kind: CommandKind, timeout_s: Callable[[], float
             Code.FAILED_PRECONDITION,
             f"etcdserver: not capable: {', '.join(outdated)} must be upgraded first, to support this request",
         )
-    await replica.allow_command_kind(kind, timeout_s=timeout_s())
-    await replica.read_barrier(timeout_s=timeout_s())
-    if kind not in replica.command_kinds:  # a member that runs release c576c7b has just become the leader
-        raise TIMEOUT.error()
 
 
 async def _published_members(member: Member, timeout_s: float) -> Mapping[int, PublishRequest]:

@@ -93,6 +93,7 @@ class MaintenanceService:
             dbSizeQuota=context.settings.quota_backend_bytes,
             release=context.settings.release,
             leaderReason=leader_reason(status),
+            storageFormat=context.store.format,
         )
         for member, why in status.unreached.items():
             response.unreached.add(ID=member, reason=why)

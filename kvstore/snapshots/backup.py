@@ -1,10 +1,10 @@
-"""A backup: one state of the store as a stream of bytes. This is version 1 of its format:
+"""A backup: one state of the store as a stream of bytes. Both versions of its format are laid out alike:
 
     part      field                                                                            bytes
     --------  -------------------------------------------------------------------------------  ------------
     header    magic 89 51 4C 53 4E 41 50 0A                                                    8
               version of this format                                                           4
-              format of the records (keys.FORMAT): 2; 3 with leases; 4 with users. 1 is 2      4
+              format of the records: 5 in version 2. Else 1 or 2; 3 with leases; 4 with users  4
               cluster id, member id                                                            8, 8
               index and term of the last command in the state                                  8, 8
               revision, compact revision (-1: never compacted), both signed                    8, 8
@@ -22,7 +22,8 @@
 
 Numbers are big endian, and CRC-32 is zlib's. There is one trailer. Only a backup from etcd's Snapshot RPC has
 the footer, which etcd's clients check; release 7a785aa and earlier ones refuse it. Keys and values are those
-of kvstore/mvcc/keys.py, without the records that belong to one cluster or member (`is_own`).
+of kvstore/mvcc/keys.py, without the records that belong to one cluster or member (`is_own`). Version 2
+has each large value once (shared_values.py); release 0.5.0 and earlier ones refuse it.
 
 Writing is a generator: each chunk is produced on demand, so a slow reader costs no memory, and each step is
 as short as a slice of any long read. Reading validates everything. Truncation, a flipped bit and an extra
@@ -39,13 +40,13 @@ from typing import BinaryIO, Final, NamedTuple
 from zlib import crc32
 
 from kvstore.auth.state import without_token_key
-from kvstore.mvcc.history import event_records, index_records
+from kvstore.mvcc.history import Record, event_records, index_records
 from kvstore.mvcc.keys import (
     EVENT,
     EVENT_END,
-    FORMAT,
     FORMAT_WITH_AUTH,
     FORMAT_WITH_LEASES,
+    FORMAT_WITH_VALUE_FILES,
     FORMATS_READ,
     INDEX_END,
     LATEST,
@@ -62,10 +63,12 @@ from kvstore.mvcc.keys import (
 from kvstore.mvcc.leases import has_lease
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES
+from kvstore.snapshots.shared_values import unshare_values
 
 MAGIC: Final = b"\x89QLSNAP\n"
 """The first byte is not ASCII and the last is a line feed, so a text-mode transfer is detected."""
-VERSION: Final = 1
+OLD_VERSION: Final = 1
+VERSION: Final = 2
 
 _HEADER: Final = Struct(">8sIIQQQQqqQ")
 _CRC: Final = Struct(">I")
@@ -85,7 +88,7 @@ class SnapshotHeader(NamedTuple):
     """The metadata of a backup. Its origin is informational: no decision depends on it."""
 
     state_format: int
-    """`kvstore.mvcc.keys.FORMAT` of the records, or FORMAT_WITH_LEASES, or FORMAT_WITH_AUTH."""
+    """`kvstore.mvcc.keys.FORMAT` of the records, or one of the FORMAT_WITH_* there."""
     cluster_id: int
     member_id: int
     """The member that wrote it."""
@@ -97,11 +100,17 @@ class SnapshotHeader(NamedTuple):
     time_ms: int
     """When the backup was started, in milliseconds since 1970 by that member's clock."""
 
+    @property
+    def version(self) -> int:
+        """The version of the file's format."""
+        return VERSION if self.state_format >= FORMAT_WITH_VALUE_FILES else OLD_VERSION
+
     def check_state_format(self) -> None:
         """Raise SnapshotVersionUnknown unless this release can interpret the records."""
-        if self.state_format not in (*FORMATS_READ, FORMAT_WITH_LEASES, FORMAT_WITH_AUTH):
+        known = (*FORMATS_READ, FORMAT_WITH_LEASES, FORMAT_WITH_AUTH, FORMAT_WITH_VALUE_FILES)
+        if self.state_format not in known:
             raise SnapshotVersionUnknown(
-                f"its records have format {self.state_format}, and this program knows {FORMAT}"
+                f"its records have format {self.state_format}, and this program knows {max(known)}"
             )
 
 
@@ -164,25 +173,23 @@ def backup_records(view: SnapshotView) -> Iterator[tuple[bytes, bytes] | None]:
 
 
 def snapshot_pieces(
-    header: SnapshotHeader, records: Iterable[tuple[bytes, bytes] | None]
+    header: SnapshotHeader, records: Iterable[tuple[bytes, bytes] | None], *, has_footer: bool = False
 ) -> Generator[bytes, None, None]:
     """Yield the backup in pieces: header, chunks, trailer. `records` in ascending order of keys.
 
-    None among the records stands for one that was skipped. A long run of them yields empty pieces, so that no
-    step takes long. They do not affect the chunk boundaries.
+    None among the records is a yield point, and gives an empty piece. It does not affect the chunks.
+
+    `has_footer`: `etcdctl snapshot save` discards a file whose size is not 32 more than a multiple of 512.
     """
-    piece = _HEADER.pack(MAGIC, VERSION, *header)
+    piece = _HEADER.pack(MAGIC, header.version, *header)
     piece += _CRC.pack(crc32(piece))
-    digest = hashlib.sha256(piece)
+    digest, size_bytes = hashlib.sha256(piece), len(piece)
     yield piece
     parts: list[bytes] = []
-    count = cost = skipped = 0
+    count = cost = 0
     for record in records:
         if record is None:
-            skipped += 1
-            if skipped * RECORD_COST_BYTES >= SLICE_BYTES:
-                skipped = 0
-                yield b""
+            yield b""
             continue
         key, value = record
         parts += (_PAIR.pack(len(key), len(value)), key, value)
@@ -191,15 +198,22 @@ def snapshot_pieces(
         if cost >= SLICE_BYTES:
             piece = _chunk(b"".join(parts))
             digest.update(piece)
+            size_bytes += len(piece)
             yield piece
             parts, cost = [], 0
     if parts:
         piece = _chunk(b"".join(parts))
         digest.update(piece)
+        size_bytes += len(piece)
         yield piece
     end = _CHUNK.pack(0, 0) + _COUNT.pack(count)
     digest.update(end)
-    yield end + digest.digest()
+    tail = digest.digest()
+    if has_footer:
+        tail += _padding(size_bytes + len(end) + len(tail))
+        digest.update(tail)
+        tail += digest.digest()
+    yield end + tail
 
 
 def _chunk(payload: bytes) -> bytes:
@@ -211,26 +225,6 @@ def _chunk(payload: bytes) -> bytes:
 def _chunk_crc(payload: bytes) -> int:
     # It covers the length, so a length with a changed bit is noticed.
     return crc32(payload, crc32(_CRC.pack(len(payload))))
-
-
-class EtcdFooter:
-    """Computes the footer of a backup. `etcdctl snapshot save` discards a file whose size is not 32 more than
-    a multiple of 512."""
-
-    def __init__(self) -> None:
-        self._digest = hashlib.sha256()
-        self._size_bytes = 0
-
-    def update(self, data: bytes) -> None:
-        """Take the next bytes of the backup."""
-        self._digest.update(data)
-        self._size_bytes += len(data)
-
-    def finish(self) -> tuple[bytes, bytes]:
-        """Return the padding and the SHA-256."""
-        padding = _padding(self._size_bytes)
-        self.update(padding)
-        return padding, self._digest.digest()
 
 
 def _padding(size_bytes: int) -> bytes:
@@ -263,9 +257,12 @@ class SnapshotReader:
         _, version, *values = _HEADER.unpack(fields)
         if crc != crc32(fields):
             raise SnapshotDamaged(0, "the header's checksum is wrong")
-        if version != VERSION:
+        if version not in (OLD_VERSION, VERSION):
             raise SnapshotVersionUnknown(f"it has version {version}, and this program knows {VERSION}")
         self.header = SnapshotHeader(*values)
+        if version != self.header.version:
+            self.header.check_state_format()
+            raise SnapshotDamaged(0, "the format of its records does not fit its version")
 
     @property
     def fraction_read(self) -> float:
@@ -288,9 +285,14 @@ class SnapshotReader:
             raise SnapshotDamaged(self._size_bytes, "it is truncated, or there is extra data after its end")
 
     def chunks(self) -> Iterator[list[tuple[bytes, bytes]]]:
-        """Yield the records, a chunk at a time. Raises SnapshotDamaged, OSError."""
+        """Yield all records of the state, a chunk at a time. Raises SnapshotDamaged, OSError."""
+        return (shared + records for shared, records in self.split_chunks())
+
+    def split_chunks(self) -> Iterator[tuple[list[Record], list[Record]]]:
+        """Like `chunks`, but yield each in two parts: the latest versions that came with their events, and
+        the other records, which are in order."""
         last = b""
-        count = 0
+        count = shared_count = 0
         while True:
             begin = self._begin = self._offset
             length, crc = _CHUNK.unpack(self._take(_CHUNK.size, "the head of a chunk"))
@@ -309,12 +311,19 @@ class SnapshotReader:
                     raise SnapshotDamaged(begin, "it holds a record that no snapshot has")
                 last = key
             count += len(records)
-            yield records
+            try:
+                shared = unshare_values(records) if self.header.version > OLD_VERSION else []
+            except ValueError as error:
+                raise SnapshotDamaged(begin, str(error)) from None
+            shared_count += len(shared)
+            yield shared, records
         if crc:
             raise SnapshotDamaged(begin, "the trailer is wrong")
-        self._read_trailer(begin, count)
+        digest = self._read_trailer(begin, count)
+        self._summary = SnapshotSummary(self.header, count + shared_count, self._size_bytes, digest)
 
-    def _read_trailer(self, begin: int, count: int) -> None:
+    def _read_trailer(self, begin: int, count: int) -> bytes:
+        """Verify the rest of the file, and return the SHA-256 in its trailer."""
         (declared,) = _COUNT.unpack(self._take(_COUNT.size, "the trailer"))
         found = self._digest.digest()
         digest = self._take(DIGEST_BYTES, "the trailer")
@@ -326,7 +335,7 @@ class SnapshotReader:
             self._read_footer()
         if self._offset != self._size_bytes or self._file.read(1):
             raise SnapshotDamaged(self._offset, "there is extra data after its end")
-        self._summary = SnapshotSummary(self.header, count, self._size_bytes, digest)
+        return digest
 
     def _read_footer(self) -> None:
         self._begin = self._offset

@@ -11,7 +11,8 @@ All numbers are big endian. `position` is that of the last record of the previou
 first. So the receiver detects a gap, a duplicate, or a chunk of another snapshot. The transport protects the
 bytes of a chunk (with a CRC, see proto/raft/pb/peer.proto).
 
-The records are those of `kvstore.mvcc.keys`, all of them, in strictly ascending order.
+The records are those of `kvstore.mvcc.keys`, in strictly ascending order. Format 2 has all of them. Format 5
+has each large value once (shared_values.py).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from hashlib import sha256
 from struct import Struct
 from typing import Final
 
-from kvstore.mvcc.keys import FORMAT, FORMATS_READ
+from kvstore.mvcc.keys import FORMAT, FORMAT_WITH_VALUE_FILES, FORMATS_READ
 from raft import SNAPSHOT_CHUNK_BYTES_MAX
 
 KEY_IN_POSITION_BYTES_MAX: Final = 64 * 1024
@@ -79,10 +80,12 @@ def split_position(position: bytes) -> tuple[bytes, int]:
     return position[1 + _OFFSET.size :], offset
 
 
-def pack_parts(position: bytes, key: bytes, value: bytes, offset: int) -> Iterator[tuple[bytes, bytes]]:
+def pack_parts(
+    position: bytes, key: bytes, value: bytes, offset: int, state_format: int
+) -> Iterator[tuple[bytes, bytes]]:
     """Yield the parts of a record from `offset` on, each with the position after it."""
     record = _PAIR.pack(len(key), len(value)) + key + value
-    head = _HEAD.pack(_PART | FORMAT, len(position)) + position
+    head = _HEAD.pack(_PART | state_format, len(position)) + position
     while offset < len(record):
         end = offset + PART_BYTES
         after = position_within(position, end) if end < len(record) else position_of(key)
@@ -90,8 +93,8 @@ def pack_parts(position: bytes, key: bytes, value: bytes, offset: int) -> Iterat
         offset = end
 
 
-def pack_chunk(position: bytes, records: Iterable[tuple[bytes, bytes]]) -> bytes:
-    parts = [_HEAD.pack(FORMAT, len(position)), position]
+def pack_chunk(position: bytes, records: Iterable[tuple[bytes, bytes]], state_format: int = FORMAT) -> bytes:
+    parts = [_HEAD.pack(state_format, len(position)), position]
     for key, value in records:
         parts += (_PAIR.pack(len(key), len(value)), key, value)
     return b"".join(parts)
@@ -103,6 +106,8 @@ class ChunkDecoder:
     def __init__(self) -> None:
         self._record = bytearray()
         """The parts of a split record that were received so far."""
+        self.state_format = 0
+        """The format of the records; 0 before the first chunk."""
 
     def unpack(self, data: bytes) -> tuple[bytes, list[tuple[bytes, bytes]]]:
         """Return the position before a chunk, and its records; no records after a part that is not the last.
@@ -113,8 +118,7 @@ class ChunkDecoder:
         if not _HEAD.size < size <= SNAPSHOT_CHUNK_BYTES_MAX:
             raise ValueError(f"a chunk of {size} bytes")
         form, position_bytes = _HEAD.unpack_from(data)
-        if form & ~_PART not in FORMATS_READ:
-            raise ValueError(f"its records have format {form}, and this program knows {FORMAT}")
+        self._take_format(form & ~_PART)
         at = _HEAD.size + position_bytes
         if at >= size:
             raise ValueError("a chunk without a record")
@@ -124,6 +128,14 @@ class ChunkDecoder:
         if self._record:
             raise ValueError("the rest of a record is missing")
         return position, _records(data, at)
+
+    def _take_format(self, found: int) -> None:
+        known = (*FORMATS_READ, FORMAT_WITH_VALUE_FILES)
+        if found not in known:
+            raise ValueError(f"its records have format {found}, and this program knows {max(known)}")
+        if self.state_format not in (0, found):
+            raise ValueError("its chunks have different formats")
+        self.state_format = found
 
     def _add_part(self, data: bytes, at: int) -> list[tuple[bytes, bytes]]:
         part = data[at + _OFFSET.size :]

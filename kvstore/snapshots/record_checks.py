@@ -22,6 +22,7 @@ from kvstore.mvcc.keys import (
     EVENT_HEAD_BYTES,
     EVENT_PUT,
     EVENT_TOMBSTONE,
+    FORMAT_WITH_VALUE_FILES,
     FORMATS_READ,
     HEADER_BYTES,
     INDEX,
@@ -109,6 +110,13 @@ class RecordChecks:
                 self._revision_max = revision
         self.count += len(records)
 
+    def take_shared(self, records: Sequence[tuple[bytes, bytes]]) -> None:
+        """Check latest versions that came with their events, in any order. Raises ValueError."""
+        for key, value in records:
+            _latest_revision(key, value)
+            self._unmatched += hash(index_prefix(key[len(LATEST) :]))
+        self.count += len(records)
+
     def _end_key(self, next_prefix: bytes) -> None:
         if self._is_put:
             self._unmatched -= hash(self._index_prefix)
@@ -116,7 +124,7 @@ class RecordChecks:
 
     def _meta_revision(self, key: bytes, value: bytes) -> int:
         if key == META_FORMAT:
-            if value not in map(META_NUMBER.pack, FORMATS_READ):
+            if value not in map(META_NUMBER.pack, (*FORMATS_READ, FORMAT_WITH_VALUE_FILES)):
                 raise ValueError("its records have another format")
             self._has_format = True
         elif key == META_POSITION:

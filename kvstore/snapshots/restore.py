@@ -2,7 +2,7 @@
 
 The new cluster's log is empty, and its first entry will have index 1, so the state is at index 0, term 0. Its
 revision is that of the backup, or larger. What belongs to the old cluster is left out: its log position, and
-its members' published attributes.
+its members' published attributes. It has the storage format of the backup (ADR 0040).
 
 Nothing in the new log shows that it builds on a restored state. So the origin of the state, its `Base`, is
 written into the state, and `store.open_or_rebuild` requires it.
@@ -19,6 +19,7 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from kvstore.mvcc.keys import (
     FORMAT,
+    FORMAT_WITH_VALUE_FILES,
     META_BASE,
     META_FORMAT,
     META_LEASE,
@@ -28,7 +29,7 @@ from kvstore.mvcc.keys import (
     is_own,
 )
 from kvstore.mvcc.leases import Lease, clock_ms
-from kvstore.snapshots.backup import SnapshotSummary
+from kvstore.snapshots.backup import OLD_VERSION, SnapshotSummary
 from kvstore.snapshots.formats import Reader, open_reader
 from kvstore.snapshots.progress import OnProgress, no_progress
 from kvstore.storage import leveldb, plyvel, repair, slots
@@ -40,8 +41,8 @@ REVISION_MAX: Final = 2**62
 
 TABLE_BYTES: Final = 2 * 1024 * 1024
 OPEN_FILES_MAX: Final = 74
-"""Together these bound the memory of a restore. Records arrive in order, so each memtable becomes a table
-that is never rewritten. The first is the size of LevelDB's other tables, and the second its minimum."""
+"""Together these bound the memory of a restore. Most records arrive in order, so few of the tables are
+rewritten. The first is the size of LevelDB's other tables, and the second its minimum."""
 
 _BASE: Final = Struct(">32sQ")
 
@@ -102,17 +103,20 @@ def _write_state(
     revision = header.revision + bump_revision
     if not header.revision <= revision <= REVISION_MAX:
         raise ValueError(f"the revision would be {revision}; the largest is {REVISION_MAX}")
+    state_format = FORMAT if header.version == OLD_VERSION else FORMAT_WITH_VALUE_FILES
     os.makedirs(path, mode=0o700, exist_ok=True)
     slot = slots.make_slot(path)
     db = leveldb.open_level_db(
         slot, create=True, memtable_bytes_max=TABLE_BYTES, open_files_max=OPEN_FILES_MAX
     )
     try:
-        _copy(reader, db, on_progress)
+        for records in reader.chunks():
+            on_progress("restoring", reader.fraction_read)
+            leveldb.bulk_load(db, records, state_format)
         batch = db.write_batch()
         if renews_leases:
             _renew_leases(db, batch)
-        batch.put(META_FORMAT, META_NUMBER.pack(FORMAT))
+        batch.put(META_FORMAT, META_NUMBER.pack(state_format))
         batch.put(META_POSITION, POSITION.pack(0, 0, revision, header.compact_revision))
         batch.put(META_BASE, Base(reader.summary.digest, bump_revision).packed())
         batch.write()
@@ -122,15 +126,6 @@ def _write_state(
     finally:
         db.close()
     return slot
-
-
-def _copy(reader: Reader, db: Any, on_progress: OnProgress) -> None:
-    for records in reader.chunks():
-        on_progress("restoring", reader.fraction_read)
-        batch = db.write_batch()
-        for key, value in records:
-            batch.put(key, value)
-        batch.write()
 
 
 def _renew_leases(db: Any, batch: Any) -> None:

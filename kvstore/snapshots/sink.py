@@ -10,8 +10,8 @@
 kvstore.storage.slots lists what a crash leaves at each step. All but `take` are called in a thread of the
 runtime, one after the other. If the store is closed meanwhile, it waits for the call in progress.
 
-Records arrive in key order, so LevelDB's tables never overlap and need no compaction: each memtable becomes a
-table that is never rewritten. So a small memtable is enough.
+Records arrive in key order, except for the latest versions of large values (shared_values.py), of which
+LevelDB gets only pointers. So its tables need little compaction, and a small memtable is enough.
 """
 
 from __future__ import annotations
@@ -24,9 +24,19 @@ from enum import Enum
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from kvstore.mvcc.keys import EVENT, EVENT_END, EVENT_PUT, META_POSITION, POSITION, unpack_revision
+from kvstore.mvcc.keys import (
+    EVENT,
+    EVENT_END,
+    EVENT_PUT,
+    FORMAT,
+    FORMAT_WITH_VALUE_FILES,
+    META_POSITION,
+    POSITION,
+    unpack_revision,
+)
 from kvstore.snapshots.chunks import ChunkDecoder, position_of
 from kvstore.snapshots.record_checks import RecordChecks
+from kvstore.snapshots.shared_values import unshare_values
 from kvstore.storage import leveldb, plyvel, repair, slots
 from kvstore.storage.database import Database
 from kvstore.storage.errors import HistoriesDiverged, StateFailed, reason_of
@@ -120,11 +130,11 @@ class StateSink:
             position, records = self._chunks.unpack(data)
             if position != (position_of(checks.last) if checks.count else b""):
                 raise ValueError("a chunk that does not follow the one before")
+            state_format = self._chunks.state_format
+            shared = unshare_values(records) if state_format == FORMAT_WITH_VALUE_FILES else []
             checks.take(records)
-            batch = self._level_db.write_batch()
-            for key, value in records:
-                batch.put(key, value)
-            batch.write()
+            checks.take_shared(shared)
+            leveldb.bulk_load(self._level_db, shared + records, state_format)
 
     def finish(self) -> None:
         """Check the received state and make it durable. Raises ValueError, StateError, OSError."""
@@ -136,6 +146,8 @@ class StateSink:
             self._level_db = database.level_db
             if database.facts.base != self._base:
                 raise ValueError("it is not based on the backup that this member was restored from")
+            if database.facts.format != max(self._chunks.state_format, FORMAT):
+                raise ValueError("its chunks and its state have different formats")
             self._compare(database)
             self._count(database.level_db)
             if self._checks.agree_on_keys:

@@ -17,11 +17,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
 
-from kvstore.mvcc.keys import META_POSITION, POSITION
+from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES, META_POSITION, POSITION
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES
 from kvstore.snapshots import chunks
 from kvstore.snapshots.chunks import is_after, pack_chunk, pack_parts, position_of, split_position, start_of
+from kvstore.snapshots.shared_values import share_values
 from kvstore.storage import plyvel
 from raft import SNAPSHOT_CHUNK_BYTES, SnapshotChunk
 
@@ -44,9 +45,12 @@ class _Chunks:
 class StateSource:
     """Implements raft's SnapshotSource. Use it on the loop's thread."""
 
-    def __init__(self, view: SnapshotView, read_error: Callable[[Exception], Exception]) -> None:
+    def __init__(
+        self, view: SnapshotView, state_format: int, read_error: Callable[[Exception], Exception]
+    ) -> None:
         """Take ownership of `view`. `read_error` maps a LevelDB error to the exception to raise."""
         self._view = view
+        self._format = state_format
         self._read_error = read_error
         self._running: list[Generator[SnapshotChunk, None, None]] = []
         self._is_closed = False
@@ -80,8 +84,11 @@ class StateSource:
         cost = 0
         before, offset = split_position(position)
         start, digest = start_of(before)
+        items = self._view.everything(start)
+        if self._format == FORMAT_WITH_VALUE_FILES:
+            items = share_values(self._view, items, is_complete=not start)
         try:
-            for item in self._view.everything(start):
+            for item in items:
                 if item is None:
                     yield SnapshotChunk(b"", position)
                     continue
@@ -93,19 +100,19 @@ class StateSource:
                 item_cost = item_bytes + RECORD_COST_BYTES
                 is_in_parts = offset > 0 or item_bytes > chunks.WHOLE_BYTES_MAX
                 if records and (is_in_parts or cost + item_cost > SNAPSHOT_CHUNK_BYTES):
-                    data = pack_chunk(before, records)
+                    data = pack_chunk(before, records, self._format)
                     position = before = position_of(records[-1][0])
                     records, cost = [], 0
                     yield SnapshotChunk(data, position)
                 if is_in_parts:
-                    for data, position in pack_parts(before, *item, offset):
+                    for data, position in pack_parts(before, *item, offset, self._format):
                         yield SnapshotChunk(data, position)
                     before, offset = position, 0
                 else:
                     records.append(item)
                     cost += item_cost
             if records:
-                data = pack_chunk(before, records)
+                data = pack_chunk(before, records, self._format)
                 yield SnapshotChunk(data, position_of(records[-1][0]))
         except (plyvel.Error, RuntimeError) as error:
             raise self._read_error(error) from error

@@ -14,9 +14,12 @@ from typing import Final
 
 from kvstore.commands import CommandKind, later_kinds
 from kvstore.pb.command_pb2 import PublishRequest
+from kvstore.pb.storage_pb2 import StorageUpgradeRequest
+from kvstore.replica import propose_own
 from kvstore.server.command_kinds import can_allow
 from kvstore.server.context import ApiContext
 from kvstore.server.published import publish
+from kvstore.server.storage_format import is_new_cluster, is_upgraded
 from kvstore.server.version import ETCD_PATCH
 from raft import ChangeRefusal, ChangeRefused, RaftError, Stopping
 
@@ -63,6 +66,7 @@ async def publish_member(
         and (before.may_go_back or not set(kinds) <= set(before.command_kinds)),
         predates_sessions=before is not None
         and (before.predates_sessions or CommandKind.SESSION not in before.command_kinds),
+        predates_value_files=before is not None and _predates_value_files(before),
         shortage=context.shortages.get(member_id, 0),
         knows_journals=True,
         journal_format=JOURNAL_FORMAT,
@@ -71,15 +75,17 @@ async def publish_member(
         has_dismissed_recovery=before is not None and before.has_dismissed_recovery,
     )
     while context.store.published_members().get(member_id) != request:
-        if not (await _keep_dismissal(context, request) and await publish(context, request)):
+        if not (await _carry_over(context, request) and await publish(context, request)):
             await asyncio.sleep(PUBLISH_BACKOFF_S)
 
 
-async def _keep_dismissal(context: ApiContext, request: PublishRequest) -> bool:
-    """Copy an operator's decision from this member's latest record into `request`. After a crash, the local
-    state may lack that record. Return False if it cannot be read now. Raises Stopping."""
-    if not context.store.base:  # this cluster was not recovered from another
-        return True
+def _predates_value_files(record: PublishRequest) -> bool:
+    return record.predates_value_files or CommandKind.FORMAT not in record.command_kinds
+
+
+async def _carry_over(context: ApiContext, request: PublishRequest) -> bool:
+    """Copy what must not be forgotten from this member's latest record into `request`. After a crash, the
+    local state may lack that record. Return False if it cannot be read now. Raises Stopping."""
     try:
         await context.replica.read_barrier(timeout_s=context.settings.request_timeout_s)
     except Stopping:
@@ -88,7 +94,28 @@ async def _keep_dismissal(context: ApiContext, request: PublishRequest) -> bool:
         return False
     latest = context.store.published_members().get(request.member_id, request)
     request.has_dismissed_recovery = latest.has_dismissed_recovery
+    request.predates_value_files = _predates_value_files(latest)
     return True
+
+
+async def adopt_newest_format(context: ApiContext) -> None:
+    """Switch a new cluster to the newest storage format. The last founder to publish its attributes finds
+    that it is new.
+
+    Run it after `publish_member`. It returns when done, or raises Stopping.
+    """
+    replica, timeout_s = context.replica, context.settings.request_timeout_s
+    while not is_upgraded(context) and is_new_cluster(context):
+        try:
+            await replica.read_barrier(timeout_s=timeout_s)  # after a restart, the state may be stale
+            if not is_upgraded(context) and is_new_cluster(context):
+                await replica.allow_command_kind(CommandKind.FORMAT, timeout_s=timeout_s)
+                await propose_own(replica, CommandKind.FORMAT, StorageUpgradeRequest(), timeout_s=timeout_s)
+        except Stopping:
+            raise
+        except RaftError as error:
+            logger.info("cannot switch to the newest storage format yet: %s", error)
+            await asyncio.sleep(PUBLISH_BACKOFF_S)
 
 
 async def allow_put_batches(context: ApiContext) -> None:

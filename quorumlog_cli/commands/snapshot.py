@@ -96,6 +96,12 @@ def add_arguments(subparsers: Any) -> None:
         action="store_true",
         help="with --data-dir, if the log is damaged: save only the state. The last writes may be missing",
     )
+    save.add_argument(
+        "--old-format",
+        action="store_true",
+        help="write a backup that release 0.5.0 can restore, even if the cluster has a newer storage format. "
+        "It is up to twice as large",
+    )
 
     status = add_command(
         commands, "snapshot status", run_status, "verify a backup and show what it holds", _STATUS_HELP
@@ -173,7 +179,7 @@ def run_save(args: argparse.Namespace) -> Exit:
 
         with _part_file(path) as part:
             try:
-                await _receive(client, part.file)
+                await _receive(client, part.file, old_format=args.old_format)
                 summary = _verify(part.file)
                 part.commit(replaces=args.force)
             except OSError as error:
@@ -216,7 +222,7 @@ def _save_stopped(args: argparse.Namespace) -> Exit:
         try:
             held = stopped_member(args.data_dir, f"{name}.", directory, has_log=not args.without_log)
             with held as stopped:
-                stopped.member.save(part.file)
+                stopped.member.save(part.file, old_format=args.old_format)
             summary = _verify(part.file)
             part.commit(replaces=args.force)
         except (StorageError, StateError) as error:
@@ -275,12 +281,12 @@ def _print_saved(output: Output, path: str, summary: SnapshotSummary) -> None:
         )
 
 
-async def _receive(client: Client, file: BinaryIO) -> None:
+async def _receive(client: Client, file: BinaryIO, *, old_format: bool) -> None:
     """Write the stream to `file`, and show progress on a terminal."""
     began = time.monotonic()
     size = 0
     with Progress() as progress:
-        async with aclosing(client.snapshot()) as pieces:
+        async with aclosing(client.snapshot(old_format=old_format)) as pieces:
             async for piece in pieces:
                 file.write(piece)
                 size += len(piece)
@@ -323,6 +329,7 @@ def run_status(args: argparse.Namespace) -> Exit:
                 ("cluster id", f"{header.cluster_id:x}"),
                 ("member id", f"{header.member_id:x}"),
                 ("time", time_text(header.time_ms)),
+                ("version", str(header.version)),
             ]
         rows.append(("format", _format_name(summary)))
         if output.is_table:
@@ -349,6 +356,7 @@ def _summary_json(summary: SnapshotSummary, keys: int | None) -> dict[str, Any]:
     }
     if not summary.is_from_etcd:
         fields |= {"cluster_id": header.cluster_id, "member_id": header.member_id, "time_ms": header.time_ms}
+        fields["version"] = header.version
     return {name: value for name, value in fields.items() if value is not None}
 
 

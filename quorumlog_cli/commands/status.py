@@ -21,7 +21,7 @@ _STATUS_HELP = """\
 Ask every endpoint for its own view, and print a row for each: member id, version of etcd's API, role, Raft
 term, highest applied index, revision, size of the store on disk, and release of quorumlog ("-" for etcd and
 for the first release, which do not report it). If an endpoint does not answer, its row has the reason.
-Below the table, a line on standard error says why the leader last changed.
+The table also has the storage format. Below it, a line on standard error says why the leader last changed.
 
 Exit status 0: every endpoint answered and knows a leader. 3: an endpoint did not answer, or knows no leader.
 """
@@ -85,12 +85,19 @@ _STATUS_HEADER = (
     "REVISION",
     "SIZE",
     "RELEASE",
+    "FORMAT",
     "NOTE",
 )
 
 
 def _status_table(output: Output, answers: Mapping[str, MemberStatus | ClientError]) -> None:
-    rows = [_status_cells(endpoint, answer) for endpoint, answer in answers.items()]
+    from kvstore.client import MemberStatus
+
+    rows = []
+    for endpoint, answer in answers.items():
+        *cells, note = _status_cells(endpoint, answer)
+        storage_format = answer.storage_format if isinstance(answer, MemberStatus) else 0
+        rows.append((*cells, str(storage_format or "-"), note))
     width = len(_STATUS_HEADER) if any(row[-1] for row in rows) else len(_STATUS_HEADER) - 1
     output.table(_STATUS_HEADER[:width], [row[:width] for row in rows])
 

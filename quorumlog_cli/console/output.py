@@ -310,5 +310,6 @@ def status_json(status: MemberStatus) -> dict[str, Any]:
         "isLearner": status.is_learner,
         "release": status.release,
         "leaderReason": status.leader_reason,
+        "storageFormat": status.storage_format,
     }
     return {"header": header_json(status.header), **_without_zeros(fields)}

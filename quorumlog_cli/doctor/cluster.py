@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from kvstore.client import Member, MemberStatus
+from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from quorumlog_cli.doctor.acks import diagnose_acks
 from quorumlog_cli.doctor.facts import Facts, Observation
 from quorumlog_cli.doctor.findings import Finding, Section
@@ -154,6 +155,7 @@ def diagnose(facts: Facts) -> list[Finding]:
         *_uncompiled(facts),
         *_certificates(facts),
         *_clocks_and_versions(facts),
+        *_old_storage_format(facts),
         *diagnose_transactions(facts),
         *diagnose_records(facts.unreadable),
     ]
@@ -532,5 +534,19 @@ def _clocks_and_versions(facts: Facts) -> Iterator[Finding]:
             f"members have different versions: {listed}",
             "Finish the upgrade.",
             Section.UPGRADE,
+            is_urgent=False,
+        )
+
+
+def _old_storage_format(facts: Facts) -> Iterator[Finding]:
+    """Suggest the new format once all members answer and know it. If one has it, the others only lag."""
+    formats = [seen.status.storage_format if seen.status and seen.status.leader else 0 for seen in facts.seen]
+    if formats and all(0 < each < FORMAT_WITH_VALUE_FILES for each in formats):
+        yield Finding(
+            "",
+            "the cluster has the old storage format, which is slower with large values",
+            "Once you are sure that you will not downgrade to release 0.5.0 or earlier: "
+            "quorumlog storage upgrade",
+            Section.STORAGE_FORMAT,
             is_urgent=False,
         )

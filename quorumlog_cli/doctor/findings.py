@@ -39,6 +39,7 @@ class Section(Enum):
     FAULTS = "raft/partition-tests.md", "A single member"
     ADDRESS = "operations/members.md", "Change an address"
     UPGRADE = "operations/upgrading.md", "Upgrade a cluster"
+    STORAGE_FORMAT = "operations/upgrading.md", "The storage format"
 
     @property
     def page(self) -> str:

@@ -51,6 +51,7 @@ from kvstore import (
     StateError,
     StateWorkStopped,
     Store,
+    adopt_newest_format,
     allow_put_batches,
     build_methods,
     open_or_rebuild,
@@ -121,8 +122,8 @@ STOP_DRAIN_S: Final = 3.0
 busy. If the member gives up, their clients never learn whether the writes were applied."""
 
 GRPC_GRACE_S: Final = 2.0
-PUT_BATCHES_POLL_S: Final = 60.0
-"""The interval between two checks of whether puts may be batched into one log entry."""
+FEATURES_POLL_S: Final = 60.0
+"""The interval between two checks of whether all members support a feature."""
 STOP_S_MAX: Final = 10.0
 """The timeout of a clean stop. If it took longer, a supervisor might kill the process first."""
 LAST_MESSAGE_S_MAX: Final = 2.0
@@ -595,16 +596,17 @@ class Member:
         logger.info("ready to serve client requests on %s", addresses)
         notify(f"READY=1\nSTATUS=serving clients on {addresses}")
         self._run_in_background(stack, space.run(), "space")
-        self._run_in_background(stack, self._allow_put_batches(context), "put batches")
+        self._run_in_background(stack, self._enable_features(context), "features")
         if self._config.corrupt_check_s:
             await StateComparison(context, self._config.corrupt_check_s).run()
 
-    async def _allow_put_batches(self, context: ApiContext) -> None:
-        """Enable batching of puts once all members support it. Poll, since a member that prevents it may be
-        removed."""
+    async def _enable_features(self, context: ApiContext) -> None:
+        """Enable the newest storage format and batches of writes, where that needs no operator. Poll, since a
+        member that prevents it may be removed."""
         while True:
+            await adopt_newest_format(context)
             await allow_put_batches(context)
-            await asyncio.sleep(PUT_BATCHES_POLL_S)
+            await asyncio.sleep(FEATURES_POLL_S)
 
     def _run_in_background(self, stack: AsyncExitStack, work: Any, name: str) -> None:
         """Run `work` in the background. If it fails, its error ends the process, unless it only shows

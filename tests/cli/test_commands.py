@@ -258,6 +258,7 @@ def test_status(etcd: str) -> None:
         "REVISION",
         "SIZE",
         "RELEASE",
+        "FORMAT",
     ]
     assert row.split()[0] == etcd and row.split()[2:4] == ["3.5.1", "leader"]
     (ours,) = json.loads(ok(quorumlog("status", "-o", "json", endpoints=etcd)))

@@ -109,9 +109,10 @@ def _checked_records(reader: SnapshotReader, on_progress: OnProgress) -> Iterato
     not (kvstore.storage.repair)."""
     checks = RecordChecks()
     try:
-        for records in reader.chunks():
+        for shared, records in reader.split_chunks():
             on_progress("converting", reader.fraction_read)
             checks.take(records)
+            checks.take_shared(shared)
             yield from records
         checks.end_backup(reader.header.revision, reader.header.compact_revision)
     except ValueError as error:

@@ -88,7 +88,7 @@ class EtcdReader:
         self._revision = max(FIRST_REVISION, compact_revision)
         history.load(self._changes(), self._lease_ids(), compact_revision, on_progress)
         self.header = SnapshotHeader(
-            keys.FORMAT_WITH_AUTH,
+            keys.FORMAT_WITH_VALUE_FILES,
             cluster_id=0,
             member_id=0,
             raft_index=schema.number_of(meta.get(schema.APPLIED_INDEX)),

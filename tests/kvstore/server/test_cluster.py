@@ -427,6 +427,7 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
         *((f"Auth/{name}", b"") for name in AUTH_METHODS),
         ("/quorumlogpb.Sessions/Open", b""),
         ("/quorumlogpb.Sessions/Enable", b""),
+        ("/quorumlogpb.Storage/Upgrade", b""),
         ("/quorumlogpb.Ack/Set", ack_pb2.AckSetRequest()),
         ("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsRequest()),
         ("/quorumlogpb.Ack/ConfirmWrite", ack_pb2.ConfirmWriteRequest(term=1, index=1)),

@@ -15,6 +15,7 @@ from kvstore import (
     ApiSettings,
     LeaseExpiry,
     Store,
+    adopt_newest_format,
     allow_put_batches,
     build_methods,
     publish_member,
@@ -119,6 +120,7 @@ class Member(RuntimeNode):
     async def _publish(self, context: ApiContext) -> None:
         with suppress(Stopping, ApiError):
             await publish_member(context, f"n{self.node_id}", ())
+            await adopt_newest_format(context)
             await allow_put_batches(context)
 
     def _end_process(self) -> None:

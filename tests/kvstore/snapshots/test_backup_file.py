@@ -15,7 +15,6 @@ from kvstore.snapshots.backup import (
     _HEADER,
     CHUNK_BYTES_MAX,
     MAGIC,
-    EtcdFooter,
     SnapshotDamaged,
     SnapshotHeader,
     SnapshotReader,
@@ -122,17 +121,15 @@ def test_what_follows_the_end_is_refused() -> None:
     assert caught.value.offset == len(data)
 
 
-def with_footer(data: bytes) -> bytes:
-    footer = EtcdFooter()
-    footer.update(data)
-    return data + b"".join(footer.finish())
+def with_footer(records: list[tuple[bytes, bytes]]) -> bytes:
+    return b"".join(snapshot_pieces(HEADER, records, has_footer=True))
 
 
 def test_a_footer_of_any_length_leaves_the_backup_the_same() -> None:
     for length in range(512):
         records = [(b"c", bytes(length))]
         plain = written(records)
-        data = with_footer(plain)
+        data = with_footer(records)
         assert len(data) % 512 == 32 and data[-32:] == hashlib.sha256(data[:-32]).digest()
         reader, found = read(data)
         assert (found, reader.summary.digest) == (records, plain[-32:])
@@ -140,7 +137,7 @@ def test_a_footer_of_any_length_leaves_the_backup_the_same() -> None:
 
 def test_a_damaged_footer_is_refused() -> None:
     plain = written(SMALL)
-    data = with_footer(plain)
+    data = with_footer(SMALL)
     not_zeros = data[:-33] + b"x"
     damaged = [data + b"\x00", not_zeros + hashlib.sha256(not_zeros).digest()]
     for position in range(len(plain), len(data)):
@@ -201,5 +198,5 @@ def test_a_length_is_checked_before_it_is_used() -> None:
 
 def test_a_newer_version_is_not_called_damaged() -> None:
     fields = bytearray(_HEADER.pack(MAGIC, 2, *HEADER))
-    with pytest.raises(SnapshotVersionUnknown, match="version 2"):
+    with pytest.raises(SnapshotVersionUnknown, match="version 3"):
         read(bytes(fields) + crc32(fields).to_bytes(4))

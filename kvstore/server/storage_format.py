@@ -1,0 +1,59 @@
+"""quorumlogpb.Storage: switches a cluster to the newest storage format, which rules out a downgrade.
+
+A new cluster does so by itself (kvstore.tasks.publication). ADR 0040 has the stages.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from kvstore.commands import CommandKind
+from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
+from kvstore.pb.storage_pb2 import StorageUpgradeRequest, StorageUpgradeResponse
+from kvstore.server.calls import Call, Method
+from kvstore.server.command_kinds import Member, check_known, started_members
+from kvstore.server.context import ApiContext, logged_if_applied
+
+logger = logging.getLogger(__name__)
+
+
+class StorageService:
+    def __init__(self, context: ApiContext) -> None:
+        self._context = context
+
+    def methods(self) -> list[Method]:
+        return [Method("/quorumlogpb.Storage/Upgrade", StorageUpgradeRequest, self.upgrade)]
+
+    async def upgrade(self, request: StorageUpgradeRequest, call: Call) -> StorageUpgradeResponse:
+        context, store = self._context, self._context.store
+        context.admit(call)
+        await context.read_barrier(call)
+        if not is_upgraded(context):
+            # An interrupted attempt may have allowed the kind, and a member may have been downgraded since.
+            await check_known(context, CommandKind.FORMAT, context.timeout_s(call))
+            caller = context.access.describe_caller(call)
+            with logged_if_applied(partial(logger.info, "the storage format was upgraded by %s", caller)):
+                await context.propose(CommandKind.FORMAT, call, data=b"")
+        return context.with_header(StorageUpgradeResponse(format=store.format), store.revision)
+
+
+def is_upgraded(member: Member) -> bool:
+    """Return whether the cluster has the newest format. The local state alone does not tell: another member
+    may have been restored from the same snapshot of etcd by an older release."""
+    return (
+        member.store.format == FORMAT_WITH_VALUE_FILES and CommandKind.FORMAT in member.replica.command_kinds
+    )
+
+
+def is_new_cluster(member: Member) -> bool:
+    """Return whether the cluster is known to have no older release to return to. The records of removed
+    members count too, since a cluster may be upgraded by replacing them."""
+    store = member.store
+    if store.base and store.format != FORMAT_WITH_VALUE_FILES:  # restored from a backup in the old format
+        return False
+    published = store.published_members()
+    return published.keys() >= set(started_members(member)) and all(
+        CommandKind.FORMAT in each.command_kinds and not each.predates_value_files
+        for each in published.values()
+    )

@@ -1,0 +1,112 @@
+"""How snapshots and backups of storage format 5 carry each large value once.
+
+A live key has its value in two records: its latest version (`c`), and the event of its last put (`r`). For a
+large value the sender leaves out the first, and marks the second as EVENT_LATEST. The receiver makes both
+from that event. So neither side remembers anything, a transfer can resume anywhere, and values are read in
+the order in which they were written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from kvstore.errors import ApiError, Code
+from kvstore.mvcc.history import Record
+from kvstore.mvcc.keys import (
+    EVENT,
+    EVENT_HEAD_BYTES,
+    EVENT_PUT,
+    HEADER_BYTES,
+    LATEST,
+    REVISION_BYTES,
+    index_prefix,
+    key_of_event,
+    pack_revision,
+    unpack_header,
+    unpack_revision,
+)
+from kvstore.mvcc.range_tombstones import is_deleted
+from kvstore.mvcc.view import SnapshotView
+
+SHARED_BYTES_MIN: Final = 1024
+"""A smaller value is sent twice. That costs less than the lookup at the sender, and the write out of order at
+the receiver. Receivers do not depend on this number."""
+
+SKIPPED_BYTES_MAX: Final = 1024 * 1024
+"""How much is left out between two yield points: at most a thousand records."""
+
+EVENT_LATEST: Final = b"\x02"
+"""The flags of an event that is the latest version of its key. No state has it."""
+
+_PUT: Final = bytes([EVENT_PUT])
+_STORED_BYTES_MIN: Final = HEADER_BYTES + SHARED_BYTES_MIN
+
+
+def share_values(
+    view: SnapshotView, records: Iterable[Record | None], *, is_complete: bool = True
+) -> Iterator[Record | None]:
+    """Yield `records` of `view` as they are sent, and None at yield points.
+
+    If the sequence `is_complete`, raises ApiError at its end unless the marked events stand for exactly the
+    versions that were left out. So a damaged state never yields a copy that silently lacks a key.
+    """
+    unmatched = skipped_bytes = 0
+    for record in records:
+        if record is None or len(record[1]) < _STORED_BYTES_MIN:
+            yield record
+            continue
+        name, value = record
+        if name.startswith(LATEST) and not is_deleted(view.range_tombstones, name, value):
+            unmatched += hash((name, value[:HEADER_BYTES]))
+            skipped_bytes += len(value)
+            if skipped_bytes >= SKIPPED_BYTES_MAX:
+                skipped_bytes = 0
+                yield None
+        elif name.startswith(EVENT) and (latest := _latest_head(view, name, value)):
+            unmatched -= hash(latest)
+            yield name, EVENT_LATEST + memoryview(value)[1:]
+        else:
+            yield record
+    if unmatched and is_complete:
+        raise ApiError(
+            Code.DATA_LOSS,
+            "etcdserver: this member's keys and their history disagree. Save the backup from another member, "
+            "or with --old-format, whose restore repairs that",
+        )
+
+
+def _latest_head(view: SnapshotView, name: bytes, event: bytes) -> Record | None:
+    """If `event` has put the large value that its key has now, return that `c` record without the value."""
+    key = key_of_event(event)
+    header_at = EVENT_HEAD_BYTES + len(key)
+    if len(event) - header_at < _STORED_BYTES_MIN:
+        return None
+    head = LATEST + key, event[header_at : header_at + HEADER_BYTES]
+    prefix = index_prefix(key)
+    last = view.last(prefix, prefix + pack_revision(view.revision + 1, 0))
+    is_last = last is not None and last[0].endswith(name[len(EVENT) :])
+    return head if is_last and not is_deleted(view.range_tombstones, *head) else None
+
+
+def unshare_values(records: list[Record]) -> list[Record]:
+    """Turn the marked events among `records`, which are in order, into ordinary ones. Return the `c` records
+    that they stand for. Raises ValueError."""
+    latest: list[Record] = []
+    if not records or records[-1][0] < EVENT:
+        return latest
+    for position, (name, event) in enumerate(records):
+        if event[:1] == EVENT_LATEST and name.startswith(EVENT):
+            latest.append(_latest_of(name, event))
+            records[position] = name, _PUT + memoryview(event)[1:]
+    return latest
+
+
+def _latest_of(name: bytes, event: bytes) -> Record:
+    if len(name) == len(EVENT) + REVISION_BYTES and len(event) > EVENT_HEAD_BYTES:
+        key = key_of_event(event)
+        stored = event[EVENT_HEAD_BYTES + len(key) :]
+        revision, _ = unpack_revision(name, len(EVENT))
+        if key and len(stored) >= HEADER_BYTES and unpack_header(stored)[1] == revision:
+            return LATEST + key, stored
+    raise ValueError("an event that is marked as the latest version of its key is invalid")

@@ -1,0 +1,65 @@
+"""storage upgrade: switches an upgraded cluster to the newest storage format."""
+
+from __future__ import annotations
+
+import argparse
+from typing import TYPE_CHECKING, Any
+
+from quorumlog_cli.console.arguments import add_command
+from quorumlog_cli.console.exits import Exit, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.runner import run
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+_UPGRADE_HELP = """\
+Switch the cluster to the newest storage format, which has each large value once: on disk, in snapshots for
+members, and in backups. A new cluster has it from the start. One that was upgraded from release 0.5.0 or
+earlier, or restored from a backup in the old format, keeps the old format until you run this command.
+
+This cannot be undone: release 0.5.0 and earlier ones cannot run as members afterwards. It is refused while a
+member runs such a release. It takes effect at once, without a restart, and is safe to repeat. With
+authentication, it needs the role root.
+"""
+
+_UPGRADE_EXAMPLES = """\
+examples:
+  quorumlog status --cluster        shows the RELEASE and the FORMAT of each member
+  quorumlog storage upgrade
+"""
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register storage with its commands."""
+    storage = subparsers.add_parser(
+        "storage",
+        help="upgrade the storage format",
+        description="The format of the members' data, and of backups.",
+    )
+    commands = storage.add_subparsers(
+        title="commands", dest="storage_command", metavar="COMMAND", required=True
+    )
+    summary = "switch to the newest storage format, which rules out a downgrade"
+    add_command(commands, "storage upgrade", run_upgrade, summary, _UPGRADE_HELP, _UPGRADE_EXAMPLES)
+
+
+def run_upgrade(args: argparse.Namespace) -> Exit:
+    async def action(client: Client, output: Output) -> Exit:
+        from kvstore.client import RequestRefused
+
+        try:
+            storage_format = await client.storage_upgrade()
+        except RequestRefused as error:
+            if error.code != "UNIMPLEMENTED":
+                raise
+            reason = f"{error.endpoint} must be upgraded first: it runs release 0.5.0 or earlier, or etcd"
+            complain(f"quorumlog {args.command}", f"refused, and nothing was changed: {reason}")
+            return Exit.REFUSED
+        if output.is_json:
+            output.json({"format": storage_format})
+        else:
+            output.line(f"the cluster has storage format {storage_format}")
+        return Exit.OK
+
+    return run(args, action, is_write=True)
