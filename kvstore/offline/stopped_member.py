@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import BinaryIO
 
+from kvstore.errors import ApiError
 from kvstore.storage import slots
 from kvstore.storage.errors import StateCorrupt
 from kvstore.store import open_or_rebuild
@@ -62,8 +63,11 @@ class StoppedMember:
         return index
 
     def save(self, file: BinaryIO, *, old_format: bool = False) -> None:
-        """Write a backup. Raises StateError, OSError."""
-        asyncio.run(self._save(file, old_format))
+        """Write a backup. Raises StateError, StorageError, OSError."""
+        try:
+            asyncio.run(self._save(file, old_format))
+        except ApiError as error:
+            raise StorageError(error.message.removeprefix("etcdserver: ")) from error
 
     async def _save(self, file: BinaryIO, old_format: bool) -> None:
         cluster_id, node_id, _ = self._identity

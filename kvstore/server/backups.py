@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 from time import perf_counter
 from typing import Final
@@ -80,32 +80,32 @@ class BackupService:
             pieces = context.store.backup(
                 replica.cluster_id, replica.node_id, now_ms, old_format=old_format, has_footer=has_footer
             )
-            async with aclosing(pieces), aclosing(self._paced(pieces)) as blobs:
+            async with aclosing(pieces), aclosing(paced(pieces, lambda: self._running)) as blobs:
                 async for blob in blobs:
                     yield blob
         finally:
             self._running -= 1
 
-    async def _paced(self, pieces: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-        """Produce `pieces` in bursts, in at most half of the loop's time, and yield them as responses."""
-        limit_bytes = BLOB_BYTES_MIN
-        is_over = False
-        while not is_over:
+
+async def paced(pieces: AsyncIterator[bytes], running: Callable[[], int]) -> AsyncGenerator[bytes, None]:
+    """Produce `pieces` in bursts, and yield them as responses. The `running` backups together take at most
+    half of the loop's time. Waiting for a response to be sent counts towards the other half."""
+    limit_bytes = BLOB_BYTES_MIN
+    is_over = False
+    while not is_over:
+        began_s = perf_counter()
+        burst, is_over = await _burst(pieces, limit_bytes, began_s + BURST_S / running())
+        next_burst_s = began_s + 2 * running() * (perf_counter() - began_s)
+        if not burst and not is_over:
+            yield b""  # a heartbeat: skipping records may take longer than the client's timeout
+        start = 0
+        while blob := burst[start : start + limit_bytes]:
+            start += len(blob)
             began_s = perf_counter()
-            burst, is_over = await _burst(pieces, limit_bytes, began_s + BURST_S / self._running)
-            next_burst_s = began_s + 2 * self._running * (perf_counter() - began_s)
-            if not burst and not is_over:
-                yield b""  # a heartbeat: skipping records may take longer than the client's timeout
-            start = 0
-            while blob := burst[start : start + limit_bytes]:
-                start += len(blob)
-                began_s = perf_counter()
-                yield blob
-                is_quick = perf_counter() - began_s < BLOB_SEND_S
-                limit_bytes = (
-                    min(limit_bytes + len(blob) // 16, BLOB_BYTES_MAX) if is_quick else BLOB_BYTES_MIN
-                )
-            await asyncio.sleep(next_burst_s - perf_counter())
+            yield blob
+            is_quick = perf_counter() - began_s < BLOB_SEND_S
+            limit_bytes = min(limit_bytes + len(blob) // 16, BLOB_BYTES_MAX) if is_quick else BLOB_BYTES_MIN
+        await asyncio.sleep(next_burst_s - perf_counter())
 
 
 async def _burst(pieces: AsyncIterator[bytes], limit_bytes: int, end_s: float) -> tuple[bytes, bool]:

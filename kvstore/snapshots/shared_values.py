@@ -71,8 +71,8 @@ def share_values(
     if unmatched and is_complete:
         raise ApiError(
             Code.DATA_LOSS,
-            "etcdserver: this member's keys and their history disagree. Save the backup from another member, "
-            "or with --old-format, whose restore repairs that",
+            "etcdserver: this member's keys and their history disagree, so a retry here fails again. Use "
+            "another member, or `quorumlog snapshot save --old-format`",
         )
 
 

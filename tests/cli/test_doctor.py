@@ -500,3 +500,19 @@ def test_no_data_directory(tmp_path: Path) -> None:
     outcome = quorumlog("doctor", str(tmp_path))
     assert outcome.status == 2
     assert "is not a data directory" in outcome.stderr
+
+
+@pytest.mark.parametrize(
+    ("formats", "is_suggested"),
+    [((2, 2, 2), True), ((2, 2, 0), False), ((2, 5, 5), False), ((5, 5, 5), False)],
+)
+def test_the_storage_upgrade_is_suggested_once_all_members_know_it(
+    formats: tuple, is_suggested: bool
+) -> None:
+    observed = [
+        replace(each, status=replace(each.status, storage_format=number))
+        for each, number in zip(WELL.seen, formats, strict=True)
+    ]
+    found = diagnose(Facts(observed, MEMBERS))
+    assert len(found) == is_suggested
+    assert all(each.advice.endswith("quorumlog storage upgrade") and not each.is_urgent for each in found)

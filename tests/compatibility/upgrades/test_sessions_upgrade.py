@@ -3,40 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from itertools import count
 
 import pytest
 
 from kvstore.client import Client, ClientError, OutcomeUnknown, RequestRefused
-from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.compatibility.upgrades.two_releases import TwoReleases
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.releases import python_arguments, since
 
 pytestmark = pytest.mark.slow
-
-
-class TwoReleases(LocalCluster):
-    def __init__(self, directory, old) -> None:
-        super().__init__(directory, heartbeat_ms=50, election_ms=500)
-        self._old, self.is_new = old, [False] * 3
-
-    def command(self, index: int, **changed: str) -> list[str]:
-        program = ["-m", "quorumlog"] if self.is_new[index] else self._old
-        # The flag is left over from an earlier upgrade.
-        return [sys.executable, *program, *super().command(index, **changed)[1:], "--upgrade-finished"]
-
-    async def roll(self, *indices: int, is_new: bool) -> None:
-        for index in indices:
-            await self.stop(index)
-            self.is_new[index] = is_new
-            self.start(index)
-            await self.wait_healthy()
-
-            async def is_ready(path=self.members[index].log_path) -> bool:
-                return "ready to serve" in path.read_text().rpartition("listens for clients")[2]
-
-            await wait_until(is_ready, "it has published what it knows")
 
 
 async def test_an_upgrade_may_be_undone_until_sessions_are_enabled(tmp_path) -> None:

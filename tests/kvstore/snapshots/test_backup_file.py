@@ -197,6 +197,6 @@ def test_a_length_is_checked_before_it_is_used() -> None:
 
 
 def test_a_newer_version_is_not_called_damaged() -> None:
-    fields = bytearray(_HEADER.pack(MAGIC, 2, *HEADER))
+    fields = bytearray(_HEADER.pack(MAGIC, 3, *HEADER))
     with pytest.raises(SnapshotVersionUnknown, match="version 3"):
         read(bytes(fields) + crc32(fields).to_bytes(4))

@@ -15,6 +15,7 @@ from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand, PublishRequest
 from kvstore.pb.rpc_pb2 import AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest
+from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.server.client_port import ClientPort
 from kvstore.server.grpc_server import GrpcServerSettings
 from kvstore.slices import run_at_once
@@ -43,6 +44,7 @@ KINDS = {
     CompactionRequest: CommandKind.COMPACT,
     LeaseCommand: CommandKind.LEASE,
     PublishRequest: CommandKind.PUBLISH,
+    StorageUpgradeRequest: CommandKind.FORMAT,
     AuthCommand: CommandKind.AUTH,
     AlarmRequest: CommandKind.ALARM,
 }

@@ -1,0 +1,85 @@
+"""A new cluster switches to the newest storage format by itself, and any other when an operator asks."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore import ApiContext, ApiError, Store, adopt_newest_format, publish_member
+from kvstore.commands import CommandKind, later_kinds
+from kvstore.pb.command_pb2 import PublishRequest
+from kvstore.pb.storage_pb2 import StorageUpgradeRequest
+from kvstore.server.storage_format import StorageService
+from tests.support.kvstore.helpers import fill
+from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica
+
+OWN, PEER, REMOVED = LocalReplica.node_id, 0xB, 0xC
+NEW_PEER = PublishRequest(member_id=PEER, command_kinds=later_kinds())
+
+
+def older(member_id: int) -> PublishRequest:
+    return PublishRequest(member_id=member_id, name="old", command_kinds=bytes(range(6, CommandKind.FORMAT)))
+
+
+@pytest.fixture
+def context(store: Store) -> ApiContext:
+    replica = LocalReplica(store)
+    replica.members = {**replica.members, PEER: LocalMember(("http://127.0.0.1:2",), incarnation=7)}
+    return ApiContext(store, replica)
+
+
+async def start(context: ApiContext, name: str = "n1") -> int:
+    """Do what a member does at its start, and return its format."""
+    await publish_member(context, name, (), is_upgrade_finished=True)
+    await adopt_newest_format(context)
+    return context.store.format
+
+
+async def upgrade(context: ApiContext) -> int:
+    return (await StorageService(context).upgrade(StorageUpgradeRequest(), LocalCall())).format
+
+
+async def test_a_new_cluster_switches_once_all_founders_have_published(context: ApiContext) -> None:
+    assert await start(context) == 2
+    fill(context.store, NEW_PEER)
+    assert await start(context) == 5
+    assert context.store.revision == 1
+
+
+@pytest.mark.parametrize("member_id", [OWN, REMOVED])
+async def test_a_cluster_that_had_an_older_member_waits_for_the_operator(
+    context: ApiContext, member_id: int
+) -> None:
+    fill(context.store, NEW_PEER, older(member_id))
+    assert await start(context) == await start(context, "renamed") == 2
+    assert await upgrade(context) == 5
+    index = context.store.applied_index
+    assert await upgrade(context) == 5 and context.store.applied_index == index
+
+
+async def test_a_stale_state_does_not_make_a_member_new(context: ApiContext) -> None:
+    unapplied = [older(OWN), NEW_PEER]
+
+    async def catch_up(*, timeout_s: float) -> None:
+        while unapplied:
+            fill(context.store, unapplied.pop())
+
+    context.replica.read_barrier = catch_up
+    assert await start(context) == 2
+    assert context.store.published_members()[OWN].predates_value_files
+
+
+async def test_a_cluster_from_an_old_backup_waits_for_the_operator(context: ApiContext) -> None:
+    context.store.base = b"backup"
+    fill(context.store, NEW_PEER)
+    assert await start(context) == 2
+    assert await upgrade(context) == 5
+
+
+@pytest.mark.parametrize("allowed", [(), (CommandKind.FORMAT,)], ids=["at first", "after an interruption"])
+async def test_the_upgrade_is_refused_while_a_member_is_older(context: ApiContext, allowed: tuple) -> None:
+    context.replica.command_kinds = allowed
+    fill(context.store, older(PEER))
+    await start(context)
+    with pytest.raises(ApiError, match="old must be upgraded first") as caught:
+        await upgrade(context)
+    assert caught.value.applied == "no" and context.store.format == 2
