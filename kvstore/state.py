@@ -5,7 +5,7 @@ Reads
     view, in slices between which the event loop runs. A read finishes on the database on which it started,
     even if a snapshot replaces the state meanwhile.
 
-When LevelDB's files turn out to be corrupt
+When LevelDB's files or the value files turn out to be corrupt
     At open: StateCorrupt. While running: the store leaves a marker, raises the failure at every later call,
     and calls `on_failure` so that the process exits: it must not answer from a state that it cannot read. The
     next start sets the state aside and rebuilds it (`kvstore.store.open_or_rebuild`).
@@ -55,6 +55,7 @@ from kvstore.mvcc.known_keys import learn_slice
 from kvstore.mvcc.pages import PageCache
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted
 from kvstore.mvcc.ranges import RangeResult, check_revision, range_over
+from kvstore.mvcc.stubs import STUB_MIN
 from kvstore.mvcc.view import KnownKeys, Overlay, SnapshotView
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
@@ -171,7 +172,9 @@ class State(ABC):
         record = LATEST + key
         delayed = {} if self._delayed is None else self._delayed.pending
         try:
-            stored = delayed[record] if record in delayed else self._db.get(record, verify_checksums=True)
+            stored = delayed[record] if record in delayed else self._db.raw.get(record, verify_checksums=True)
+            if stored is not None and stored >= STUB_MIN:
+                stored = self._db.whole(record, stored)
         except plyvel.Error as error:
             raise self._failed(error, self._database) from error
         if self._range_tombstones and stored is not None:

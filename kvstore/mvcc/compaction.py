@@ -40,6 +40,7 @@ from kvstore.mvcc.keys import (
     unpack_event_head,
     unpack_header,
 )
+from kvstore.mvcc.stubs import file_bytes
 
 SLICE_EVENTS_MAX = 128
 """Events in a slice, each at most two seeks, three reads and four deletes: 2 ms on a slow machine."""
@@ -60,6 +61,8 @@ class SweptSlice(NamedTuple):
     written_bytes: int = 0
     """The size of the key tombstones written. Log replay does not rewrite them, so they do not count towards
     the flush threshold."""
+    garbage_bytes: int = 0
+    """The size of the removed values that are in value files. `removed` counts only their stubs."""
 
 
 def swept_end(compact_revision: int) -> bytes:
@@ -92,8 +95,8 @@ def sweep_slice(db: Any, swept: bytes, compact_revision: int, through: bytes = b
     start = EVENT + swept + b"\x00"
     stop = EVENT + end + b"\x00"
     with (
-        db.iterator(start=start, stop=stop, verify_checksums=True, fill_cache=False) as found,
-        db.raw_iterator(verify_checksums=True) as index,
+        db.raw.iterator(start=start, stop=stop, verify_checksums=True, fill_cache=False) as found,
+        db.raw.raw_iterator(verify_checksums=True) as index,
     ):
         for record, event in found:
             events += 1
@@ -112,12 +115,21 @@ def sweep_slice(db: Any, swept: bytes, compact_revision: int, through: bytes = b
             index.seek_to_last()
             if not is_whole and not through:
                 end = swept_end(compact_revision)
+    garbage_bytes = bytes_in_files(db, superseded)
     batch = db.write_batch()
     for record, _ in superseded:
         batch.delete(record)
     batch.put(META_SWEPT, end)
     batch.write()
-    return SweptSlice(end, events, superseded)
+    return SweptSlice(end, events, superseded, garbage_bytes=garbage_bytes)
+
+
+def bytes_in_files(db: Any, records: list[tuple[bytes, int]]) -> int:
+    """Return how much of the value files the events among `records` point to."""
+    if not db.has_value_files:
+        return 0
+    events = (record for record, _ in records if record.startswith(EVENT))
+    return sum(file_bytes(event, db.raw.get(event, b"", verify_checksums=True)) for event in events)
 
 
 def _superseded_by(index: Any, record: bytes, event: bytes) -> list[tuple[bytes, int]]:

@@ -45,6 +45,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
+from kvstore.mvcc.compaction import SweptSlice, bytes_in_files
 from kvstore.mvcc.history import (
     Version,
     count_all,
@@ -139,7 +140,7 @@ def delete_range(
     count = 0
     budget = budget or Budget()
     if span.end is None:
-        stored = state.get(LATEST + span.key)
+        stored = (state.get if request.prev_kv else state.head)(LATEST + span.key)
         if stored is not None:
             count = 1
             keys.append(span.key)
@@ -148,15 +149,14 @@ def delete_range(
                 fill_kv(response.prev_kvs.add(), span.key, stored)
     elif not span.is_empty:
         worked = 0
-        for item in state.latest(*span.latest()):
+        for item in (state if request.prev_kv else state.without_values()).latest(*span.latest()):
             if item is None:
                 yield
                 continue
             record, stored = item
             count += 1
-            worked += RECORD_COST_BYTES
+            worked += len(stored) + RECORD_COST_BYTES
             if request.prev_kv:
-                worked += len(stored)
                 budget.charge(len(record) + len(stored) + ITEM_BYTES)
                 fill_kv(response.prev_kvs.add(), record[1:], stored)
             if count <= LARGE_DELETE_KEYS:
@@ -176,7 +176,7 @@ def delete_keys(state: Overlay, keys: Iterable[bytes]) -> None:
     """Delete live keys one by one."""
     revision = state.base_revision + 1
     for key in keys:
-        stored = state.get(LATEST + key)
+        stored = state.head(LATEST + key)
         if stored is not None and (lease_id := unpack_header(stored)[3]):
             state.leave_lease(lease_id, key)
         at = pack_revision(revision, state.sub)
@@ -219,13 +219,14 @@ def _few_live(state: Overlay, start: bytes, stop: bytes) -> Sliced[list[bytes] |
     assert not state.pending, "what is pending is not in the history"
     found: list[bytes] = []
     size = worked = 0
-    for item in _live_records(state, start, stop):
+    for item in _live_records(state.without_values(), start, stop):
         if item is None:
             yield
             continue
         record, stored_bytes = item
         found.append(record)
-        size += stored_bytes
+        # The decision must not depend on where this member keeps a value.
+        size += stored_bytes if stored_bytes > HEADER_BYTES else state.size_of(record)
         if len(found) > LARGE_DELETE_KEYS or size > SEARCHED_BYTES_MAX:
             return None
         worked += stored_bytes + RECORD_COST_BYTES
@@ -289,7 +290,7 @@ def _events_between(after: int, through: int) -> tuple[bytes, bytes]:
 def tombstones_bytes(view: View, key: bytes, range_end: bytes) -> Sliced[int]:
     """Return what the tombstones of all keys in a range would take, deleted keys included."""
     total = worked = 0
-    for record, stored in view.items(*request_span(key, range_end).latest()):
+    for record, stored in view.without_values().items(*request_span(key, range_end).latest()):
         total += 2 * len(record) + TOMBSTONE_BYTES
         worked += len(stored) + RECORD_COST_BYTES
         if worked >= SLICE_BYTES:
@@ -308,18 +309,14 @@ def write_tombstones(db: Any, deleted: RangeTombstone, earlier: Sequence[RangeTo
     """
     earlier = overlapping(earlier, deleted.start, deleted.stop)
     sub = deleted.sub
-    written = passed = 0
+    written = passed = read_bytes = 0
     batch = db.write_batch()
-    with db.iterator(
-        start=deleted.start,
-        stop=deleted.stop,
-        include_value=bool(earlier),
-        verify_checksums=True,
-        fill_cache=False,
+    with db.raw.iterator(
+        start=deleted.start, stop=deleted.stop, verify_checksums=True, fill_cache=False
     ) as found:
-        for item in found:
-            record, stored = item if earlier else (item, b"")
+        for record, stored in found:
             passed += 1
+            read_bytes += len(stored)
             if record not in deleted.excluded and not (earlier and is_deleted(earlier, record, stored)):
                 key = record[1:]
                 at = pack_revision(deleted.revision, sub)
@@ -327,7 +324,8 @@ def write_tombstones(db: Any, deleted: RangeTombstone, earlier: Sequence[RangeTo
                 batch.put(index_prefix(key) + at, INDEX_TOMBSTONE)
                 written += 2 * len(key) + 64
                 sub += 1
-            if passed % SLICE_KEYS_MAX == 0:
+            if passed >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
+                passed = read_bytes = 0
                 batch.write()
                 batch.clear()
                 yield
@@ -338,14 +336,14 @@ def write_tombstones(db: Any, deleted: RangeTombstone, earlier: Sequence[RangeTo
 
 def write_deferred_slice(
     db: Any, deleted: RangeTombstone, *, is_compacted: bool = False
-) -> tuple[RangeTombstone, int, list[tuple[bytes, int]]]:
+) -> tuple[RangeTombstone, SweptSlice]:
     """Write the next few key tombstones of a deferred delete, and its progress, in one atomic batch.
 
     `is_compacted`: a compaction covers the delete, and history is swept up to the first missing tombstone.
     The next sweep would remove each tombstone again, with the version before it. So only remove that version.
 
-    Returns the progress, the bytes written, and the removed records with their sizes. The tombstones of older
-    deletes must all be written. To be called from the thread that applies.
+    Returns the progress, and what was done, whose sweep cursor is valid only if `is_compacted`. The
+    tombstones of older deletes must all be written. To be called from the thread that applies.
     """
     prefix = b""
     count = passed = worked_bytes = 0
@@ -364,7 +362,7 @@ def write_deferred_slice(
                     count += 1
                     if is_compacted:
                         event = event_of_index(version.record)
-                        size_bytes = len(event) + len(view.get(event) or b"")
+                        size_bytes = len(event) + len(view.head(event) or b"")
                         removed += (version.record, len(version.record)), (event, size_bytes)
                         if view.get(EVENT + at) is not None:  # written ahead by a release up to c5f6273
                             removed += (prefix + at, len(prefix)), (EVENT + at, len(prefix))
@@ -389,8 +387,10 @@ def write_deferred_slice(
         batch.put(META_SWEPT, rest.written_through)
         for record, _ in removed:
             batch.delete(record)
+    written_bytes = 0 if is_compacted else worked_bytes
+    done = SweptSlice(rest.written_through, 0, removed, written_bytes, bytes_in_files(db, removed))
     batch.write()
-    return rest, 0 if is_compacted else worked_bytes, removed
+    return rest, done
 
 
 def _versions_before(view: SnapshotView, deleted: RangeTombstone) -> Generator[Version | None, None, None]:
@@ -402,6 +402,7 @@ def _versions_before(view: SnapshotView, deleted: RangeTombstone) -> Generator[V
 
 def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
     """Return how many keys a deferred delete, still unwritten in `view`, has deleted."""
+    view = view.without_values()
     start = deleted.unwritten_from  # the keys before it are counted
     since: set[bytes] = set()
     worked = 0
@@ -418,7 +419,7 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
     count = deleted.count
     if not since and not older:
         # Every record in the range was live just before the delete.
-        return count + (yield from count_all(view.keys(start, deleted.stop)))
+        return count + (yield from count_all(view.items(start, deleted.stop)))
     for record, stored in view.items(start, deleted.stop):
         is_older = unpack_header(stored)[1] < deleted.revision
         count += is_older and not (older and is_deleted(older, record, stored))
@@ -451,7 +452,7 @@ def remove_deleted_slice(
     passed = read_bytes = 0
     rest: RangeTombstone | None = None
     batch = db.write_batch()
-    with db.iterator(
+    with db.raw.iterator(
         start=deleted.start, stop=deleted.stop, verify_checksums=True, fill_cache=False
     ) as found:
         for record, stored in found:
@@ -481,6 +482,7 @@ def _remove_leased_slice(
     removed: list[tuple[bytes, int]] = []
     rest: RangeTombstone | None = None
     batch = db.write_batch()
+    read_bytes = 0
     names = leased_meta(deleted.lease_id)
     start, stop = (names + bound[len(LATEST) :] for bound in (deleted.start, deleted.stop))
     with db.iterator(
@@ -488,7 +490,8 @@ def _remove_leased_slice(
     ) as found:
         for passed, name in enumerate(found, 1):
             record = LATEST + name[len(names) :]
-            stored = db.get(record, verify_checksums=True)
+            stored = db.raw.get(record, b"", verify_checksums=True)
+            read_bytes += len(stored)
             _, revision, _, lease_id = unpack_header(stored or bytes(HEADER_BYTES))
             if lease_id == deleted.lease_id and revision < deleted.revision:
                 batch.delete(record)
@@ -497,7 +500,7 @@ def _remove_leased_slice(
             if is_left and not is_lease_index_needed(later, deleted.lease_id, record):
                 batch.delete(name)
                 removed.append((name, len(name)))
-            if passed >= SLICE_KEYS_MAX:
+            if passed >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
                 following = record + b"\x00"
                 rest = deleted._replace(start=following) if following < deleted.stop else None
                 break

@@ -16,7 +16,6 @@ whatever the old cluster wrote after its state was saved, so nothing may be read
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
-from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.mvcc.keys import (
@@ -172,7 +171,7 @@ def versions_with_lease(view: View, deleted: RangeTombstone) -> Generator[Versio
     """Yield, in order, every key in the key index of the lease of `deleted`, from the first unwritten
     tombstone on. The version is a put if the key was still attached just before the delete. None at yield
     points."""
-    revision = deleted.revision - 1
+    view, revision = view.without_values(), deleted.revision - 1
     names = leased_meta(deleted.lease_id)
     start, stop = (names + bound[len(LATEST) :] for bound in (deleted.unwritten_from, deleted.stop))
     for passed, name in enumerate(view.keys(start, stop), 1):
@@ -327,12 +326,14 @@ def _merged(records: Iterator[Record | None], more: Iterator[Record | None]) -> 
         following = next(more, _END)
 
 
-def count_all(records: Iterator[object]) -> Sliced[int]:
-    """Count `records`, in slices."""
-    count = 0
-    while True:
-        chunk = len(list(islice(records, COUNT_CHUNK)))
-        count += chunk
-        if chunk < COUNT_CHUNK:
-            return count
-        yield
+def count_all(records: Iterator[Record | None]) -> Sliced[int]:
+    """Count `records`, among which None is a yield point. Slices go by size, as inline values are read
+    too."""
+    count = read_bytes = 0
+    for item in records:
+        count += item is not None
+        read_bytes += SLICE_BYTES if item is None else len(item[1]) + RECORD_COST_BYTES
+        if read_bytes >= SLICE_BYTES:
+            read_bytes = 0
+            yield
+    return count

@@ -14,8 +14,9 @@ revision R seeks the largest (main, sub) <= R among a key's `k` records, then ge
 In `k` more bytes follow the key, so it is escaped to keep byte order: 0x00 becomes 0x00 0xFF, and 0x00 0x01
 ends it. ("a" sorts before "a\x00", which sorts before "a\x01", as their raw forms do.)
 
-A put stores its value twice, in `c` and in `r`: so the newest version is read with one get, and history in
-one pass.
+Both `c` and `r` have the value of a put: so the newest version is read with one get, and history in one pass.
+A small value is stored twice. In FORMAT_WITH_VALUE_FILES, both point to one copy of a large value
+(kvstore.mvcc.stubs).
 """
 
 from __future__ import annotations

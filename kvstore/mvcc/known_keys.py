@@ -49,7 +49,7 @@ def learn_slice(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes)
     """Add the first few records in [start, stop) to the index, and return where to continue. `view` must show
     what LevelDB holds right now."""
     worked = 0
-    for record, stored in view.items(start, stop):
+    for record, stored in view.without_values().items(start, stop):
         known.learn(record, stored)
         worked += len(stored) + RECORD_COST_BYTES
         if worked >= SLICE_BYTES:

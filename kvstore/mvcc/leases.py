@@ -203,7 +203,7 @@ def _indexed_keys(view: View, lease_id: int) -> Iterator[bytes]:
 
 
 def has_lease(view: View, key: bytes, lease_id: int) -> bool:
-    stored = view.get(LATEST + key)
+    stored = view.head(LATEST + key)
     return stored is not None and unpack_header(stored)[3] == lease_id
 
 

@@ -61,7 +61,7 @@ class KeyDiff(NamedTuple):
         first, end = self.span
         units, pause_at = 0, SLICE_UNITS
         bounds = (EVENT + pack_revision(main + 1, 0) for main in (self.new_revision, view.revision))
-        for _, event in view.items(*bounds):
+        for _, event in view.without_values().items(*bounds):
             key = key_of_event(event)
             if first <= key and (not end or key < end):
                 if not (stored := stored_of_event(event, key)):

@@ -115,12 +115,6 @@ def range_over(
         raise COMPACTED.error()
     if span.is_empty:
         return RangeResult([], 0, False, view.revision)
-    pages = pages or PageCache()
-    parts = []
-    for visible in span.without(hidden):
-        parts.append((yield from _find(view, visible, revision, request.limit, pages)))
-    if request.count_only:
-        return RangeResult([], (yield from _total(view, parts, revision, pages)), False, view.revision)
     order, target = request.sort_order, request.sort_target
     if order == RangeRequest.ASCEND and target == RangeRequest.KEY:
         order = RangeRequest.NONE
@@ -135,6 +129,13 @@ def range_over(
     late_values = sorts and not by_value and limit > 0 and not revision and not request.keys_only
     headers_only = late_values or (request.keys_only and not by_value)
     fetch = limit + 1 if cut_first and limit else 0
+    scanned = view.without_values() if headers_only else view
+    pages = pages or PageCache()
+    parts = []
+    for visible in span.without(hidden):
+        parts.append((yield from _find(scanned, visible, revision, request.limit, pages)))
+    if request.count_only:
+        return RangeResult([], (yield from _total(view, parts, revision, pages)), False, view.revision)
     found = chain.from_iterable([part.items for part in parts])
     items, count = yield from _collect(found, fetch, headers_only, wanted, share)
     if fetch and len(items) == fetch and span.end is not None:
@@ -256,6 +257,7 @@ def _total(view: View, parts: list[_Part], revision: int, pages: PageCache) -> S
         if span.end is None:
             count = int(lookup(view, span.key, revision) is not None)
         elif count is None:
+            view = view.without_values()
             if (nearest := pages.nearest_count(as_of, span)) is None:
                 count = yield from _count(view, span, revision)
             else:
@@ -278,13 +280,7 @@ def _count(view: View, span: Span, revision: int) -> Sliced[int]:
         return count
     if (known := view.count(*span.latest())) is not None:
         return known
-    if view.may_hide(*span.latest()):
-        for passed, item in enumerate(view.latest(*span.latest()), 1):
-            count += item is not None
-            if item is None or not passed % COUNT_CHUNK:
-                yield
-        return count
-    return (yield from count_all(view.keys(*span.latest())))
+    return (yield from count_all(view.latest(*span.latest())))
 
 
 # -- ordering -----------------------------------------------------------------------------------------

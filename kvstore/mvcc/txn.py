@@ -83,7 +83,7 @@ def put(state: Overlay, request: PutRequest) -> PutResponse | None:
     """
     key = request.key
     latest = LATEST + key
-    old = state.get(latest)
+    old = state.get(latest) if request.prev_kv or request.ignore_value else state.head(latest)
     value = request.value
     lease = request.lease
     if lease and state.get(lease_meta(lease)) is None:
@@ -259,7 +259,7 @@ def plain_txn(state: Overlay, request: TxnRequest) -> PlainOutcome | None:
         if op.request_put.key:
             put(state, op.request_put)
             became.append(PUT)
-        elif state.get(LATEST + op.request_delete_range.key) is None:
+        elif state.head(LATEST + op.request_delete_range.key) is None:
             became.append(NOTHING_THERE)
         else:
             delete_keys(state, (op.request_delete_range.key,))
@@ -448,7 +448,7 @@ def _check_branch(view: View, request: TxnRequest, path: Iterator[bool]) -> None
 
 def _check_put(view: View, request: PutRequest) -> None:
     if request.ignore_value or request.ignore_lease:
-        if view.get(LATEST + request.key) is None:
+        if view.head(LATEST + request.key) is None:
             raise KEY_NOT_FOUND.error()
     if request.lease and view.get(lease_meta(request.lease)) is None:
         raise LEASE_NOT_FOUND.error()

@@ -15,6 +15,9 @@ pins the tables and the memtable of that moment until it is closed.
 Where they can, both kinds ask the index (kvstore.mvcc.known_keys) which records exist, so that they do not
 step over deleted and overwritten ones.
 
+Both kinds return whole records, also where LevelDB has a stub (kvstore.mvcc.stubs). Work that needs no values
+uses `head` or `without_values`, which read no value file.
+
 Both kinds read with `verify_checksums`: without it a flipped bit in a table comes back as a value.
 """
 
@@ -22,9 +25,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterator, Sequence
+from copy import copy
 from itertools import islice
 from time import perf_counter
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 from kvstore.mvcc.keys import (
     EVENT,
@@ -46,6 +50,8 @@ from kvstore.mvcc.range_tombstones import (
     overlapping,
     overlapping_unwritten,
 )
+from kvstore.mvcc.stubs import STUB_MIN, head_of, whole_bytes
+from kvstore.slices import SLICE_BYTES
 
 DELETED_AT_ONCE_MAX = 256
 """Deleted records that a scan skips before a yield point."""
@@ -55,6 +61,11 @@ SOUGHT_MAX = 1024
 """How many records a scan takes from the index at a time, and reads one by one."""
 SLOW_STEP_S = 100e-6
 """A step of an iterator that takes this long has skipped hundreds of deleted or overwritten records."""
+
+Expand: TypeAlias = Callable[[bytes, bytes], bytes]
+"""Turns a record that may be a stub into what a view returns."""
+
+Item = TypeVar("Item", tuple[bytes, bytes], tuple[bytes, bytes] | None)
 
 
 class View(Protocol):
@@ -69,6 +80,14 @@ class View(Protocol):
     def compact_revision(self) -> int: ...
 
     def get(self, record: bytes) -> bytes | None: ...
+
+    def head(self, record: bytes) -> bytes | None:
+        """Like `get`, but the value after a key's header may be missing."""
+        ...
+
+    def without_values(self) -> View:
+        """Return this view with records as from `head`. It is valid until this one changes or is closed."""
+        ...
 
     def latest(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
         """Yield the live `c` records in [start, stop); None at yield points."""
@@ -142,9 +161,12 @@ class SnapshotView:
     thread."""
 
     __slots__ = (
+        "_expand",
         "_known_changes",
         "_known_keys",
+        "_pin",
         "_points",
+        "_reads_files",
         "_released",
         "_scan",
         "_scans",
@@ -169,10 +191,13 @@ class SnapshotView:
         self._known_keys = known_keys
         self._known_changes = 0 if known_keys is None else known_keys.changes
         # A long scan must not evict hot blocks from the cache.
-        self._scans = db.iterator(verify_checksums=True, fill_cache=False)
-        self._points = db.raw_iterator(verify_checksums=True)
-        self._scan: object = None
-        """The scan that has moved `_scans` last."""
+        self._scans = db.raw.iterator(verify_checksums=True, fill_cache=False)
+        self._points = db.raw.raw_iterator(verify_checksums=True)
+        self._scan: list[object] = [None]
+        """The scan that has moved `_scans` last, shared with the views from `without_values`."""
+        self._pin = db.files.pin
+        self._expand: Expand = db.whole
+        self._reads_files: bool = db.has_value_files
         self.range_tombstones = range_tombstones
         self._released = released
         self.revision = revision
@@ -192,7 +217,27 @@ class SnapshotView:
             return None
         return known if record.startswith(INDEXED_PREFIXES) else None
 
+    def without_values(self) -> SnapshotView:
+        if not self._reads_files:
+            return self
+        view = copy(self)
+        view._expand, view._reads_files = head_of, False
+        view._pin = view._released = None
+        return view
+
     def get(self, record: bytes) -> bytes | None:
+        value = self._get_raw(record)
+        return value if value is None or value < STUB_MIN else self._expand(record, value)
+
+    def head(self, record: bytes) -> bytes | None:
+        value = self._get_raw(record)
+        return None if value is None else head_of(record, value)
+
+    def size_of(self, record: bytes) -> int:
+        """Return the size of a whole record, without reading a value file; 0 if there is none."""
+        return whole_bytes(record, self._get_raw(record) or b"")
+
+    def _get_raw(self, record: bytes) -> bytes | None:
         if (index := self._index(record)) is not None and index.head(record) is None:
             return None
         points = self._points
@@ -210,13 +255,16 @@ class SnapshotView:
 
     def latest(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
         range_tombstones = overlapping(self.range_tombstones, start, stop)
-        stored = self.items(start, stop)
-        return _without_deleted(stored, range_tombstones, {}) if range_tombstones else stored
+        if not range_tombstones:
+            return self.items(start, stop)
+        live = _without_deleted(self._items(start, stop, _keep_stub), range_tombstones, {})
+        return _expand_stubs(live, self._expand)
 
     def latest_backwards(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
         """Like `latest`, in reverse order. Call no other method of this view while iterating."""
         range_tombstones = overlapping(self.range_tombstones, start, stop)
-        return _without_deleted(self._items_backwards(start, stop), range_tombstones, {})
+        live = _without_deleted(self._items_backwards(start, stop), range_tombstones, {})
+        return _expand_stubs(live, self._expand)
 
     def count(self, start: bytes, stop: bytes) -> int | None:
         index = self._index(start)
@@ -229,13 +277,16 @@ class SnapshotView:
         return overlapping_unwritten(self.range_tombstones, start, stop)
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return self._items(start, stop, self._expand)
+
+    def _items(self, start: bytes, stop: bytes, expand: Expand) -> Iterator[tuple[bytes, bytes]]:
         index = self._index(start) if _is_indexed(start, stop) else None
         if index is None:
-            return self._stepped(start, stop)
+            return self._stepped(start, stop, expand)
         last = index.records(start, stop, 1, backwards=True)
-        return self._indexed(start, last[0]) if last else iter(())
+        return self._indexed(start, last[0], expand) if last else iter(())
 
-    def _indexed(self, start: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _indexed(self, start: bytes, last: bytes, expand: Expand) -> Iterator[tuple[bytes, bytes]]:
         """Yield the records from `start` through `last`, which exists. Seek a few, then step for as long as
         that is cheap, then seek more."""
         stop, sought = last + b"\x00", SOUGHT_MIN
@@ -243,13 +294,13 @@ class SnapshotView:
             index = self._index(start)
             records = [] if index is None else index.records(start, stop, sought + 1)
             for record in records[:sought]:
-                yield record, self._sought(record)
+                yield record, expand(record, self._sought(record))
             if 0 < len(records) <= sought:
                 return
             began_s = perf_counter()
-            for item in self._stepped(records[-1] if records else start, stop):
+            for item in self._stepped(records[-1] if records else start, stop, _keep_stub):
                 took_s = perf_counter() - began_s
-                yield item
+                yield item if item[1] < STUB_MIN else (item[0], expand(*item))
                 start = item[0] + b"\x00"
                 if start == stop or (records and took_s > SLOW_STEP_S and item[0] != records[-1]):
                     break
@@ -276,17 +327,17 @@ class SnapshotView:
             raise AssertionError("the index has a record that LevelDB lacks")
         return points.value()  # type: ignore[no-any-return]
 
-    def _stepped(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        scans = self._scans
-        scan = self._scan = object()
+    def _stepped(self, start: bytes, stop: bytes, expand: Expand) -> Iterator[tuple[bytes, bytes]]:
+        scans, last_scan = self._scans, self._scan
+        scan = last_scan[0] = object()
         scans.seek(start)
         for item in scans:
             record = item[0]
             if record >= stop:
                 return
-            yield item
-            if self._scan is not scan:
-                self._scan = scan
+            yield item if item[1] < STUB_MIN else (record, expand(*item))
+            if last_scan[0] is not scan:
+                last_scan[0] = scan
                 scans.seek(record + b"\x00")
         # plyvel 1.5.1 asks LevelDB for an error only after another record. Damage in the very last block
         # looks like an early end, and a copy or a hash of the state would be incomplete without notice. This
@@ -313,13 +364,15 @@ class SnapshotView:
                 yield None
 
     def keys(self, start: bytes, stop: bytes) -> Iterator[bytes]:
-        return (record for record, _ in self.items(start, stop))
+        return (record for record, _ in self._items(start, stop, _keep_stub))
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
-        return next(self._items_backwards(start, stop), None)
+        item = next(self._items_backwards(start, stop), None)
+        return item if item is None or item[1] < STUB_MIN else (item[0], self._expand(*item))
 
     def close(self) -> None:
-        """Release the tables that this view pins. Idempotent."""
+        """Release the tables and value files that this view pins. Idempotent."""
+        self._pin = None
         self._scans.close()
         self._points.close()
         released, self._released = self._released, None
@@ -336,6 +389,7 @@ class Overlay:
     """
 
     __slots__ = (
+        "_has_values",
         "_journal",
         "_new_range_tombstones_before",
         "_order",
@@ -365,6 +419,7 @@ class Overlay:
     ) -> None:
         """`known_keys`: None to always read LevelDB."""
         self.db = db
+        self._has_values = True
         self.known_keys = known_keys
         self.range_tombstones = range_tombstones
         """Large deletes, including pending ones: what LevelDB holds under them is deleted."""
@@ -399,10 +454,38 @@ class Overlay:
 
     # -- reading ------------------------------------------------------------------------------------
 
+    def without_values(self) -> Overlay:
+        if not self.db.has_value_files:
+            return self
+        view = copy(self)
+        view._has_values = False
+        return view
+
+    def head(self, record: bytes) -> bytes | None:
+        if record in self.pending or not record.startswith(LATEST):
+            return self.get(record)
+        if self.known_keys is not None and self.known_keys.is_complete:
+            value = self.known_keys.head(record)
+        else:
+            value = self._stored_head(record)
+        if self.range_tombstones and value is not None and is_deleted(self.range_tombstones, record, value):
+            return None
+        return value
+
+    def _stored_head(self, record: bytes) -> bytes | None:
+        value = self.db.raw.get(record, verify_checksums=True)
+        return None if value is None else head_of(record, value)
+
+    def size_of(self, record: bytes) -> int:
+        """Return the size of a whole record that is not pending, without reading a value file."""
+        return whole_bytes(record, self.db.raw.get(record, b"", verify_checksums=True))
+
     def get(self, record: bytes) -> bytes | None:
         if record in self.pending:
             return self.pending[record]
-        if self.known_keys is not None and record.startswith(INDEXED_PREFIXES):
+        if not self._has_values:
+            value = self._stored_head(record)
+        elif self.known_keys is not None and record.startswith(INDEXED_PREFIXES):
             value = self.known_keys.read(self.db, record)
         else:
             value = self.db.get(record, verify_checksums=True)
@@ -443,21 +526,27 @@ class Overlay:
         while (index := self._index(start, stop)) is not None:
             records = index.records(start, stop, SOUGHT_MAX)
             for record in records:
-                if (value := index.read(self.db, record)) is not None:
+                value = index.read(self.db, record) if self._has_values else self._stored_head(record)
+                if value is not None:
                     yield record, value
             if len(records) < SOUGHT_MAX:
                 return
             start = records[-1] + b"\x00"
             if index.count(start, stop) > SOUGHT_MAX:  # stepping is faster
                 break
-        yield from self.db.iterator(start=start, stop=stop, verify_checksums=True)
+        if self._has_values:
+            yield from self.db.iterator(start=start, stop=stop, verify_checksums=True)
+        else:
+            yield from _expand_stubs(
+                self.db.raw.iterator(start=start, stop=stop, verify_checksums=True), head_of
+            )
 
     def keys(self, start: bytes, stop: bytes) -> Iterator[bytes]:
         return (record for record, _ in self.items(start, stop))
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
         changed = self._changed(start, stop)
-        with self.db.raw_iterator(verify_checksums=True) as iterator:
+        with self.db.raw.raw_iterator(verify_checksums=True) as iterator:
             for record, value in _backwards(iterator, start, stop):
                 while changed and changed[-1] > record:
                     newest = changed.pop()
@@ -465,7 +554,7 @@ class Overlay:
                     if pending is not None:
                         return newest, pending
                 if record not in self.pending:
-                    return record, value
+                    return record, self.db.whole(record, value)
                 pending = self.pending[record]
                 if pending is not None:
                     return record, pending
@@ -575,18 +664,29 @@ def _is_indexed(start: bytes, stop: bytes) -> bool:
     return any(low <= start and stop <= high for low, high in INDEXED)
 
 
+def _keep_stub(record: bytes, value: bytes) -> bytes:
+    return value
+
+
+def _expand_stubs(items: Iterator[Item], expand: Expand) -> Iterator[Item]:
+    for item in items:
+        yield item if item is None or item[1] < STUB_MIN else (item[0], expand(*item))
+
+
 def _without_deleted(
     items: Iterator[tuple[bytes, bytes]],
     range_tombstones: Sequence[RangeTombstone],
     pending: Container[bytes],
 ) -> Iterator[tuple[bytes, bytes] | None]:
-    passed = 0
+    passed = read_bytes = 0
     for item in items:
         if item[0] in pending or not is_deleted(range_tombstones, *item):
             yield item
             continue
         passed += 1
-        if passed % DELETED_AT_ONCE_MAX == 0:
+        read_bytes += len(item[1])
+        if passed >= DELETED_AT_ONCE_MAX or read_bytes >= SLICE_BYTES:
+            passed = read_bytes = 0
             yield None
 
 

@@ -38,6 +38,7 @@ from kvstore.mvcc.range_tombstones import RangeTombstone, unpack_range_tombstone
 from kvstore.mvcc.sessions import Sessions
 from kvstore.mvcc.view import SnapshotView
 from kvstore.storage import leveldb, plyvel, repair, slots
+from kvstore.storage.engine import Engine
 from kvstore.storage.errors import StateCorrupt, StateFormatUnknown, state_failed
 from kvstore.storage.repair import Progress, never
 from raft import sync_path
@@ -74,7 +75,7 @@ class Database:
     """An open state, owned by a store. Open and close views on the loop's thread; `sync` may be called from
     any thread."""
 
-    def __init__(self, level_db: Any, slot: str) -> None:
+    def __init__(self, level_db: Engine, slot: str) -> None:
         """Take ownership of `level_db`, opened in `slot`, and read its metadata. Raises StateError."""
         self.level_db = level_db
         self.slot = slot

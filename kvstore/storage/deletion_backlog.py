@@ -90,7 +90,7 @@ class DeletionBacklog:
 
 def touch(level_db: Any, record: bytes) -> None:
     """Rewrite `record` unchanged, or its deletion marker. There must be no concurrent writer."""
-    value = level_db.get(record, verify_checksums=True)
+    value = level_db.raw.get(record, verify_checksums=True)
     if value is None:
         level_db.delete(record)
     else:

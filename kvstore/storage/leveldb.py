@@ -28,9 +28,11 @@ from threading import Lock, Thread
 from time import monotonic, sleep
 from typing import Any
 
-from kvstore.mvcc.keys import META_END
+from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES, META_END
 from kvstore.storage import plyvel, slots
+from kvstore.storage.engine import Engine, newest_log
 from kvstore.storage.errors import StateCorrupt, state_failed
+from kvstore.storage.value_files import ValueFiles
 from raft import sync_file, sync_path
 
 logger = logging.getLogger(__name__)
@@ -62,10 +64,10 @@ _LEVEL0_POLL_S = 0.005
 _LEVEL0_WAIT_S_MAX = 30.0
 """After this long something is wrong with the disk, and the next write will report it."""
 
-COMPACTION_NICENESS = 10
-"""The niceness of LevelDB's thread, relative to the rest of the process: when both want a CPU, the
-event loop gets nine tenths of it. Not all: sometimes that thread holds LevelDB's mutex, for which the loop
-waits."""
+COMPACTION_NICENESS = 3
+"""The niceness of LevelDB's thread, relative to the rest of the process: when both want a CPU, the event loop
+gets two thirds of it. Every flush waits for that thread, so on a busy machine a lower priority would starve
+the writers too, and an unprivileged process cannot raise it again."""
 
 FLUSH_ATTEMPTS_MAX = 20
 """How many times to request a memtable flush. If another thread is writing, LevelDB may group the request
@@ -81,7 +83,7 @@ queue, and block all writes behind it."""
 
 def open_level_db(
     slot: str, *, create: bool = False, memtable_bytes_max: int = 0, open_files_max: int = OPEN_FILES_MAX
-) -> Any:
+) -> Engine:
     """Open the LevelDB in `slot`, or create it if `create`. `memtable_bytes_max`: 0 selects the default.
 
     Raises StateCorrupt, StateFailed.
@@ -90,18 +92,20 @@ def open_level_db(
         if os.path.exists(os.path.join(slot, CORRUPT_MARKER)):
             raise StateCorrupt(slot, "an earlier run found corrupt data and left a marker")
         _delete_logs(slot)
+        files = ValueFiles(slot)
+        memtable_bytes_max = memtable_bytes_max or MEMTABLE_BYTES_MAX
         level_db = plyvel.DB(
             slot,
             create_if_missing=create,
             paranoid_checks=True,
-            write_buffer_size=memtable_bytes_max or MEMTABLE_BYTES_MAX,
+            write_buffer_size=memtable_bytes_max,
             max_open_files=open_files_max,
             lru_cache_size=BLOCK_CACHE_BYTES,
             block_size=BLOCK_BYTES,
             bloom_filter_bits=BLOOM_BITS,
         )
         _lower_compaction_priority(level_db)
-        return level_db
+        return Engine(level_db, files, memtable_bytes_max)
     except plyvel.CorruptionError as error:
         raise StateCorrupt(slot, str(error)) from error
     except (plyvel.Error, OSError) as error:
@@ -130,14 +134,16 @@ def _lower_compaction_priority(level_db: Any) -> None:
         thread.join()
 
 
-def bulk_load(level_db: Any, records: Iterable[tuple[bytes, bytes]], state_format: int) -> None:
+def bulk_load(level_db: Engine, records: Iterable[tuple[bytes, bytes]], state_format: int) -> None:
     """Add `records` to a state that is not active yet, and will have `state_format`. Raises plyvel.Error."""
-    with level_db.write_batch() as batch:
-        for record, value in records:
-            batch.put(record, value)
+    batch = level_db.separating_batch()
+    put = batch.put if state_format >= FORMAT_WITH_VALUE_FILES else batch.raw.put
+    for record, value in records:
+        put(record, value)
+    level_db.load(batch)
 
 
-def sync_level_db(level_db: Any) -> None:
+def sync_level_db(level_db: Engine) -> None:
     """Make all writes durable. May be called from any thread. Raises plyvel.Error, OSError.
 
     `compact_range` flushes the memtable to a synced table, and then compacts the given keys: none here, since
@@ -150,7 +156,7 @@ def sync_level_db(level_db: Any) -> None:
         raise plyvel.IOError("LevelDB could not create a new log file, so the memtable was not flushed")
 
 
-def compact_range(level_db: Any, start: bytes, stop: bytes) -> bool:
+def compact_range(level_db: Engine, start: bytes, stop: bytes) -> bool:
     """Flush the memtable and compact the range from `start` to `stop`, without stalling writes. Call it from
     any thread but the loop's. Raises plyvel.Error, OSError.
 
@@ -159,22 +165,22 @@ def compact_range(level_db: Any, start: bytes, stop: bytes) -> bool:
     """
     with _flush_lock:
         end_s = monotonic() + _LEVEL0_WAIT_S_MAX
-        while int(level_db.get_property(_LEVEL0_TABLES_PROPERTY) or 0) >= LEVEL0_TABLES_MAX:
+        while level0_tables(level_db) >= LEVEL0_TABLES_MAX:
             if monotonic() >= end_s:
                 break
             sleep(_LEVEL0_POLL_S)
-        log = _newest_log(level_db.name)
+        log = newest_log(level_db.name)
         for attempt in range(FLUSH_ATTEMPTS_MAX):
             sleep(attempt / 1000)
             level_db.compact_range(start=start, stop=stop)
-            if _newest_log(level_db.name) != log:
+            if newest_log(level_db.name) != log:
                 return True
         return False
 
 
-def _newest_log(slot: str) -> int:
-    logs = (int(name.removesuffix(".log")) for name in os.listdir(slot) if name.endswith(".log"))
-    return max(logs, default=0)  # none if a second process, which was refused, has removed them
+def level0_tables(level_db: Engine) -> int:
+    """Return the number of tables that were flushed, and are not merged yet."""
+    return int(level_db.get_property(_LEVEL0_TABLES_PROPERTY) or 0)
 
 
 def _delete_logs(slot: str) -> None:

@@ -207,7 +207,7 @@ def _dead(
 ) -> Iterator[_Change]:
     """Yield the removal of `c` records whose keys are deleted, except those that `range_tombstones` cover."""
     version = next(versions, None)
-    for record, stored in view.items(LATEST, LATEST_END):
+    for record, stored in view.without_values().items(LATEST, LATEST_END):
         prefix = index_prefix(record[len(LATEST) :])
         while version is not None and version.prefix < prefix:
             version = next(versions, None)

@@ -2,8 +2,8 @@
 
     state/active         one line: the name of the slot that holds the state
     state/active.new     the next version of that file, before it is renamed
-    state/slot-000001/   a LevelDB. All but the active one are leftovers: a snapshot that was received but
-                         never activated, or a state that was replaced
+    state/slot-000001/   a LevelDB with its value files. All but the active one are leftovers: a snapshot that
+                         was received but never activated, or a state that was replaced
 
 A slot is activated only when it is complete and synced, and removed only after `active` names another or
 none. So `active` always names a complete state. Leftovers are removed at every start and never read.
@@ -39,6 +39,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
 
+from kvstore.storage import value_files
 from kvstore.storage.errors import StateCorrupt, StateFailed
 from raft import sync_file, sync_path
 
@@ -51,7 +52,7 @@ _SLOT: Final = re.compile(r"slot-(\d{6,15})")
 _ACTIVE_BYTES_MAX: Final = 64
 LEVEL_DB_CURRENT: Final = "CURRENT"
 """LevelDB's own file that names the valid manifest. Without it LevelDB makes an empty database."""
-_TABLES: Final = (".ldb", ".sst")
+_IMMUTABLE: Final = (".ldb", ".sst", value_files.SUFFIX)
 _LOG: Final = ".log"
 
 
@@ -120,8 +121,8 @@ def copy_active(path: str, target: str, link: Callable[[str, str], None] = os.li
     """Copy the state in `path`, which nobody has open, to the directory `target`. Without a state `target`
     stays as it is.
 
-    LevelDB never changes a table once it is written, so both share these files where the file system allows
-    links. os.symlink as `link` reaches other file systems; then the copy needs the original. Raises
+    Existing tables and value files never change, so both share them where the file system allows links.
+    os.symlink as `link` reaches other file systems; then the copy needs the original. Raises
     StateCorrupt, StateFailed, OSError.
     """
     slot = active_slot(path)
@@ -132,7 +133,7 @@ def copy_active(path: str, target: str, link: Callable[[str, str], None] = os.li
         source, place = os.path.join(slot, name), os.path.join(copy, name)
         if name.endswith(_LOG):
             continue  # never read: see kvstore.storage.leveldb
-        if name.endswith(_TABLES):
+        if name.endswith(_IMMUTABLE):
             try:
                 link(source, place)
                 continue

@@ -16,6 +16,8 @@ compaction LevelDB compacts nothing else, and if too many level-0 tables pile up
 Until it is compacted, a deleted record remains as a deletion marker, and long runs of markers slow down scans
 (kvstore.storage.deletion_backlog). So after a certain number of records of one family, the sweeper waits
 until LevelDB has compacted their range.
+
+The sweeper also runs the garbage collector of the value files (kvstore.storage.collector).
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ from typing import Any
 from kvstore.errors import ApiError, applied_fault
 from kvstore.mvcc.compaction import SweptSlice, swept_end
 from kvstore.mvcc.keys import EVENT, INDEX, INDEX_END, LATEST, LATEST_END, pack_revision
+from kvstore.storage.collector import Collector
 from kvstore.storage.deletion_backlog import DeletionBacklog, RemovedRange, touch
+from kvstore.storage.engine import Engine
 from kvstore.storage.leveldb import compact_range
 
 logger = logging.getLogger(__name__)
@@ -47,8 +51,7 @@ LATE_S = 0.003
 
 RECLAIM_BYTES_MIN = 16 * 1024 * 1024
 RECLAIM_SHARE = 8
-"""Reclaim space once the removed bytes reach the state's size divided by this: it rewrites the whole
-state."""
+"""Reclaim space once the removed bytes reach LevelDB's size divided by this: it rewrites all tables."""
 RECLAIM_SHARE_SHORT = 64
 """The same divisor while space is short. `RECLAIM_BYTES_MIN` does not apply then."""
 
@@ -78,7 +81,7 @@ class Sweeper:
 
     def __init__(
         self,
-        db: Any,
+        db: Engine,
         *,
         state: Callable[[], tuple[bytes, int]],
         is_done: Callable[[], bool],
@@ -117,10 +120,13 @@ class Sweeper:
         self._pieces: deque[tuple[bytes, bytes]] = deque()
         """The key ranges that are still to be compacted."""
         self._is_suspended = False
+        self._collector = Collector(db, self._threads, flush=sync, is_swept=is_done)
+        self._collecting: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start on the running loop, and resume any work that an earlier run left unfinished."""
         self._loop = asyncio.get_running_loop()
+        self._maybe_collect()
         self.wake()
 
     def stop(self) -> None:
@@ -142,6 +148,8 @@ class Sweeper:
 
     def _end(self) -> None:
         self._stopped.set()
+        if self._collecting is not None and not self._collecting.get_loop().is_closed():
+            self._collecting.cancel()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -190,7 +198,9 @@ class Sweeper:
     def note_space(self, *, is_short: bool) -> None:
         """While space `is_short`, reclaim even small amounts. Call this periodically."""
         begins = is_short and not self._is_space_short
-        self._is_space_short = is_short
+        self._is_space_short = self._collector.is_space_short = is_short
+        if begins:
+            self.collect_soon()
         if is_short and self._loop is not None and not self._stopped.is_set():
             now_s = self._loop.time()
             if now_s >= self._discard_s:
@@ -199,8 +209,20 @@ class Sweeper:
         if begins and self._is_done():
             self._maybe_reclaim()
 
+    def collect_soon(self) -> None:
+        """Start a thorough collection of the value files in the background."""
+        self._collector.request()
+        self._maybe_collect()
+
+    def _maybe_collect(self) -> None:
+        if self._loop is None or self._stopped.is_set() or not self._collector.is_due():
+            return
+        if self._collecting is None or self._collecting.done():
+            self._collecting = self._loop.create_task(self._collector.run())
+            self._collecting.add_done_callback(self._check_result)
+
     def reclaim_soon(self) -> None:
-        """Start reclaiming disk space in the background."""
+        """Start reclaiming the space of LevelDB's tables in the background."""
         if self._loop is None or self._is_reclaiming or self._stopped.is_set():
             return
         self._is_reclaiming = True
@@ -296,6 +318,9 @@ class Sweeper:
 
     def _account(self, done: SweptSlice) -> None:
         self._unsynced_bytes += done.written_bytes
+        if done.garbage_bytes:
+            self._collector.garbage_bytes += done.garbage_bytes
+            self._maybe_collect()
         for record, size_bytes in done.removed:
             self._removed_bytes += size_bytes
             self._backlog.add(record, size_bytes)
@@ -305,7 +330,8 @@ class Sweeper:
         self._waiting = [each for each in self._waiting if not each[1].done()]
 
     def _maybe_reclaim(self) -> None:
-        size_bytes = self._size_bytes()
+        self._maybe_collect()
+        size_bytes = self._size_bytes() - self._db.files.size_bytes
         if self._is_space_short:
             enough_bytes = size_bytes // RECLAIM_SHARE_SHORT + 1
         else:

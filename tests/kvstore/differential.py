@@ -3,6 +3,7 @@
 A history is drawn from a seed: the log, and what each member does with it. Members differ in how they group
 commands and cut their work into slices, in how far the background work is, in whether their disk is full, and
 in when they flush, crash (also at the yield points of a command), restart, and install a snapshot.
+Each begins to use value files at a moment of its own.
 Long reads, hashes, counts and backups are started, and continue while all that happens.
 
 Every answer is compared with the naive model (tests.kvstore.model), hashes with those of the other members,
@@ -54,6 +55,7 @@ from tests.support.kvstore.files import copy_state
 from tests.support.kvstore.helpers import outcome
 from tests.support.kvstore.limits import OF_A_HISTORY, OF_A_MOMENT, draw, limits_restored
 from tests.support.kvstore.replicas import command_of
+from tests.support.kvstore.value_files import collect, with_value_files
 
 T = TypeVar("T")
 
@@ -149,7 +151,16 @@ class Member:
         return result
 
     def _act_in_a_pause(self) -> None:
-        actions = [self.sweep, self.sweep, self.sweep, self.read, self.hash, self.go_on, self.hold]
+        actions = [
+            self.sweep,
+            self.sweep,
+            self.sweep,
+            self.read,
+            self.hash,
+            self.go_on,
+            self.hold,
+            self.collect,
+        ]
         for _ in range(self._random.randint(0, 4)):
             self._random.choice(actions)()
 
@@ -252,6 +263,13 @@ class Member:
         self.store.note_space(is_short=False)
         while not self.store.is_swept or self.store._range_tombstones:
             self.store.sweep_slice()
+
+    def raise_format(self) -> None:
+        with_value_files(self.store)
+
+    def collect(self) -> None:
+        if not self._world.has_background and self._random.random() < 0.3:
+            self._world.run(collect(self.store))
 
     def flush(self) -> None:
         self.store.flush()
@@ -439,6 +457,8 @@ class History:
             (3, member.count_deleted),
             (3, member.compare_with_copy),
             (3, member.flush),
+            (5, member.raise_format),
+            (6, member.collect),
             (2, member.crash),
             (1, member.restart),
             (3, member.install),
@@ -468,6 +488,7 @@ class History:
     def close(self) -> None:
         for member in self.members:
             member.close()
+        self.run(asyncio.sleep(0))  # lets the cancelled background tasks end
         self._loop.close()
 
 

@@ -27,7 +27,7 @@ LEASE = 4711
 """Exists only where a test grants it."""
 
 keys = st.sampled_from(KEYS)
-values = st.sampled_from([b"", b"v", b"w", b"\x00", b"\xff" * 3, b"long" * 64])
+values = st.sampled_from([b"", b"v", b"w", b"\x00", b"\xff" * 3, b"long" * 64, b"\xfflarge" * 200])
 range_ends = st.one_of(st.just(b""), st.just(b"\x00"), st.sampled_from([*KEYS, b"a\x00\x00", b"c"]))
 revisions = st.one_of(st.just(0), st.integers(-3, 40))
 bounds = st.one_of(st.just(0), st.just(0), st.integers(1, 40))

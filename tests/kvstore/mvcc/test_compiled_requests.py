@@ -43,12 +43,17 @@ class Memory(dict):
     """LevelDB and its write batch, as far as an overlay uses them."""
 
     put = dict.__setitem__
+    has_value_files = False
 
     def delete(self, record):
         self.pop(record, None)
 
-    def get(self, record, verify_checksums=True):
-        return super().get(record)
+    @property
+    def raw(self):
+        return self
+
+    def get(self, record, default=None, verify_checksums=True):
+        return super().get(record, default)
 
     def iterator(self, start, stop, verify_checksums):
         return iter(sorted(item for item in self.items() if start <= item[0] < stop))

@@ -98,16 +98,18 @@ class CountedReads:
     def __init__(self, db: Any) -> None:
         self._db = db
         self.count = 0
+        self.raw = self
+        self.raw_iterator = db.raw.raw_iterator
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._db, name)
 
-    def get(self, record: bytes, **options: Any) -> Any:
+    def get(self, record: bytes, *default: bytes, **options: Any) -> Any:
         self.count += 1
-        return self._db.get(record, **options)
+        return self._db.get(record, *default, **options)
 
     def iterator(self, **options: Any) -> Any:
-        return CountedIterator(self._db.iterator(**options), self)
+        return CountedIterator(self._db.raw.iterator(**options), self)
 
 
 class CountedIterator:

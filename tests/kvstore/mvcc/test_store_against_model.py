@@ -50,6 +50,7 @@ from tests.kvstore.transfer import data_records, install, records
 from tests.support.kvstore.files import copy_state
 from tests.support.kvstore.helpers import ask, outcome
 from tests.support.kvstore.replicas import command_of
+from tests.support.kvstore.value_files import collect, with_value_files
 
 SMALL_LIMITS: list[tuple[Any, str, int]] = [
     (deletes, "LARGE_DELETE_KEYS", 1),
@@ -91,6 +92,10 @@ class StoreMachine(RuleBasedStateMachine):
             self.store.close()
             self.loop.close()
             shutil.rmtree(self.root)
+
+    @rule()
+    def use_value_files(self) -> None:
+        self.loop.run_until_complete(collect(with_value_files(self.store)))
 
     @rule(requests=st.lists(strategies.writes(), min_size=1, max_size=6), gap=st.integers(0, 2))
     def apply_group(self, requests: list[Any], gap: int) -> None:

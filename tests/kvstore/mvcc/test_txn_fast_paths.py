@@ -19,6 +19,10 @@ from tests.kvstore import strategies
 class NoDatabase:
     """An empty LevelDB, as far as an overlay reads single keys."""
 
+    @property
+    def raw(self):
+        return self
+
     def get(self, record, verify_checksums):
         return None
 

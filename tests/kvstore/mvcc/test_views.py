@@ -17,8 +17,7 @@ from kvstore.mvcc import view as view_module
 from kvstore.mvcc.keys import INDEX, LATEST, LATEST_END, split_stored
 from kvstore.mvcc.view import Overlay, SnapshotView
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
-from kvstore.storage import plyvel
-from kvstore.storage.leveldb import compact_range
+from kvstore.storage.leveldb import compact_range, open_level_db
 from kvstore.store import Store
 from tests.support.kvstore.helpers import fill
 
@@ -29,7 +28,7 @@ changes = st.lists(st.tuples(records, st.one_of(st.none(), st.sampled_from([b"1"
 @pytest.fixture(scope="module")
 def db(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     directory: Path = tmp_path_factory.mktemp("view")
-    db = plyvel.DB(str(directory / "db"), create_if_missing=True)
+    db = open_level_db(str(directory), create=True)
     yield db
     db.close()
 
@@ -53,7 +52,7 @@ def test_overlay_against_a_dict(
     undone: list[tuple[bytes, bytes | None]],
     last: list[tuple[bytes, bytes | None]],
 ) -> None:
-    for record, _ in list(db):
+    for record, _ in list(db.iterator()):
         db.delete(record)
     for record, value in stored.items():
         db.put(record, value)

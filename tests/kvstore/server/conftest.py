@@ -11,6 +11,11 @@ from tests.kvstore.server.pair import Pair
 from tests.support.etcd import running_etcd
 from tests.support.kvstore.replicas import LocalServer
 from tests.support.kvstore.rpc import Client
+from tests.support.kvstore.value_files import with_value_files
+
+
+async def _use_value_files(server: LocalServer) -> None:
+    with_value_files(server.store)
 
 
 @pytest.fixture(scope="module")
@@ -18,6 +23,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
     directory: Path = tmp_path_factory.mktemp("twin")
     with running_etcd(directory / "etcd") as etcd:
         server = LocalServer(str(directory / "state"))
+        server.run(_use_value_files(server))
         pair = Pair(Client(server.port), Client(etcd.client_port))
         yield pair
         pair.ours.close()

@@ -11,9 +11,9 @@ import pytest
 
 from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, LATEST, pack_revision
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.storage import deletion_backlog, plyvel
+from kvstore.storage import deletion_backlog
 from kvstore.storage.deletion_backlog import DeletionBacklog, touch
-from kvstore.storage.leveldb import compact_range
+from kvstore.storage.leveldb import compact_range, open_level_db
 from kvstore.store import Store
 from tests.support.kvstore.helpers import compact_request, fill, until
 
@@ -22,7 +22,7 @@ RECORDS = 5000
 
 @pytest.fixture
 def level_db(tmp_path: Path) -> Iterator[Any]:
-    db = plyvel.DB(str(tmp_path / "db"), create_if_missing=True)
+    db = open_level_db(str(tmp_path), create=True)
     yield db
     db.close()
 
@@ -41,7 +41,7 @@ def sink(level_db: Any) -> None:
     for number in range(RECORDS):
         level_db.put(event(number), os.urandom(100))
     compact_range(level_db, EVENT, EVENT_END)
-    with level_db.snapshot():  # which could read what is deleted
+    with level_db.raw.snapshot():  # which could read what is deleted
         for number in range(RECORDS):
             level_db.delete(event(number))
         compact_range(level_db, EVENT, EVENT_END)

@@ -21,9 +21,10 @@ from kvstore.mvcc.keys import FORMAT, META_FORMAT, META_NUMBER
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvstore.storage import leveldb
+from kvstore.storage.backpressure import STEP_S
 from kvstore.storage.database import Database
 from kvstore.storage.errors import StateCorrupt, StateFailed, StateFormatUnknown
-from kvstore.store import BACKPRESSURE_S_MAX, MIB, Store, open_or_rebuild
+from kvstore.store import MIB, Store, open_or_rebuild
 from raft import Command, SnapshotMachine
 from tests.support.kvstore.files import active_slot, copy_state, flip, tables, tables_in
 from tests.support.kvstore.helpers import fill, put
@@ -129,14 +130,13 @@ def test_applying_rests_while_a_flush_is_far_behind_and_goes_on_behind_it(tmp_pa
     while not store._is_flushing:
         pass
     work = store.apply_sliced([put(3)], 3)
-    assert [next(work) for _ in range(100)] == [BACKPRESSURE_S_MAX] * 100
+    assert [next(work) for _ in range(100)] == [STEP_S] * 100
     assert store.applied_index == 2
     store._flushed_bytes = store._written_bytes - 15_000
-    assert next(work) == BACKPRESSURE_S_MAX / 4, "half as far behind"
     assert next(work, "done") == "done", "slowed down, and not stopped"
     store._flushed_bytes = store._written_bytes - 40_000
     work = store.apply_sliced([put(4)], 4)
-    assert next(work) == BACKPRESSURE_S_MAX
+    assert next(work) == STEP_S
     gate.set()
     flushing.join()
     assert list(work) == []

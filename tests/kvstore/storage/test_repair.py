@@ -16,8 +16,11 @@ from kvstore.mvcc.keys import EVENT, INDEX, LATEST, pack_revision
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.storage import plyvel, repair
 from kvstore.storage.deletion_backlog import touch
+from kvstore.storage.engine import Engine
 from kvstore.storage.errors import StateWorkStopped
+from kvstore.storage.leveldb import MEMTABLE_BYTES_MAX
 from kvstore.storage.repair import split_records
+from kvstore.storage.value_files import ValueFiles
 from kvstore.store import Store, open_or_rebuild
 from tests.kvstore.transfer import install, records
 from tests.support.kvstore.files import active_slot, copy_state
@@ -49,7 +52,7 @@ def test_a_deletion_that_leveldb_is_about_to_lose(tmp_path: Path, is_repaired: b
     split = split_records(level_db.get_property(b"leveldb.sstables"))
     assert split, "no two tables have the same key"
     for record in split if is_repaired else ():
-        touch(level_db, record)
+        touch(Engine(level_db, ValueFiles(level_db.name), MEMTABLE_BYTES_MAX), record)
     for number in range(0, KEYS, 1000):
         level_db.put(key(number), b"new")
         level_db.compact_range(start=key(number), stop=key(number))

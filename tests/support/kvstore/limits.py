@@ -11,9 +11,9 @@ from random import Random
 from typing import Any
 
 from kvstore import slices, store
-from kvstore.mvcc import compaction, deletes, hashing, history, ranges, txn, view
+from kvstore.mvcc import compaction, deletes, hashing, history, ranges, stubs, txn, view
 from kvstore.snapshots import chunks, source
-from kvstore.storage import deletion_backlog, sweeper
+from kvstore.storage import collector, deletion_backlog, sweeper, value_files
 
 KIB, MIB = 1024, 1024 * 1024
 
@@ -29,9 +29,14 @@ OF_A_HISTORY: Limits = [
     ((deletion_backlog,), "BACKLOG_RECORDS_MAX", (1, 5, 20_000)),
     ((deletion_backlog,), "HISTORY_BACKLOG_RECORDS_MAX", (1, 10, 50_000)),
     ((sweeper,), "RECLAIM_BYTES_MIN", (1, 1000, 16 * MIB)),
+    ((stubs,), "LARGE_BYTES_MIN", (32, 33, 300)),
+    ((value_files,), "FILE_BYTES", (1000, 32 * MIB)),
+    ((value_files,), "READ_FILES_MAX", (1, 64)),
+    ((collector,), "GARBAGE_BYTES_MIN", (0, 1000)),
+    ((collector,), "SMALL_FILES_MAX", (1, 8)),
 ]
 OF_A_MOMENT: Limits = [
-    ((ranges, deletes, hashing, slices), "SLICE_BYTES", (1, 300, 1000, 128 * KIB)),
+    ((ranges, deletes, hashing, history, view, collector, slices), "SLICE_BYTES", (1, 300, 1000, 128 * KIB)),
     ((history, ranges), "COUNT_CHUNK", (1, 2, 3, 1024)),
     ((view,), "DELETED_AT_ONCE_MAX", (1, 2, 256)),
     ((history,), "VERSIONS_CHUNK", (1, 2, 3, 256)),

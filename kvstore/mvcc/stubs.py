@@ -1,0 +1,66 @@
+"""Stubs: what LevelDB holds of a `c` or `r` record whose value is in a value file (ADR 0039).
+
+    the record up to the end of its header, with the highest bit of its first byte set | pointer
+
+That bit is otherwise clear: `c` begins with a revision, and `r` with its flags. The key, mod revision,
+version and lease are where they are in a whole record, so code that needs only these reads both alike.
+
+The pointer leads to header and value, which together are the whole `c` record.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Final
+
+from kvstore.mvcc.keys import EVENT, EVENT_HEAD_BYTES, LATEST, unpack_event_head
+
+LARGE_BYTES_MIN = 1024
+"""Header and value go to a value file from this size on. Smaller ones are cheaper in LevelDB, which
+compresses them, and reads many at once."""
+
+POINTER: Final = Struct(">QQII")
+"""The number of the file, offset, length and CRC-32."""
+POINTER_BYTES: Final = POINTER.size
+
+FAMILIES: Final = (EVENT, LATEST)
+"""The records that hold values."""
+
+STUB_MIN: Final = b"\x80"
+"""Within these families, stubs sort after this, and whole records before it. Hot paths compare with it to
+save a call."""
+
+
+def is_stub(record: bytes, value: bytes) -> bool:
+    return value >= STUB_MIN and record.startswith(FAMILIES)
+
+
+def make_stub(head: bytes, pointer: bytes) -> bytes:
+    """`head`: a record up to the end of its header."""
+    return (head[0] | 0x80).to_bytes() + head[1:] + pointer
+
+
+def head_of(record: bytes, value: bytes) -> bytes:
+    """Return a stub's record up to the end of its header, and any other record unchanged."""
+    if value < STUB_MIN or not record.startswith(FAMILIES):
+        return value
+    return (value[0] & 0x7F).to_bytes() + value[1:-POINTER_BYTES]
+
+
+def pointer_of(stub: bytes) -> tuple[int, int, int, int]:
+    return POINTER.unpack_from(stub, -POINTER_BYTES)
+
+
+def header_offset(record: bytes, value: bytes) -> int:
+    """Return where the header begins in a `c` or `r` record, or in its stub."""
+    return EVENT_HEAD_BYTES + unpack_event_head(value)[1] if record.startswith(EVENT) else 0
+
+
+def file_bytes(record: bytes, value: bytes) -> int:
+    """Return how much of a value file a record points to."""
+    return pointer_of(value)[2] if is_stub(record, value) else 0
+
+
+def whole_bytes(record: bytes, value: bytes) -> int:
+    """Return the size that a record has with its value."""
+    return header_offset(record, value) + pointer_of(value)[2] if is_stub(record, value) else len(value)

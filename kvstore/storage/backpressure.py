@@ -1,0 +1,64 @@
+"""Slows down applying when storage cannot keep up, evenly and long before anything has to stop.
+
+*Pressure* runs from 0 to 1. It rises with the bytes that are applied while a flush is running, which are held
+in memory, and with the level-0 tables that LevelDB has yet to merge. Each written byte costs a delay that
+grows without bound as the pressure nears 1. So writers settle at the rate that storage sustains, and a merge
+of many seconds slows them down without using up the headroom.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from kvstore.storage.leveldb import LEVEL0_TABLES_MAX
+
+HEADROOM_FLUSHES = 2
+HEADROOM_BYTES_MAX = 128 * 1024 * 1024
+"""How much may be applied beyond the flush threshold: a multiple of it, and no more than this."""
+
+LEVEL0_TABLES_USUAL = 4
+"""LevelDB begins to merge at this many."""
+
+HALF_PRESSURE_BYTES_PER_S = 32 * 1024 * 1024
+"""The rate at a pressure of 0.5. It is nine times that at 0.25, and a ninth at 0.75."""
+
+DELAY_S_MIN = 0.002
+"""Shorter delays accumulate, since timers are only exact to a millisecond."""
+DELAY_S_MAX = 0.5
+"""The longest delay of one group while there is headroom. Reads and renewals wait behind it."""
+STEP_S = 0.02
+"""The pressure is measured again at this interval, so a delay ends when its cause does."""
+
+
+def flush_pressure(unflushed_bytes: int, flush_bytes: int) -> float:
+    return (unflushed_bytes - flush_bytes) / min(HEADROOM_FLUSHES * flush_bytes, HEADROOM_BYTES_MAX)
+
+
+def merge_pressure(level0_tables: int) -> float:
+    """This stays below 1: if merges have failed, only a further write finds out."""
+    excess = min(level0_tables, LEVEL0_TABLES_MAX) - LEVEL0_TABLES_USUAL
+    return excess / (LEVEL0_TABLES_MAX + 1 - LEVEL0_TABLES_USUAL)
+
+
+class Backpressure:
+    def __init__(self, pressure: Callable[[], float]) -> None:
+        self._pressure = pressure
+        self.settled_bytes = 0
+        """The written bytes for which no more delay is due."""
+
+    def delays(self, written_bytes: int) -> Iterator[float]:
+        """Yield the seconds to wait before the next group, given the total of bytes written so far."""
+        base_s = (written_bytes - self.settled_bytes) / HALF_PRESSURE_BYTES_PER_S
+        waited_s = 0.0
+        while (pressure := self._pressure()) > 0:
+            step_s = STEP_S
+            if pressure < 1:
+                due_s = min(base_s * (pressure / (1 - pressure)) ** 2, DELAY_S_MAX)
+                if due_s < DELAY_S_MIN and not waited_s:
+                    return
+                step_s = min(due_s - waited_s, STEP_S)
+                if step_s < DELAY_S_MIN:
+                    break
+            yield step_s
+            waited_s += step_s
+        self.settled_bytes = written_bytes

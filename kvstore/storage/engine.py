@@ -1,0 +1,263 @@
+"""LevelDB and its value files behind one interface, which follows plyvel's and serves both layouts.
+
+Reads return whole records, wherever their values are. Every write passes through here, so that no pointer
+becomes durable before its value (ADR 0039).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from threading import Lock
+from time import monotonic
+from typing import Any, Final, Self
+
+from kvstore.mvcc import stubs
+from kvstore.mvcc.keys import EVENT, HEADER_BYTES, LATEST, key_of_event
+from kvstore.mvcc.stubs import FAMILIES, POINTER_BYTES, STUB_MIN, head_of, header_offset, make_stub
+from kvstore.storage.value_files import Pin, ValueFiles
+
+LAST_SYNC_BYTES = 512 * 1024
+EARLY_SYNCS_MAX = 3
+"""Applying pauses for the last sync before a flush. Up to this many earlier ones try to leave it no more than
+`LAST_SYNC_BYTES`."""
+PAUSE_S_MAX = 0.5
+"""After this long applying continues, with inline values: reads and renewals wait behind it."""
+
+_MEMORY_PROPERTY: Final = b"leveldb.approximate-memory-usage"
+"""The size of the memtables and the block cache together."""
+
+
+class Engine:
+    """The records of one state. One thread reads and writes them. Any thread may iterate or read metadata,
+    and one at a time may flush. Methods raise plyvel.Error."""
+
+    def __init__(self, raw: Any, files: ValueFiles, memtable_bytes_max: int) -> None:
+        """`memtable_bytes_max`: the size above which the LevelDB `raw` flushes on its own."""
+        self.raw = raw
+        """LevelDB itself, whose records may be stubs. Only for reading."""
+        self.files = files
+        self.name: str = raw.name
+        self.get_property = raw.get_property
+        self.approximate_size = raw.approximate_size
+        self._memtable_bytes_max = memtable_bytes_max
+        self._write_lock = Lock()
+        self._closed_log: int | None = None
+        """During a flush, the WAL of the memtable that must get no more pointers."""
+        self._may_have_switched_itself = False
+        """Whether a write has found the memtable full since then. A new WAL proves nothing after that."""
+        self._pause_end_s = 0.0
+
+    @property
+    def has_value_files(self) -> bool:
+        """Only a hint that there are stubs: a damaged state may have lost its files."""
+        return bool(self.files.sizes)
+
+    @property
+    def closed(self) -> bool:
+        return bool(self.raw.closed)
+
+    def close(self) -> None:
+        self.raw.close()
+        self.files.close()
+
+    # -- reading ------------------------------------------------------------------------------------------
+
+    def whole(self, record: bytes, value: bytes) -> bytes:
+        """Return a record with its value, given what LevelDB holds of it."""
+        if value < STUB_MIN:
+            return value
+        family = record[:1]
+        if family == LATEST:
+            return self.files.read(value)
+        return head_of(record, value)[:-HEADER_BYTES] + self.files.read(value) if family == EVENT else value
+
+    def get(
+        self, record: bytes, default: bytes | None = None, *, verify_checksums: bool = True
+    ) -> bytes | None:
+        value: bytes | None = self.raw.get(record, verify_checksums=verify_checksums)
+        if value is None:
+            return default
+        return value if value < STUB_MIN else self.whole(record, value)
+
+    def iterator(self, **options: Any) -> Any:
+        """Iterate over the records as they are now. `options`: plyvel's."""
+        with self._write_lock:
+            pin, found = self.files.pin, self.raw.iterator(**options)
+        return _WholeRecords(self, found, pin) if options.get("include_value", True) else found
+
+    # -- writing ------------------------------------------------------------------------------------------
+
+    def write_batch(self) -> Batch:
+        """Return a batch that stores its records in LevelDB as they are."""
+        return Batch(self)
+
+    def separating_batch(self) -> SeparatingBatch:
+        """Return a batch that stores large values in files. The state's format must allow them."""
+        return SeparatingBatch(self)
+
+    def put(self, record: bytes, value: bytes) -> None:
+        with self.write_batch() as batch:
+            batch.put(record, value)
+
+    def delete(self, record: bytes) -> None:
+        with self.write_batch() as batch:
+            batch.delete(record)
+
+    def write(self, batch: Any, large: dict[bytes, bytes] | None = None, *, may_inline: bool = True) -> bool:
+        """Write a batch of plyvel together with `large` records, whose values go to a file.
+
+        While a flush forbids new pointers, store them inline if `may_inline`. Otherwise write nothing, and
+        return False.
+        """
+        with self._write_lock:
+            if (self.files.unsynced_bytes or self._closed_log is not None) and self._is_memtable_full():
+                self._may_have_switched_itself = True
+                self.files.sync()  # this write makes LevelDB flush the earlier ones
+            if large:
+                is_closed = self._is_memtable_closed()
+                if is_closed and not may_inline:
+                    return False
+                for record, value in large.items() if is_closed else self._separate(large):
+                    batch.put(record, value)
+            batch.write()
+        return True
+
+    def load(self, batch: SeparatingBatch) -> None:
+        """Write `batch` to a state that is not active yet. A crash discards such a state, so its tables may
+        be ahead of its files. An event also shares the value of a `c` record from an earlier batch."""
+        large = batch.large
+        for record, value in list(large.items()):
+            if record.startswith(EVENT) and (latest := LATEST + key_of_event(value)) not in large:
+                stub, start = self.raw.get(latest, b"", verify_checksums=True), header_offset(record, value)
+                head = value[: start + HEADER_BYTES]
+                is_same_version = stub >= STUB_MIN and head_of(latest, stub) == head[start:]
+                if is_same_version and self.files.read(stub) == value[start:]:
+                    batch.raw.put(record, make_stub(head, stub[-POINTER_BYTES:]))
+                    del large[record]
+        for record, stub in self._separate(large) if large else ():
+            batch.raw.put(record, stub)
+        batch.raw.write()
+
+    def _separate(self, large: dict[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
+        """Append the values of `large` to a file, and yield their stubs. An event shares the copy of its `c`
+        record."""
+        values = {record: value for record, value in large.items() if record[:1] == LATEST}
+        heads = [(record, value[:HEADER_BYTES], record) for record, value in values.items()]
+        for record, event in large.items():
+            if record not in values:
+                owner, start = LATEST + key_of_event(event), header_offset(record, event)
+                latest = values.get(owner, b"")
+                if start + len(latest) != len(event) or not event.endswith(latest):
+                    owner, values[record] = record, event[start:]
+                heads.append((record, event[: start + HEADER_BYTES], owner))
+        pointers = dict(zip(values, self.files.append(list(values.values())), strict=True))
+        for record, head, owner in heads:
+            yield record, make_stub(head, pointers[owner])
+
+    def _is_memtable_full(self) -> bool:
+        return int(self.get_property(_MEMORY_PROPERTY)) >= self._memtable_bytes_max
+
+    # -- flushing -----------------------------------------------------------------------------------------
+
+    def compact_range(self, **bounds: bytes) -> None:
+        """Sync the value files, flush the memtable, and compact a range. Also raises OSError."""
+        has_new_values = self.files.unsynced_bytes > 0
+        for _ in range(EARLY_SYNCS_MAX):
+            self.files.sync()
+            if self.files.unsynced_bytes <= LAST_SYNC_BYTES:
+                break
+        try:
+            with self._write_lock:
+                self._closed_log = newest_log(self.name)
+                self._may_have_switched_itself = False
+                self._pause_end_s = monotonic() + PAUSE_S_MAX if has_new_values else 0.0
+            self.files.sync()
+            self.raw.compact_range(**bounds)
+        finally:
+            with self._write_lock:
+                self._closed_log = None
+
+    def wants_pause(self) -> bool:
+        """Whether a writer should wait a moment, because large values are arriving and would stay inline."""
+        if self._closed_log is None or monotonic() >= self._pause_end_s:
+            return False
+        with self._write_lock:
+            return self._is_memtable_closed()
+
+    def _is_memtable_closed(self) -> bool:
+        """Whether a flush has begun its last sync, and LevelDB has not switched memtables yet.
+
+        `compact_range` returns only after any merge in progress, but a new WAL shows the switch at once.
+        """
+        if self._closed_log and not self._may_have_switched_itself:
+            with suppress(OSError):  # then it stays closed until the flush has ended
+                if newest_log(self.name) > self._closed_log:
+                    self._closed_log = None
+        return self._closed_log is not None
+
+
+def newest_log(slot: str) -> int:
+    """Return the number of LevelDB's WAL, which rises with each new memtable. Raises OSError."""
+    logs = (int(name.removesuffix(".log")) for name in os.listdir(slot) if name.endswith(".log"))
+    return max(logs, default=0)  # none if a second process, which was refused, has removed them
+
+
+class Batch:
+    """Changes that are written atomically."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._raw = raw = engine.raw.write_batch()
+        self.put, self.delete, self.clear = raw.put, raw.delete, raw.clear
+
+    def write(self) -> None:
+        self._engine.write(self._raw)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        if kind is None:
+            self.write()
+
+
+class SeparatingBatch:
+    """A batch whose large values go to a value file. It may change each record only once."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self.raw = engine.raw.write_batch()
+        self.delete = self.raw.delete
+        self.large: dict[bytes, bytes] = {}
+
+    def put(self, record: bytes, value: bytes) -> None:
+        excess = len(value) - stubs.LARGE_BYTES_MIN
+        if excess >= 0 and record.startswith(FAMILIES) and excess >= header_offset(record, value):
+            self.large[record] = value
+        else:
+            self.raw.put(record, value)
+
+    def write(self) -> None:
+        self._engine.write(self.raw, self.large)
+
+
+class _WholeRecords:
+    """Wraps an iterator of plyvel: reads the values of stubs, and pins their files until it is closed."""
+
+    def __init__(self, engine: Engine, found: Any, pin: Pin) -> None:
+        self._whole = engine.whole
+        self._found = found
+        self._pin: Pin | None = pin
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+        for item in self._found:
+            yield item if item[1] < STUB_MIN else (item[0], self._whole(*item))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._found.close()
+        self._pin = None

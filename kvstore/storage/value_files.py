@@ -1,0 +1,204 @@
+"""The append-only files that hold the large values of one state. ADR 0039 has their life cycle.
+
+A file is a plain sequence of values: their lengths and checksums are in the pointers (kvstore.mvcc.stubs).
+Only the process that has created a file appends to it. So a torn tail needs no repair, and copies of a state
+can share its files.
+
+Errors are plyvel's, so that a damaged or unwritable file is treated like such a table.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from threading import Lock
+from typing import Final
+from weakref import WeakSet
+from zlib import crc32
+
+from kvstore.mvcc.stubs import POINTER, POINTER_BYTES
+from kvstore.storage import plyvel
+from kvstore.storage.errors import reason_of
+from raft import sync_file, sync_path
+
+SUFFIX: Final = ".values"
+_NAME: Final = re.compile(r"([0-9]{6,19})\.values")
+
+FILE_BYTES = 32 * 1024 * 1024
+"""A file is sealed at this size. It is the unit in which space comes back."""
+
+READ_FILES_MAX = 64
+"""Descriptors that stay open for reading. Opening a file again costs about as much as reading a value."""
+WRITTEN_FILES_MAX = 32
+"""Descriptors that stay open until their files are synced. Only a bulk load writes so many between
+flushes."""
+
+
+class Pin:
+    """Keeps some files on the disk for as long as it is referenced."""
+
+    def __init__(self, numbers: set[int]) -> None:
+        self.numbers = numbers
+
+
+class ValueFiles:
+    """One thread appends, seals and retires. Any thread may read, sync and remove."""
+
+    def __init__(self, slot: str) -> None:
+        """Find the files in `slot`. Raises OSError."""
+        self._slot = slot
+        numbers = {int(match[1]) for name in os.listdir(slot) if (match := _NAME.fullmatch(name))}
+        self.sizes = {number: os.path.getsize(self._path(number)) for number in numbers}
+        """The sizes of the files that are not retired, by number."""
+        self.pin = Pin(numbers)
+        """What a reader that begins now must hold."""
+        self._former_pins: WeakSet[Pin] = WeakSet()
+        self._newest = max(numbers, default=0)
+        self._is_sealed = True
+        self._appended_bytes = self._synced_bytes = 0
+        self._synced_name = self._newest
+        """The newest file whose directory entry needs no sync."""
+        self._failure = ""
+        self._writers: dict[int, int] = {}
+        self._readers: dict[int, int] = {}
+        self._is_closed = False
+        self._lock = Lock()
+        """Guards the descriptors. It is never held during a sync."""
+        self._sync_lock = Lock()
+
+    def _path(self, number: int) -> str:
+        return os.path.join(self._slot, f"{number:06}{SUFFIX}")
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the files that are not retired."""
+        return sum(self.sizes.values())
+
+    def read(self, stub: bytes) -> bytes:
+        """Return what `stub` points to. Raises plyvel.Error."""
+        number, offset, length, checksum = POINTER.unpack_from(stub, -POINTER_BYTES)
+        try:
+            with self._lock:
+                descriptor = self._readers.get(number)
+                stored = os.pread(self._open(number) if descriptor is None else descriptor, length, offset)
+        except FileNotFoundError as error:
+            raise self.damaged(number, "is missing") from error
+        except OSError as error:
+            raise plyvel.IOError(f"{self._path(number)}: {error.strerror}") from error
+        if len(stored) != length or crc32(stored) != checksum:
+            raise self.damaged(number, f"has a checksum mismatch at offset {offset}")
+        return stored
+
+    def damaged(self, number: int, how: str) -> Exception:
+        """Return the exception to raise for a damaged file."""
+        error: Exception = plyvel.CorruptionError(f"the value file {number:06}{SUFFIX} {how}")
+        return error
+
+    def _open(self, number: int) -> int:
+        if self._is_closed:
+            raise RuntimeError("the value files are closed")  # as plyvel does
+        if len(self._readers) >= READ_FILES_MAX:
+            os.close(self._readers.pop(next(iter(self._readers))))
+        descriptor = self._readers[number] = os.open(self._path(number), os.O_RDONLY)
+        return descriptor
+
+    def append(self, values: Sequence[bytes]) -> list[bytes]:
+        """Write `values` without a sync, and return their pointers. Raises plyvel.Error."""
+        self._check_writable()
+        if len(self._writers) >= WRITTEN_FILES_MAX:
+            self.sync()
+        data = memoryview(b"".join(values))
+        try:
+            with self._lock:
+                if self._is_sealed or self.sizes[self._newest] >= FILE_BYTES:
+                    self._begin_file()
+                number, offset = self._newest, self.sizes[self._newest]
+                written = 0
+                while written < len(data):
+                    written += os.write(self._writers[number], data[written:])
+                self.sizes[number] += written
+                self._appended_bytes += written
+        except OSError as error:
+            raise self._fail("written", error) from error
+        pointers = []
+        for value in values:
+            pointers.append(POINTER.pack(number, offset, len(value), crc32(value)))
+            offset += len(value)
+        return pointers
+
+    def _begin_file(self) -> None:
+        number = self._newest + 1
+        self._writers[number] = os.open(self._path(number), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        self._newest, self._is_sealed = number, False
+        self.sizes[number] = 0
+        self.pin.numbers.add(number)
+
+    def seal(self) -> None:
+        """Append further values to a new file."""
+        self._is_sealed = True
+
+    @property
+    def unsynced_bytes(self) -> int:
+        return self._appended_bytes - self._synced_bytes
+
+    def sync(self) -> None:
+        """Make all values so far durable. Raises plyvel.Error, and then at every later call too: a second
+        sync may report success for data that the first has lost."""
+        with self._sync_lock:
+            self._check_writable()
+            with self._lock:
+                writers, newest, appended_bytes = dict(self._writers), self._newest, self._appended_bytes
+                finished = [number for number in writers if number != newest or self._is_sealed]
+            try:
+                if appended_bytes > self._synced_bytes:
+                    for descriptor in writers.values():
+                        sync_file(descriptor, data_only=True)
+                if newest > self._synced_name:
+                    sync_path(self._slot)
+                with self._lock:
+                    for number in finished:
+                        os.close(self._writers.pop(number))
+            except OSError as error:
+                raise self._fail("synced", error) from error
+            self._synced_bytes, self._synced_name = appended_bytes, newest
+
+    def _check_writable(self) -> None:
+        if self._failure:
+            raise plyvel.IOError(self._failure)
+
+    def _fail(self, what: str, cause: OSError) -> Exception:
+        self._failure = f"a value file could not be {what}: {reason_of(cause)}"
+        error: Exception = plyvel.IOError(self._failure)
+        return error
+
+    def retire(self, numbers: Collection[int]) -> None:
+        """Note that no current record points to these sealed files."""
+        for number in numbers:
+            del self.sizes[number]
+        self._former_pins.add(self.pin)
+        self.pin = Pin(set(self.sizes))
+
+    def unpinned(self, retired: set[int]) -> set[int]:
+        """Return those `retired` files that no reader needs."""
+        return retired.difference(*(pin.numbers for pin in self._former_pins))
+
+    def remove(self, numbers: Collection[int]) -> None:
+        """Delete unpinned files that were retired before the last flush began. Raises OSError."""
+        sync_path(self._slot)  # else a power cut could bring back an older manifest, which needs them
+        for number in numbers:
+            with self._lock:
+                if number in self._readers:
+                    os.close(self._readers.pop(number))
+            with suppress(FileNotFoundError):
+                os.unlink(self._path(number))
+
+    def close(self) -> None:
+        """Close all descriptors, without a sync. Idempotent."""
+        with self._sync_lock, self._lock:
+            self._is_closed = True
+            self._failure = self._failure or "the value files are closed"
+            for descriptors in (self._readers, self._writers):
+                while descriptors:
+                    os.close(descriptors.popitem()[1])
