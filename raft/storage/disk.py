@@ -30,6 +30,11 @@ class File(Protocol):
 
     def truncate(self, size: int) -> None: ...
 
+    def allocate(self, size: int) -> bool:
+        """Extend the file to `size` with reserved blocks that read as zeros, without writing them. Return
+        False if the system cannot do that."""
+        ...
+
     def sync_data(self) -> None:
         """Make content and size durable (fdatasync), but not the file's name."""
         ...
@@ -118,6 +123,17 @@ class OsFile:
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._descriptor, size)
+
+    def allocate(self, size: int) -> bool:
+        if not hasattr(os, "posix_fallocate"):
+            return False
+        try:
+            os.posix_fallocate(self._descriptor, 0, size)
+        except OSError as error:
+            if error.errno in (errno.EOPNOTSUPP, errno.EINVAL):
+                return False
+            raise
+        return True
 
     def sync_data(self) -> None:
         sync_file(self._descriptor, data_only=True)

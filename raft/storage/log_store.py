@@ -113,6 +113,10 @@ _DROP_BATCH_BYTES = 2 * FRAME_BYTES + len(encode_hard_state(HardState()))
 _NEW_ENTRIES = (RecordType.ENTRIES, RecordType.SNAPSHOT_MARK)
 """The records that bring entries into the log, or a snapshot in their place."""
 
+LARGE_BATCH_BYTES = 8 * 1024
+"""If batches are this large on average, the next segment is not filled with zeros. That costs each sync a
+journal commit of about this size, and saves writing each byte twice."""
+
 _READ_WINDOW_BYTES = 64 * 1024
 """Read-ahead size for old entries. Records may hold one entry each, and a read for each is slow."""
 
@@ -191,6 +195,8 @@ class LogStore:
         self._chain = scan.chain
         self._generation = scan.end_generation
         self._offset = scan.end_offset
+        self._segment_start = self._batch, self._offset
+        """The batch number and the offset from which this process has written the current segment."""
         self._high_water = high_water
         self._high_water_lock = threading.Lock()
         self._allocator: SegmentAllocator | None = None
@@ -497,9 +503,17 @@ class LogStore:
                 self._disk, self._directory, generation, self._options.segment_bytes
             )
             self._allocator = None
-            self._files[generation] = allocator.finish(self._options.prepare_bytes)
+            self._files[generation] = allocator.finish(
+                self._options.prepare_bytes, writes_zeros=self._has_small_batches
+            )
         self._generation = generation
         self._offset = 0
+        self._segment_start = self._batch, 0
+
+    @property
+    def _has_small_batches(self) -> bool:
+        batch, offset = self._segment_start
+        return self._offset - offset <= LARGE_BATCH_BYTES * (self._batch - batch)
 
     def _preallocate_next(self) -> None:
         """Preallocate a chunk of the next segment, so that it is ready when it is needed.
@@ -520,7 +534,9 @@ class LogStore:
             self._allocator = SegmentAllocator(
                 self._disk, self._directory, generation, self._options.segment_bytes
             )
-        if self._allocator.filled_bytes <= due_bytes and self._allocator.step(self._options.prepare_bytes):
+        if self._allocator.filled_bytes <= due_bytes and self._allocator.step(
+            self._options.prepare_bytes, writes_zeros=self._has_small_batches
+        ):
             self._files[generation] = self._allocator.finish(self._options.prepare_bytes)
             self._allocator = None
 

@@ -121,6 +121,10 @@ class MemoryFile:
         _resize(self._inode.volatile, size)
         self._inode.pending.append((size, None))
 
+    def allocate(self, size: int) -> bool:
+        self.truncate(max(size, self.size()))
+        return True
+
     def sync_data(self) -> None:
         inode = self._inode
         try:

@@ -9,6 +9,9 @@ list to write (measured with 400-byte appends: 190 us, and 260 us for a growing 
 would stall the writer, and on ext4 also the syncs of other files. So it happens in synced chunks while the
 writer is idle, under a temporary name. A segment under its final name always has all of its zeros.
 
+Filling doubles what the log writes, which pays only for small batches. After a segment of large ones, the
+next is allocated without being written (fallocate). It reads as zeros all the same.
+
 On a nearly full disk no segment is preallocated, and an unused one is removed at startup, which needs the
 space.
 
@@ -128,14 +131,19 @@ class SegmentAllocator:
     def is_ready(self) -> bool:
         return self._is_named
 
-    def step(self, bytes_max: int) -> bool:
-        """Fill up to `bytes_max` more bytes and sync them. Return whether the segment is ready."""
+    def step(self, bytes_max: int, *, writes_zeros: bool = True) -> bool:
+        """Fill up to `bytes_max` more bytes and sync them. Return whether the segment is ready.
+
+        Without `writes_zeros`, allocate all the rest instead, if the file system can.
+        """
         if self._is_named:
             return True
         temporary = self.path + _TEMPORARY_SUFFIX
         if self._file is None:
             self._file = self._disk.open(temporary, create=True)
             self._file.truncate(0)
+        if not writes_zeros and self._file.allocate(self._segment_bytes):
+            self.filled_bytes = self._segment_bytes
         end = min(self.filled_bytes + bytes_max, self._segment_bytes)
         while self.filled_bytes < end:
             length = min(_ZEROS_BYTES, end - self.filled_bytes)
@@ -148,9 +156,9 @@ class SegmentAllocator:
             self._is_named = True
         return self._is_named
 
-    def finish(self, piece_bytes: int) -> File:
+    def finish(self, piece_bytes: int, *, writes_zeros: bool = True) -> File:
         """Fill the rest and return the file, which the caller must close."""
-        while not self.step(piece_bytes):
+        while not self.step(piece_bytes, writes_zeros=writes_zeros):
             pass
         file, self._file = self._file, None
         if file is None:

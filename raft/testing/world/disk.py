@@ -95,6 +95,10 @@ class _PowerCutFile:
         self._disk.count_operation()
         self._file.truncate(size)
 
+    def allocate(self, size: int) -> bool:
+        self._disk.count_operation()
+        return self._file.allocate(size)
+
     def sync_data(self) -> None:
         self._disk.count_operation()
         self._file.sync_data()

@@ -208,6 +208,29 @@ def test_rotation_finds_the_next_segment_ready(disk):
     assert disk.operations - before == 4, "one write and sync, and those of the high-water file"
 
 
+@pytest.mark.parametrize("is_prepared", [False, True])
+@pytest.mark.parametrize(
+    ("size", "can_allocate", "is_filled"), [(1000, True, True), (9000, True, False), (9000, False, True)]
+)
+def test_after_large_batches_no_zeros_are_written(
+    disk, monkeypatch, is_prepared, size, can_allocate, is_filled
+):
+    options = LogOptions(segment_bytes=64 * 1024)
+    log = open_log(disk, options)
+    file_type = type(log._files[1])
+    write_at, written = file_type.write_at, []
+    monkeypatch.setattr(file_type, "write_at", lambda *args: written.append(args[1]) or write_at(*args))
+    if not can_allocate:
+        monkeypatch.setattr(file_type, "allocate", lambda *_: False)
+    while log._generation == 1:
+        write(log, make_append(make_entries(log.last_index + 1, 1, size=size)))
+        if is_prepared:
+            log.prepare_segment()
+    assert (bytes(options.segment_bytes) in written) == is_filled
+    assert log._files[2].size() == options.segment_bytes and not disk.has_unsynced()
+    assert image(open_log(disk, options)).entries == image(log).entries
+
+
 def test_on_a_nearly_full_disk_the_log_takes_only_what_it_writes(disk):
     """The present segment grows, up to twice its size, and none is prepared."""
     options = LogOptions(segment_bytes=4096, prepare_bytes=1024)

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from raft.storage import MemoryDisk
+from raft.storage.disk import OsDisk
 from raft.storage.segment import (
     SegmentAllocator,
     list_segments,
@@ -36,6 +37,14 @@ def test_a_segment_is_prepared_in_synced_pieces_under_a_temporary_name(disk):
     assert not disk.has_unsynced()
     file = allocator.finish(300)
     assert file.read_at(2000, 0) == bytes(1000)
+
+
+def test_an_allocated_segment_reads_as_zeros(tmp_path):
+    allocator = SegmentAllocator(OsDisk(), str(tmp_path), 1, 100_000)
+    allocator.step(300)
+    file = allocator.finish(30_000, writes_zeros=False)
+    assert file.read_at(200_000, 0) == bytes(100_000)
+    file.close()
 
 
 def test_no_single_write_fills_much_of_a_segment(disk, monkeypatch):
