@@ -10,7 +10,7 @@
 
     python -m tests.powercut.child PATH SEED RUN [PLANT]      RUN: the fields of runs.Run as JSON
 
-The memory table of LevelDB is small here, so every few commands it moves to disk and tables are merged.
+In most runs LevelDB's memtable is small, so every few commands it moves to disk and tables are merged.
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ import asyncio
 import json
 import os
 import sys
+import time
 from collections.abc import Sequence
-from typing import Any
 
 from kvstore.slices import run_sliced
+from kvstore.snapshots import sink as state_sink
 from kvstore.snapshots import source
-from kvstore.storage import deletion_backlog, leveldb, plyvel, sweeper
+from kvstore.storage import collector, deletion_backlog, engine, leveldb, sweeper, value_files
 from kvstore.store import open_or_rebuild
-from raft import SnapshotSink
+from raft import SnapshotSink, sync_file
 from tests.powercut import planted_bugs
 from tests.powercut.replay import MARKS_FD
 from tests.powercut.runs import Run
@@ -48,13 +49,24 @@ def mark(text: str) -> None:
     os.write(MARKS_FD, text.encode() + b"\n")
 
 
-def shrink() -> None:
+def slow_sync(descriptor: int, *, data_only: bool) -> None:
+    """Sync like a real disk: commands arrive meanwhile, and are not covered."""
+    sync_file(descriptor, data_only=data_only)
+    time.sleep(3 * SWEEPING_S)
+
+
+def shrink(run: Run) -> None:
     """Reduce all size limits, so that everything that depends on them happens often."""
-    make: Any = plyvel.DB
-    plyvel.DB = lambda *args, **options: make(*args, **{**options, "write_buffer_size": MEMTABLE_BYTES})
+    if run.has_small_memtable:
+        leveldb.MEMTABLE_BYTES_MAX = state_sink.MEMTABLE_BYTES_MAX = MEMTABLE_BYTES
+    else:
+        value_files.sync_file = slow_sync
     deletion_backlog.BACKLOG_RECORDS_MAX = deletion_backlog.HISTORY_BACKLOG_RECORDS_MAX = 300
     setattr(source, "SNAPSHOT_CHUNK_BYTES", 16 * 1024)  # noqa: B010 (it is another module's constant)
     sweeper.RECLAIM_BYTES_MIN = 32 * 1024
+    value_files.FILE_BYTES = 24 * 1024
+    collector.GARBAGE_BYTES_MIN = 0
+    engine.PAUSE_S_MAX = SWEEPING_S
 
 
 class Child:
@@ -136,8 +148,9 @@ class Child:
 
 
 def main() -> None:
-    path, seed, run, *plant = sys.argv[1:]
-    shrink()
+    path, seed, fields, *plant = sys.argv[1:]
+    run = Run(**json.loads(fields))
+    shrink(run)
     if plant:
         # The first database of a process writes its manifest once more, which also syncs its names. That
         # would hide a bug that affects all others.
@@ -145,7 +158,7 @@ def main() -> None:
         planted_bugs.CHILD.get(plant[0], lambda: None)()
 
     async def live() -> None:
-        await Child(path, Workload(int(seed)), Run(**json.loads(run))).live()
+        await Child(path, Workload(int(seed)), run).live()
 
     asyncio.run(live())
 

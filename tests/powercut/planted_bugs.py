@@ -13,6 +13,8 @@ from typing import Any
 
 from kvstore.mvcc.keys import META_POSITION
 from kvstore.storage import leveldb, plyvel, slots
+from kvstore.storage.collector import Collector
+from kvstore.storage.engine import Engine
 from tests.powercut.disk import Directory, Inode
 
 
@@ -71,10 +73,26 @@ def _nothing_is_flushed() -> None:
     leveldb.sync_level_db = lambda level_db: None
 
 
+def _full_memtable_is_overlooked() -> None:
+    Engine._is_memtable_full = lambda self: False
+
+
+def _values_follow_the_last_sync() -> None:
+    Engine._is_memtable_closed = lambda self: False
+
+
+def _files_are_removed_without_a_flush() -> None:
+    init = Collector.__init__
+    Collector.__init__ = lambda *args, **options: init(*args, **{**options, "flush": lambda: None})
+
+
 CHILD: dict[str, Callable[[], None]] = {
     "slot-not-synced": _slots_are_not_synced,
     "flush-without-table": _nothing_is_flushed,
     "position-apart": _plant(_PositionApart),
+    "full-memtable-overlooked": _full_memtable_is_overlooked,
+    "values-after-last-sync": _values_follow_the_last_sync,
+    "removal-without-flush": _files_are_removed_without_a_flush,
 }
 """Bugs in the recorded program."""
 
@@ -95,6 +113,7 @@ JUDGE: dict[str, Callable[[], Any]] = {"logs-kept": logs_are_kept}
 
 DISK: dict[str, Callable[[str, Inode], bool]] = {
     "table-not-synced": lambda path, inode: path.endswith(".ldb"),
+    "values-not-synced": lambda path, inode: path.endswith(".values"),
     "manifest-not-synced": lambda path, inode: os.path.basename(path).startswith("MANIFEST"),
     "directory-not-synced": lambda path, inode: isinstance(inode, Directory),
     "switch-not-synced": lambda path, inode: os.path.basename(path) == "state",
@@ -102,3 +121,10 @@ DISK: dict[str, Callable[[str, Inode], bool]] = {
 """Bugs in the disk: syncs that do nothing, as if the program had forgotten them."""
 
 ALL = (*CHILD, *JUDGE, *DISK)
+
+SCENARIOS = {
+    "full-memtable-overlooked": "starts",
+    "values-after-last-sync": "flushes",
+    "removal-without-flush": "flushes",
+}
+"""The scenarios for bugs that one short start does not show."""

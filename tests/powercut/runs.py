@@ -23,12 +23,19 @@ class Run(NamedTuple):
     """The index of that state, or 0 if there is none."""
     other: str = ""
     """The directory of that state."""
+    has_small_memtable: bool = True
+    """Whether LevelDB often flushes on its own. Value files are then synced before most writes."""
 
 
 def starts_and_stops(workload: Workload, other: str) -> Sequence[Run]:
     """A first start, a sudden end, a second start, a clean stop, and a third start."""
     end = workload.end
     return [Run(end // 3, "die"), Run(2 * end // 3, "close"), Run(end, "close")]
+
+
+def requested_flushes(workload: Workload, other: str) -> Sequence[Run]:
+    """The same with a memtable of the real size, so that values stay unsynced until a flush."""
+    return [run._replace(has_small_memtable=False) for run in starts_and_stops(workload, other)]
 
 
 def switches(workload: Workload, other: str) -> Sequence[Run]:
@@ -51,5 +58,10 @@ def one_start(workload: Workload, other: str) -> Sequence[Run]:
     return [Run(workload.end // 2, "die")]
 
 
-SCENARIOS = {"starts": starts_and_stops, "switches": switches, "start": one_start}
-LONG = ("starts", "switches")
+SCENARIOS = {
+    "starts": starts_and_stops,
+    "flushes": requested_flushes,
+    "switches": switches,
+    "start": one_start,
+}
+LONG = ("starts", "flushes", "switches")

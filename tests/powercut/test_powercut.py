@@ -65,7 +65,8 @@ def test_what_a_power_cut_leaves_is_a_replay(
 
 @pytest.mark.parametrize("plant", planted_bugs.ALL)
 def test_a_planted_bug_is_found(plant: str, scratch: Path, replayed: Replayed) -> None:
-    hunt = Hunt(record(scratch, SEED, "start", plant), scratch, replayed, continued_share=0.3)
+    scenario = planted_bugs.SCENARIOS.get(plant, "start")
+    hunt = Hunt(record(scratch, SEED, scenario, plant), scratch, replayed, continued_share=0.3)
     tally = hunt.run(replace(PLAN, stop_at_first=True))
     if not tally.findings:
         # LevelDB has threads, so each recording is different. On a busy machine, a quick search missed the

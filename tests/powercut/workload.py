@@ -35,6 +35,8 @@ COMPACTED_BEHIND_MAX = 40
 """The number of kept revisions. It is small, so that a check takes only milliseconds."""
 GROUP_COMMANDS_MAX = 6
 FLUSH_EVERY_GROUPS = 6
+FORMAT_AT = 25
+"""The index of the command from which on large values go to value files."""
 
 CROWD, CROWD_END = b"crowd/", b"crowd0"
 
@@ -89,6 +91,8 @@ class Workload:
         return self.model.states[revision]
 
     def _next(self) -> Any:
+        if len(self.requests) + 1 == FORMAT_AT:
+            return CommandKind.FORMAT
         die = self._random.randrange(100)
         if self._crowd < CROWD_KEYS and (self._crowd or die < 5):
             request = TxnRequest()
@@ -130,7 +134,7 @@ class Workload:
 
     def _add(self, request: Any) -> None:
         self.requests.append(request)
-        if isinstance(request, PublishRequest):
+        if isinstance(request, PublishRequest | CommandKind):
             pass
         elif isinstance(request, CompactionRequest):
             with suppress(ApiError):  # the store refuses it too
@@ -155,10 +159,12 @@ class Workload:
 def _may_pause(request: Any) -> bool:
     if isinstance(request, TxnRequest):
         return len(request.success) > PUTS_AT_ONCE or not is_plain(request)
-    return not isinstance(request, (PutRequest, CompactionRequest))
+    return not isinstance(request, (PutRequest, CompactionRequest, CommandKind))
 
 
 def encode(request: Any) -> bytes:
+    if isinstance(request, CommandKind):
+        return encode_command(request, b"")
     if isinstance(request, PublishRequest):
         return encode_command(CommandKind.PUBLISH, request.SerializeToString())
     return command_of(request)
