@@ -20,6 +20,8 @@ from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.mvcc.keys import (
     EVENT,
+    EVENT_HEAD_BYTES,
+    HEADER_BYTES,
     INDEX,
     INDEX_END,
     INDEX_PUT,
@@ -247,7 +249,7 @@ def events_after(
     found: list[Record] = []
     read_bytes = worked = found_bytes = through = 0
     main = b""
-    for item in event_records(view, view.revision, after):
+    for item in event_records(view.without_values(), view.revision, after):
         if item is None:
             yield
             continue
@@ -257,11 +259,14 @@ def events_after(
             if read_bytes >= EVENTS_BYTES or 0 < through < revision - 1:
                 return found, through
             main, through = record[: len(EVENT) + 8], revision
+        key = key_of_event(event)
+        if (wanted := is_wanted(key)) and len(event) == EVENT_HEAD_BYTES + len(key) + HEADER_BYTES:
+            event = view.get(record) or event  # its value is in a file, or empty
         cost = len(event) + RECORD_COST_BYTES
         read_bytes += cost
         worked += cost
-        if is_wanted(key_of_event(event)):
-            found.append(item)
+        if wanted:
+            found.append((record, event))
             found_bytes += cost
             if found_bytes > FOUND_BYTES_MAX:
                 raise RevisionTooLarge(through, found)

@@ -31,7 +31,7 @@ from kvstore.errors import (
 from kvstore.extensions import load_apply
 from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.deletes import delete_keys, delete_range, tombstones_bytes
-from kvstore.mvcc.history import COUNT_CHUNK, lookup
+from kvstore.mvcc.history import COUNT_CHUNK
 from kvstore.mvcc.keys import (
     HEADER_BYTES,
     LATEST,
@@ -385,7 +385,8 @@ def _holds(view: View, compare: Compare) -> Sliced[bool]:
     empty value and no value look the same.
     """
     if not compare.range_end:
-        return _holds_for(compare, lookup(view, compare.key, 0))
+        read = view.get if compare.target == Compare.VALUE else view.head
+        return _holds_for(compare, read(LATEST + compare.key))
     found = yield from range_over(view, RangeRequest(key=compare.key, range_end=compare.range_end))
     if not found.items:
         return _holds_for(compare, None)

@@ -28,7 +28,7 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from copy import copy
 from itertools import islice
 from time import perf_counter
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias
 
 from kvstore.mvcc.keys import (
     EVENT,
@@ -64,8 +64,6 @@ SLOW_STEP_S = 100e-6
 
 Expand: TypeAlias = Callable[[bytes, bytes], bytes]
 """Turns a record that may be a stub into what a view returns."""
-
-Item = TypeVar("Item", tuple[bytes, bytes], tuple[bytes, bytes] | None)
 
 
 class View(Protocol):
@@ -537,9 +535,8 @@ class Overlay:
         if self._has_values:
             yield from self.db.iterator(start=start, stop=stop, verify_checksums=True)
         else:
-            yield from _expand_stubs(
-                self.db.raw.iterator(start=start, stop=stop, verify_checksums=True), head_of
-            )
+            for record, value in self.db.raw.iterator(start=start, stop=stop, verify_checksums=True):
+                yield record, head_of(record, value)
 
     def keys(self, start: bytes, stop: bytes) -> Iterator[bytes]:
         return (record for record, _ in self.items(start, stop))
@@ -668,7 +665,9 @@ def _keep_stub(record: bytes, value: bytes) -> bytes:
     return value
 
 
-def _expand_stubs(items: Iterator[Item], expand: Expand) -> Iterator[Item]:
+def _expand_stubs(
+    items: Iterator[tuple[bytes, bytes] | None], expand: Expand
+) -> Iterator[tuple[bytes, bytes] | None]:
     for item in items:
         yield item if item is None or item[1] < STUB_MIN else (item[0], expand(*item))
 

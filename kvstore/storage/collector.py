@@ -25,6 +25,7 @@ from kvstore.mvcc.keys import EVENT, LATEST, key_of_event
 from kvstore.mvcc.stubs import FAMILIES, POINTER_BYTES, STUB_MIN, header_offset, pointer_of
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background
 from kvstore.storage.engine import Engine
+from kvstore.storage.errors import StateWorkStopped
 
 GARBAGE_BYTES_MIN = 4 * 1024 * 1024
 GARBAGE_SHARE = 1 / 8
@@ -48,6 +49,9 @@ ROUND_FREE_SHARE = 1 / 2
 """Moved values exist twice until their round ends. These two limit them, the latter by free disk space."""
 UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
 """Moving waits for a sync after this much, so it never outruns the disk that it shares with the Raft log."""
+
+REPLAY_FREE_BYTES = 256 * 1024 * 1024
+"""With less free space, a start cannot wait for a collection: the replay of the log may not fit."""
 
 LOOP_SHARE = 0.3
 """Share of the loop's time. Moving a value takes a small fraction of what its request has taken."""
@@ -150,6 +154,25 @@ class Collector:
 
     async def _in_thread(self, work: Callable[[], None]) -> None:
         await asyncio.get_running_loop().run_in_executor(self._threads, work)
+
+
+def make_room_for_replay(engine: Engine, should_stop: Callable[[], bool]) -> None:
+    """On a nearly full disk, free the values that a crash has left unflushed. The replay writes them again,
+    so each failed start would otherwise leave less space for the next.
+
+    No write may be unflushed. Raises plyvel.Error, OSError, StateWorkStopped.
+    """
+    if not engine.has_value_files or disk_usage(engine.name).free >= REPLAY_FREE_BYTES:
+        return
+    ends: dict[int, int] = {}
+    for family in FAMILIES:
+        for some in _stubs(engine, family):
+            if should_stop():
+                raise StateWorkStopped(engine.name)
+            for _, stub in some:
+                number, offset, length, _ = pointer_of(stub)
+                ends[number] = max(ends.get(number, 0), offset + length)
+    engine.files.trim(ends)
 
 
 def worth_rewriting(sizes: Mapping[int, int], live: Mapping[int, int], live_share_max: float) -> list[int]:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from kvstore.mvcc.alarms import Alarm, unpack_alarms
@@ -38,6 +39,7 @@ from kvstore.mvcc.range_tombstones import RangeTombstone, unpack_range_tombstone
 from kvstore.mvcc.sessions import Sessions
 from kvstore.mvcc.view import SnapshotView
 from kvstore.storage import leveldb, plyvel, repair, slots
+from kvstore.storage.collector import make_room_for_replay
 from kvstore.storage.engine import Engine
 from kvstore.storage.errors import StateCorrupt, StateFormatUnknown, state_failed
 from kvstore.storage.repair import Progress, never
@@ -149,15 +151,11 @@ class Database:
         """
         facts = self.facts
         progress = Progress(self.level_db, repair.FAMILIES, should_stop)
-        try:
+        with _state_errors(self.slot):
             changed = repair.repair_state(
                 self.level_db, facts.revision, facts.swept, facts.range_tombstones, progress.reached
             )
             self.sync()
-        except plyvel.CorruptionError as error:
-            raise StateCorrupt(self.slot, str(error)) from error
-        except plyvel.Error as error:
-            raise state_failed(self.slot, error) from error
         if changed:
             logger.warning("repaired %d records that were wrong or missing in %s", changed, self.slot)
         repair.note_repaired(self.slot)
@@ -193,12 +191,24 @@ def open_state(path: str, should_stop: Callable[[], bool] = never) -> Database:
             else:
                 logger.info("checking the state in %s for damage left by release 0.1.0", slot)
                 database.repair_state(should_stop)
+            with _state_errors(slot):
+                make_room_for_replay(database.level_db, should_stop)
         except BaseException:
             database.close()
             raise
         return database
     except OSError as error:
         raise state_failed(path, error) from error
+
+
+@contextmanager
+def _state_errors(slot: str) -> Iterator[None]:
+    try:
+        yield
+    except plyvel.CorruptionError as error:
+        raise StateCorrupt(slot, str(error)) from error
+    except plyvel.Error as error:
+        raise state_failed(slot, error) from error
 
 
 def _create_state(path: str) -> Database:

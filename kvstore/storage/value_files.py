@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from stat import S_ISLNK
 from threading import Lock
 from typing import Final
 from weakref import WeakSet
@@ -193,6 +194,19 @@ class ValueFiles:
                     os.close(self._readers.pop(number))
             with suppress(FileNotFoundError):
                 os.unlink(self._path(number))
+
+    def trim(self, ends: Mapping[int, int]) -> None:
+        """Cut each file to its size in `ends`, and remove all others. Only for a state that was just opened,
+        and so equals the durable one. Raises OSError."""
+        unused = self.sizes.keys() - ends.keys()
+        self.retire(unused)
+        self.remove(unused)
+        for number, size in self.sizes.items():
+            found = os.lstat(self._path(number))
+            is_shared = found.st_nlink > 1 or S_ISLNK(found.st_mode)
+            if ends[number] < size and not is_shared:
+                os.truncate(self._path(number), ends[number])
+                self.sizes[number] = ends[number]
 
     def close(self) -> None:
         """Close all descriptors, without a sync. Idempotent."""

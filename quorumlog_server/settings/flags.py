@@ -46,7 +46,7 @@ BYTES_MAX: Final = 1 << 50
 COUNT_MAX: Final = 1 << 31
 UNREPLICATED_MS_MAX: Final = 3_600_000
 FLUSH_BYTES_MAX: Final = 128 * 1024 * 1024
-"""LevelDB may hold twice as much in memory: see kvstore.storage.leveldb.MEMTABLE_BYTES_MAX."""
+"""LevelDB may hold twice this maximum in memory: see kvstore.storage.leveldb.MEMTABLE_BYTES_MAX."""
 STREAMS_MAX: Final = 100_000
 """Stands for etcd's "no limit"."""
 PROGRESS_INTERVAL: Final = "10m"

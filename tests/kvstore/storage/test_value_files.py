@@ -147,6 +147,14 @@ async def test_work_that_needs_no_values_reads_none(store, crash, monkeypatch, d
     assert not value_files(again)
 
 
+async def test_a_watch_that_catches_up_reads_only_its_own_values(store):
+    files, key = store._db.files, large(3).key
+    expected = put_event(key, store.get_nowait(key))
+    files.read = Mock(wraps=files.read)
+    [(_, event)], _ = await store.events_after(1, key.__eq__)
+    assert (event, files.read.call_count) == (expected, 1)
+
+
 def test_both_layouts_defer_the_same_deletes(store, monkeypatch):
     monkeypatch.setattr(deletes, "SEARCHED_BYTES_MAX", 10 * STORED_BYTES - 1)
     assert fill(store, DELETE_ALL) == [deletes.DeferredDelete(12)]
@@ -243,6 +251,21 @@ def test_a_full_disk_stops_the_store_and_a_restart_continues(store, crash):
     assert (again.applied_index, value_bytes(again)) == (10, 10 * STORED_BYTES + 100)
     fill(again, large(10))
     assert all(has(again, large(number)) for number in range(11))
+
+
+def test_a_start_on_a_full_disk_frees_what_the_replay_writes_again(store, crash, monkeypatch, tmp_path):
+    monkeypatch.setattr(collector, "disk_usage", lambda _: SimpleNamespace(free=0))
+    store.flush()
+    for number in (10, 11):
+        fill(store, large(number))
+        store._db.files.seal()
+    again = crash()
+    assert value_bytes(again) == 10 * STORED_BYTES and has(again, large(9))
+    for link in (os.symlink, os.link):
+        (copy := tmp_path / link.__name__).mkdir()
+        slots.copy_active(store._path, str(copy), link)
+        Store(str(copy)).close()
+        assert value_bytes(store) == 12 * STORED_BYTES, "a copy leaves the files of its original alone"
 
 
 # -- damage
