@@ -374,11 +374,11 @@ class State(ABC):
         `old_format`: write what release 0.5.0 reads, whatever the state's format. `has_footer`: add etcd's.
         """
         with _Reading(self) as view:
-            records = backup_records(view)
             if self.format == FORMAT_WITH_VALUE_FILES and not old_format:
-                form, records = self.format, share_values(view, records)
+                form, records = self.format, share_values(view, backup_records)
             else:
                 form = FORMAT_WITH_AUTH if self.auth.record else FORMAT_WITH_LEASES if self.leases else FORMAT
+                records = backup_records(view)
             header = SnapshotHeader(
                 form,
                 cluster_id,

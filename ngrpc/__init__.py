@@ -9,7 +9,7 @@ grpcio does not have these:
     or later. It gets no requests with metadata, except what `server(ignored_metadata=[...])` names. Instead
     of a list, that may be a function that tests a name.
   * Messages without an extra event loop iteration: `take_each` receives them, and `call.write_nowait(bytes)`
-    sends one while `call.has_room`.
+    sends one while `call.has_room`. After `write_through(call)`, a bulk writer waits only for its peer.
   * HTTP/1.1 on the same port: `server(http1=factory)`, with an `http_server.HttpServer` or an
     `aiohttp.web.Server(handler)`.
 
@@ -54,7 +54,7 @@ else:
         WHY_GRPCIO = str(error)
 
 if TYPE_CHECKING:
-    from ngrpc.call import EOF, take_each
+    from ngrpc.call import EOF, take_each, write_through
     from ngrpc.client import Channel, insecure_channel, secure_channel
     from ngrpc.client_call import ClientCall
     from ngrpc.compression import Compression
@@ -107,6 +107,7 @@ __all__ = [
     "take_each",
     "unary_stream_rpc_method_handler",
     "unary_unary_rpc_method_handler",
+    "write_through",
 ]
 
 if not TYPE_CHECKING:

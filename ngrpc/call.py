@@ -39,6 +39,8 @@ class Call:
     _writer: asyncio.Future[None] | None = None
     _take: Callable[[bytes], None] | None = None
     """Set by `take_each`."""
+    _writes_through = False
+    """Set by `write_through`."""
 
     @abstractmethod
     async def read(self) -> Any:
@@ -115,6 +117,8 @@ class Call:
         if self._writer is not None:
             raise UsageError("another write is in progress")
         stream.send(message)
+        if self._writes_through and stream.unsent_bytes > UNSENT_BYTES_MAX:
+            link.flush()
         while stream.unsent_bytes > UNSENT_BYTES_MAX:
             await self._wait_for_room()
 
@@ -152,6 +156,12 @@ async def take_each(call: Call, take: Callable[[bytes], None]) -> None:
             await call._wait_for_change()
     finally:
         call._take = None
+
+
+def write_through(call: Call) -> None:
+    """Let `call` write to its socket as soon as its send buffer is full, and not in the next iteration of the
+    event loop. Its writer then waits only for the other side, and must yield to the loop by itself."""
+    call._writes_through = True
 
 
 class Messages:

@@ -70,6 +70,10 @@ async def take_each(call: Any, take: Callable[[bytes], None]) -> None:
         take(message)
 
 
+def write_through(call: Any) -> None:
+    """Stands in for ngrpc.call.write_through. With grpcio, each write takes an event loop iteration."""
+
+
 _process_id = 0
 """The process that made the first channel."""
 

@@ -223,6 +223,14 @@ class SnapshotView:
         view._pin = view._released = None
         return view
 
+    def keeping_stubs(self, is_kept: Callable[[bytes, bytes], bool]) -> SnapshotView:
+        """Return this view without its index, and with the stubs that `is_kept` chooses in place of their
+        records. It is valid until this one is closed."""
+        view, expand = copy(self), self._expand
+        view._expand = lambda record, value: value if is_kept(record, value) else expand(record, value)
+        view._pin = view._released = view._known_keys = None
+        return view
+
     def get(self, record: bytes) -> bytes | None:
         value = self._get_raw(record)
         return value if value is None or value < STUB_MIN else self._expand(record, value)

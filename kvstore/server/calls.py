@@ -116,6 +116,8 @@ class StreamMethod(NamedTuple):
     request_type: type[Message]
     handler: Callable[[Any, Call], AsyncGenerator[Reply, None]]
     is_endless: bool = False
+    is_bulk: bool = False
+    """Its handler sends much, and yields to the event loop by itself."""
 
 
 class BidiMethod(NamedTuple):

@@ -314,6 +314,8 @@ _NO_END: Final = nullcontext()
 
 def _stream(method: StreamMethod, calls: Calls, gate: Gate, stalled_write_s: float) -> Any:
     async def behaviour(request: bytes, context: Any) -> None:
+        if method.is_bulk:
+            ngrpc.write_through(context)
         async with _streaming(calls, gate, context), gate.until_closed() if method.is_endless else _NO_END:
             await _write_all(answer_stream(method, GrpcCall(request, context)), context, stalled_write_s)
 

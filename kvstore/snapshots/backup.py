@@ -175,7 +175,7 @@ def backup_records(view: SnapshotView) -> Iterator[tuple[bytes, bytes] | None]:
 def snapshot_pieces(
     header: SnapshotHeader, records: Iterable[tuple[bytes, bytes] | None], *, has_footer: bool = False
 ) -> Generator[bytes, None, None]:
-    """Yield the backup in pieces: header, chunks, trailer. `records` in ascending order of keys.
+    """Yield the backup in pieces: header, chunks, trailer with footer. `records` in ascending order of keys.
 
     None among the records is a yield point, and gives an empty piece. It does not affect the chunks.
 

@@ -14,6 +14,7 @@ index 1. The member waits for a snapshot from another member, which includes the
 from __future__ import annotations
 
 import os
+from itertools import starmap
 from struct import Struct
 from typing import Any, BinaryIO, Final, NamedTuple
 
@@ -29,7 +30,8 @@ from kvstore.mvcc.keys import (
     is_own,
 )
 from kvstore.mvcc.leases import Lease, clock_ms
-from kvstore.snapshots.backup import OLD_VERSION, SnapshotSummary
+from kvstore.mvcc.stubs import is_stub
+from kvstore.snapshots.backup import OLD_VERSION, SnapshotSummary, SnapshotUnusable
 from kvstore.snapshots.formats import Reader, open_reader
 from kvstore.snapshots.progress import OnProgress, no_progress
 from kvstore.storage import leveldb, plyvel, repair, slots
@@ -112,6 +114,8 @@ def _write_state(
     try:
         for records in reader.chunks():
             on_progress("restoring", reader.fraction_read)
+            if any(starmap(is_stub, records)):  # it would be taken for a pointer into a value file
+                raise SnapshotUnusable("it holds an invalid version of a key")
             leveldb.bulk_load(db, records, state_format)
         batch = db.write_batch()
         if renews_leases:

@@ -8,7 +8,7 @@ the order in which they were written.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from kvstore.errors import ApiError, Code
@@ -27,39 +27,47 @@ from kvstore.mvcc.keys import (
     unpack_revision,
 )
 from kvstore.mvcc.range_tombstones import is_deleted
+from kvstore.mvcc.stubs import LARGE_BYTES_MIN, STUB_MIN, head_of, whole_bytes
 from kvstore.mvcc.view import SnapshotView
 
-SHARED_BYTES_MIN: Final = 1024
-"""A smaller value is sent twice. That costs less than the lookup at the sender, and the write out of order at
-the receiver. Receivers do not depend on this number."""
+SHARED_BYTES_MIN: Final = LARGE_BYTES_MIN
+"""A value that is smaller with its header is sent twice, since the receiver would have to write it to LevelDB
+out of order. Receivers do not depend on this number."""
 
-SKIPPED_BYTES_MAX: Final = 1024 * 1024
-"""How much is left out between two yield points: at most a thousand records."""
+SKIPPED_BYTES_MAX: Final = 512 * 1024
+"""How much is left out between two yield points. Each record counts as at least SHARED_BYTES_MIN."""
 
 EVENT_LATEST: Final = b"\x02"
 """The flags of an event that is the latest version of its key. No state has it."""
 
 _PUT: Final = bytes([EVENT_PUT])
-_STORED_BYTES_MIN: Final = HEADER_BYTES + SHARED_BYTES_MIN
 
 
 def share_values(
-    view: SnapshotView, records: Iterable[Record | None], *, is_complete: bool = True
+    view: SnapshotView, scan: Callable[[SnapshotView], Iterable[Record | None]], *, is_complete: bool = True
 ) -> Iterator[Record | None]:
-    """Yield `records` of `view` as they are sent, and None at yield points.
+    """Yield the records that `scan` finds in `view` as they are sent, and None at yield points.
 
-    If the sequence `is_complete`, raises ApiError at its end unless the marked events stand for exactly the
+    If the scan `is_complete`, raises ApiError at its end unless the marked events stand for exactly the
     versions that were left out. So a damaged state never yields a copy that silently lacks a key.
     """
+
+    def is_left_out(name: bytes, value: bytes) -> bool:
+        return (
+            name.startswith(LATEST)
+            and whole_bytes(name, value) >= SHARED_BYTES_MIN
+            and not is_deleted(view.range_tombstones, name, value)
+        )
+
     unmatched = skipped_bytes = 0
-    for record in records:
-        if record is None or len(record[1]) < _STORED_BYTES_MIN:
+    for record in scan(view.keeping_stubs(is_left_out)):
+        if record is None or (len(record[1]) < SHARED_BYTES_MIN and record[1] < STUB_MIN):
             yield record
             continue
         name, value = record
-        if name.startswith(LATEST) and not is_deleted(view.range_tombstones, name, value):
-            unmatched += hash((name, value[:HEADER_BYTES]))
-            skipped_bytes += len(value)
+        if is_left_out(name, value):
+            unmatched += hash((name, head_of(name, value)[:HEADER_BYTES]))
+            skipped_bytes += max(len(name) + len(value), SHARED_BYTES_MIN)
             if skipped_bytes >= SKIPPED_BYTES_MAX:
                 skipped_bytes = 0
                 yield None
@@ -80,7 +88,7 @@ def _latest_head(view: SnapshotView, name: bytes, event: bytes) -> Record | None
     """If `event` has put the large value that its key has now, return that `c` record without the value."""
     key = key_of_event(event)
     header_at = EVENT_HEAD_BYTES + len(key)
-    if len(event) - header_at < _STORED_BYTES_MIN:
+    if len(event) - header_at < SHARED_BYTES_MIN:
         return None
     head = LATEST + key, event[header_at : header_at + HEADER_BYTES]
     prefix = index_prefix(key)

@@ -84,9 +84,10 @@ class StateSource:
         cost = 0
         before, offset = split_position(position)
         start, digest = start_of(before)
-        items = self._view.everything(start)
         if self._format == FORMAT_WITH_VALUE_FILES:
-            items = share_values(self._view, items, is_complete=not start)
+            items = share_values(self._view, lambda view: view.everything(start), is_complete=not start)
+        else:
+            items = self._view.everything(start)
         try:
             for item in items:
                 if item is None:

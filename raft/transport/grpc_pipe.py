@@ -50,6 +50,7 @@ class GrpcPipe:
 
     def __init__(self, stream: Call | Context, name: str) -> None:
         self._stream = stream
+        ngrpc.write_through(stream)
         self._sending = asyncio.Lock()
         self._given_up: str | None = None
         self.inbox = Inbox()

@@ -139,3 +139,21 @@ async def test_a_large_message_leaves_over_several_iterations_of_the_loop(serve:
         assert 0 < call._link.http2.sent_bytes - sent_bytes < 25_000
         await call.done_writing()
         assert await call.read() == b"50000"
+
+
+@pytest.mark.parametrize("writes_through", [False, True])
+async def test_a_bulk_writer_does_not_wait_for_the_loop(serve: Serve, writes_through: bool) -> None:
+    message = bytes(UNSENT_BYTES_MAX + 1)
+
+    async def behaviour(_: Any, context: Any) -> None:
+        if writes_through:
+            ngrpc.write_through(context)
+        iterations: list[None] = []
+        asyncio.get_running_loop().call_soon(iterations.append, None)
+        await context.write(message)
+        await context.write(b"waited" if iterations else b"at once")
+
+    async with ngrpc.insecure_channel(f"127.0.0.1:{await serve(handler(behaviour))}") as channel:
+        call = channel.stream_stream(PATH)()
+        assert await call.read() == message
+        assert await call.read() == (b"at once" if writes_through else b"waited")

@@ -11,8 +11,8 @@ taken when the transfer begins. The log after it is kept (`pin`) until the membe
 caught up with what was written meanwhile, or has stopped making progress. The driver limits the size of that
 log. A member that needs another snapshot all the same is *outpaced*: more is written than its link carries.
 
-Each step of a transfer is a short burst of work on the event loop, followed by a sleep of at least the same
-length. The state machine holds the state; only one piece is in memory at a time.
+A transfer works in short bursts on the event loop (pacer.py). The state machine holds the state; only
+one piece is in memory at a time.
 
 If this node crashes, the receiver keeps the partial snapshot for a while and then discards it, because the
 next snapshot has another id.
@@ -32,6 +32,7 @@ from raft.core.term_history import TermHistory
 from raft.core.types import LogIndex, LogReader, Membership, NodeId, SnapshotMeta
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import RandomBits
+from raft.runtime.snapshots.pacer import Pacer
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSource
 from raft.runtime.stats import NodeStats
 from raft.transport.codec import CodecError
@@ -290,41 +291,34 @@ class SnapshotSender:
         clock = asyncio.get_running_loop().time
         has_data = held.sent[number][0] > 0  # what has come may be only heartbeats
         chunks = held.source.chunks(position if has_data else None)
-        worked_s = 0.0
+        pacer = Pacer(self._config.snapshot_bytes_per_s_max)
         last_sent_s = clock()
         del held.sent[number + 1 :]
         while not answer.done():
             begin_s = clock()
             chunk = next(chunks, None)
-            worked_s += clock() - begin_s
             if chunk is None:
                 return True
-            if not chunk.data:
-                if clock() - last_sent_s > self._config.snapshot_stall_s / HEARTBEATS_PER_STALL:
-                    # The source skips a large delete, say. The receiver must not take that for a stall.
-                    number += 1
-                    held.sent.append((held.sent[-1][0], crc32(position)))
-                    async with asyncio.timeout(self._config.snapshot_stall_s):
-                        await pipe.send(encode(SnapshotPiece(number, position, b"")))
-                    last_sent_s = clock()
-                await asyncio.sleep(worked_s)
-                worked_s = 0.0
+            # While the source skips a large delete, say, the receiver must not take the silence for a stall.
+            if (
+                not chunk.data
+                and clock() - last_sent_s <= self._config.snapshot_stall_s / HEARTBEATS_PER_STALL
+            ):
+                await pacer.after_chunk(0, clock() - begin_s)
                 continue
             number += 1
-            position = chunk.position
-            held.sent.append((held.sent[-1][0] + len(chunk.data), crc32(chunk.position)))
-            frame = encode(SnapshotPiece(number, chunk.position, chunk.data))
-            sending_s = clock()
-            worked_s = sending_s - begin_s
+            position = chunk.position if chunk.data else position
+            held.sent.append((held.sent[-1][0] + len(chunk.data), crc32(position)))
+            frame = encode(SnapshotPiece(number, position, chunk.data))
+            worked_s = clock() - begin_s
             async with asyncio.timeout(self._config.snapshot_stall_s):
                 await pipe.send(frame)
             last_sent_s = clock()
-            held.kept_until_s = last_sent_s + self._config.snapshot_keep_s
-            held.has_progressed = True
-            self._stats.snapshot_bytes_sent += len(chunk.data)
-            due_s = len(chunk.data) / self._config.snapshot_bytes_per_s_max
-            await asyncio.sleep(max(worked_s, due_s - (clock() - sending_s)))
-            worked_s = 0.0
+            if chunk.data:
+                held.kept_until_s = last_sent_s + self._config.snapshot_keep_s
+                held.has_progressed = True
+                self._stats.snapshot_bytes_sent += len(chunk.data)
+            await pacer.after_chunk(len(chunk.data), worked_s)
         return False
 
     def _release_later(self, node_id: NodeId) -> None:

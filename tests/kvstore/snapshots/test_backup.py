@@ -305,7 +305,7 @@ def test_a_member_without_a_leader_refuses(server: LocalServer, caller: Caller) 
 
 
 def test_etcds_stream_has_small_blobs_and_ends_with_their_hash(server: LocalServer, caller: Caller) -> None:
-    fill_server(server, 3, b"v" * 100_000)
+    fill_server(server, 3, b"v" * 2 * BLOB_BYTES_MAX)
     stream = caller.channel.unary_stream("/etcdserverpb.Maintenance/Snapshot")(b"", timeout=20)
     *responses, last = map(rpc_pb2.SnapshotResponse.FromString, stream)
     assert all(0 < len(each.blob) <= BLOB_BYTES_MAX and each.remaining_bytes for each in responses)

@@ -9,13 +9,20 @@ from pathlib import Path
 import pytest
 
 from kvstore import ApiError, Store
-from kvstore.mvcc import keys
+from kvstore.mvcc import keys, stubs
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.snapshots import chunks, shared_values, source
-from kvstore.snapshots.backup import SnapshotDamaged, SnapshotHeader, SnapshotReader, snapshot_pieces
+from kvstore.snapshots.backup import (
+    SnapshotDamaged,
+    SnapshotHeader,
+    SnapshotReader,
+    SnapshotUnusable,
+    snapshot_pieces,
+)
 from kvstore.snapshots.etcd.export import export
 from kvstore.snapshots.shared_values import EVENT_LATEST, SHARED_BYTES_MIN
+from kvstore.storage.value_files import ValueFiles
 from tests.kvstore.snapshots.backups import restored
 from tests.kvstore.transfer import committed, data_records, install, pieces, records, taken
 from tests.support.kvstore.helpers import DELETE_ALL, DELETE_ALL_IN_TXN, begin, compact_request, fill, filled
@@ -178,3 +185,23 @@ def test_a_snapshot_has_one_format(store: Store, other: Store, monkeypatch: pyte
     for mixed in (new, new[:1] + old[1:]):
         with pytest.raises(ValueError, match="different formats"):
             committed(other, mixed)
+
+
+async def test_each_value_is_read_once(upgraded: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    found, read = [], ValueFiles.read
+
+    def counted(files: ValueFiles, stub: bytes) -> bytes:
+        found.append(read(files, stub))
+        return found[-1]
+
+    monkeypatch.setattr(ValueFiles, "read", counted)
+    await backup(upgraded)
+    assert len(found) == len(set(found)) > 0
+
+
+@pytest.mark.parametrize("state_format", [2, 5])
+def test_a_backup_cannot_point_into_value_files(tmp_path: Path, state_format: int) -> None:
+    stub = stubs.make_stub(keys.pack_header(2, 2, 1, 0), stubs.POINTER.pack(1, 0, 2**31, 0))
+    header = SnapshotHeader(state_format, 1, 1, 1, 1, 2, -1, 0)
+    with pytest.raises(SnapshotUnusable, match="invalid version of a key"):
+        restored(b"".join(snapshot_pieces(header, [(keys.LATEST + b"k", stub)])), tmp_path / "copy")
