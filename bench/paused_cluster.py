@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 from quorumlog_cli.bench.cpu import MemberDied
 from quorumlog_cli.bench.driver import DriverError
-from tests.support.cluster.cluster import ClusterError, LocalCluster
+from tests.support.cluster.cluster import ClusterError, LocalCluster, Member
 
 START_TIMEOUT_S = 60.0
 
@@ -49,7 +50,8 @@ class PausedCluster:
         except ClusterError as error:
             raise DriverError(f"{self._cluster.kind}: {error}") from None
 
-    def check_members(self) -> None:
-        for member in self._cluster.members:
+    def check_members(self, members: Sequence[Member] = ()) -> None:
+        """Check that these members are running, or by default all."""
+        for member in members or self._cluster.members:
             if not member.is_running:
                 raise MemberDied(f"{self._cluster.kind}: {member.name} ended:\n{member.log_tail()}")

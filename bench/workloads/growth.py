@@ -9,9 +9,11 @@ Exit status: as for `python -m bench.workloads`.
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -64,19 +66,32 @@ def _measure(system: System, keys: int, figures: dict[str, float]) -> None:
     member = cluster.members[follower]
     figures["rss_mib"] = rss_mib(member.pid)
     figures["anonymous_mib"] = rss_mib(member.pid, "RssAnon")
-    system.turns.pause()  # so that no file vanishes
-    figures["disk_mib"] = sum(path.stat().st_blocks for path in member.data_dir.rglob("*")) * 512 / 2**20
-    system.turns.resume()
+    figures["disk_mib"] = disk_mib(member.data_dir)
 
     progress(f"{system.name}: restarting a follower")
     cluster.kill(follower)
     figures["restart_s"] = _seconds_until_serving(cluster, follower)
 
     progress(f"{system.name}: adding a member")
-    figures["catch_up_s"] = _seconds_until_serving(cluster, asyncio.run(_add_member(cluster)))
+    figures["catch_up_s"] = catch_up_s(cluster)
 
     progress(f"{system.name}: compacting")
     figures["compaction_s"] = system.run(Load("compact"))["seconds"]
+
+
+def disk_mib(directory: Path) -> float:
+    """Return the disk space of the files below `directory`, which may be in use."""
+    blocks = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with suppress(FileNotFoundError):
+                blocks += Path(parent, name).stat().st_blocks
+    return blocks * 512 / 2**20
+
+
+def catch_up_s(cluster: LocalCluster) -> float:
+    """Add a member, and return the time from its start until it serves."""
+    return _seconds_until_serving(cluster, asyncio.run(_add_member(cluster)))
 
 
 def _seconds_until_serving(cluster: LocalCluster, index: int) -> float:

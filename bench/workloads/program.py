@@ -1,4 +1,4 @@
-"""What the two programs of this package share: arguments, progress, and the frame of their reports."""
+"""What the programs of this package share: arguments, progress, and the frame of their reports."""
 
 from __future__ import annotations
 

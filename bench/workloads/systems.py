@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import subprocess
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -62,6 +63,29 @@ class System:
             self.turns.pause()
         figures: dict[str, Any] = json.loads(output)
         return figures
+
+    @contextmanager
+    def running(self, load: Load) -> Iterator[Callable[[str], str]]:
+        """Start an interactive scenario. Yield a function that sends it a line, and returns its reply."""
+        os.sync()
+        command, pipe = self._command(load, 0, leader=self.turns.resume()), subprocess.PIPE
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0) as generator:
+
+            def ask(line: str) -> str:
+                assert generator.stdin and generator.stdout and generator.stderr
+                with suppress(BrokenPipeError):  # it has ended, and the reason is reported below
+                    generator.stdin.write(f"{line}\n".encode())
+                if not select.select([generator.stdout], [], [], OVERHEAD_S_MAX)[0]:
+                    raise DriverError(f"{self.name}: the generator was silent for {OVERHEAD_S_MAX:g} s")
+                reply: bytes = generator.stdout.readline()
+                if not reply:
+                    raise DriverError(f"{self.name}: {generator.stderr.read().decode().strip()}")
+                return reply.decode()
+
+            try:
+                yield ask
+            finally:
+                generator.kill()
 
     def _command(self, load: Load, duration_s: float, leader: int) -> list[str]:
         cluster, clients = self.cluster, load.clients

@@ -31,13 +31,16 @@ func connect(endpoints []string, count int, tlsDir string) connections {
 	security := loadTLS(tlsDir)
 	all := make(connections, count)
 	inParallel(count, 25, func(i int) {
-		endpoint := endpoints[i%len(endpoints)]
-		all[i] = must(etcd.New(etcd.Config{Endpoints: []string{endpoint}, TLS: security, Logger: zap.NewNop()}))
+		all[i] = dial(endpoints[i%len(endpoints)], security)
 		ctx, cancel := context.WithTimeout(untimed, time.Minute)
 		defer cancel()
 		must(all[i].Get(ctx, "/absent")) // completes the handshake
 	})
 	return all
+}
+
+func dial(endpoint string, security *tls.Config) *etcd.Client {
+	return must(etcd.New(etcd.Config{Endpoints: []string{endpoint}, TLS: security, Logger: zap.NewNop()}))
 }
 
 func loadTLS(directory string) *tls.Config {

@@ -1,4 +1,4 @@
-// Figures are worthless after any failure, so every failure ends the program.
+// Failures that make the figures worthless, and so end the program.
 
 package main
 

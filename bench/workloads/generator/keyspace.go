@@ -20,13 +20,15 @@ const valueHeaderBytes = 8
 type keyspace struct {
 	prefix     string
 	keys       int
-	valueBytes int
+	valueBytes func(n int) int
 	noise      []byte         // incompressible, and the same in every process
 	revisions  []atomic.Int64 // of the newest acknowledged write of each key
 	writes     atomic.Int64
 }
 
-func newKeyspace(prefix string, keys, valueBytes int) *keyspace {
+func always(size int) func(int) int { return func(int) int { return size } }
+
+func newKeyspace(prefix string, keys int, valueBytes func(int) int) *keyspace {
 	noise := make([]byte, 2<<20)
 	must(rand.NewChaCha8([32]byte{}).Read(noise))
 	return &keyspace{prefix: prefix, keys: keys, valueBytes: valueBytes, noise: noise, revisions: make([]atomic.Int64, keys)}
@@ -40,7 +42,8 @@ func (k *keyspace) anyKey() int { return rand.IntN(k.keys) }
 func (k *keyspace) toEnd() etcd.OpOption { return etcd.WithRange(etcd.GetPrefixRangeEnd(k.prefix)) }
 
 func (k *keyspace) value(n int) string {
-	value, offset := make([]byte, k.valueBytes), rand.IntN(len(k.noise)-k.valueBytes)
+	value := make([]byte, k.valueBytes(n))
+	offset := rand.IntN(len(k.noise) - len(value))
 	binary.BigEndian.PutUint32(value, uint32(n))
 	binary.BigEndian.PutUint32(value[4:], uint32(offset))
 	copy(value[valueHeaderBytes:], k.noise[offset:])
@@ -51,9 +54,10 @@ func (k *keyspace) putOp(n int) etcd.Op { return etcd.OpPut(k.key(n), k.value(n)
 
 // verify checks every byte of a pair, and returns the number of its key.
 func (k *keyspace) verify(pair *mvccpb.KeyValue) int {
-	expect(pair != nil && len(pair.Value) == k.valueBytes, "a value has the size that was written")
+	expect(pair != nil && len(pair.Value) >= valueHeaderBytes, "a value has a header")
 	n, offset := int(binary.BigEndian.Uint32(pair.Value)), int(binary.BigEndian.Uint32(pair.Value[4:]))
 	expect(string(pair.Key) == k.key(n), "a value belongs to its key")
+	expect(len(pair.Value) == k.valueBytes(n), "a value has the size that was written")
 	expect(offset < len(k.noise) && bytes.HasPrefix(k.noise[offset:], pair.Value[valueHeaderBytes:]), "a value is intact")
 	return n
 }
@@ -67,9 +71,13 @@ func (k *keyspace) verifyRange(pairs []*mvccpb.KeyValue, first, count int) {
 
 func (k *keyspace) recordWrite(n int, revision int64) {
 	k.writes.Add(1)
+	raise(&k.revisions[n], revision)
+}
+
+func raise(highest *atomic.Int64, revision int64) {
 	for {
-		known := k.revisions[n].Load()
-		if known >= revision || k.revisions[n].CompareAndSwap(known, revision) {
+		known := highest.Load()
+		if known >= revision || highest.CompareAndSwap(known, revision) {
 			return
 		}
 	}

@@ -1,5 +1,6 @@
 // The load generator of bench/workloads. It measures one scenario on one cluster through etcd's Go client,
 // verifies the replies, and prints the figures as JSON. A failed request or a wrong reply ends it with status 1.
+// The scenario "steady" differs: see steady.go.
 package main
 
 import (
@@ -37,18 +38,23 @@ func main() {
 	)
 	flag.Parse()
 	prepare, isKnown := scenarios[flag.Arg(0)]
-	if !isKnown {
+	isSteady := flag.Arg(0) == "steady"
+	if !isKnown && !isSteady {
 		fail("no such scenario: %q", flag.Arg(0))
 	}
 	debug.SetGCPercent(400) // leaves more CPU time to the servers
 
 	r := &run{
-		keyspace:    newKeyspace(*prefix, *keys, *valueBytes),
+		keyspace:    newKeyspace(*prefix, *keys, always(*valueBytes)),
 		connections: connect(strings.Split(*endpoints, ","), *connections, *tlsDir),
 		duration:    *duration,
 		rewrites:    *rewrites,
 	}
 	r.clients = newClients(r.connections, *clients, parseList(*timeouts, time.ParseDuration))
+	if isSteady {
+		runPhases(r)
+		return
+	}
 	figures := r.measure(prepare(r), parseList(*pids, strconv.Atoi))
 	check(json.NewEncoder(os.Stdout).Encode(figures))
 }

@@ -1,0 +1,134 @@
+"""Run a steady load like Kubernetes' against three members of quorumlog, then against three of etcd.
+
+Each cluster is filled with values of 1 to 100 KB: 140 keys make a megabyte. Then come phases of requests at
+fixed rates, with watchers, leases and compactions. docs/benchmarks.md describes the method.
+
+Exit status: as for `python -m bench.workloads`, except that failed requests are only counted.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import sys
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from bench.contenders import rss_mib
+from bench.workloads import OURS, PEER, program, samples, steady_summary
+from bench.workloads.catalog import Clients, Keys, Load
+from bench.workloads.growth import catch_up_s, disk_mib
+from bench.workloads.program import Report, progress
+from bench.workloads.systems import System, fresh_system
+from quorumlog_cli.bench.cpu import cpu_s
+
+SCHEMA = "quorumlog-bench-steady/1"
+PHASES = "0:5,100:10,1000:20,1000+backup:15,1000+relist:10,3000:10,0:5,1000+join:20"
+SAMPLING_INTERVAL_S = 2.0
+
+
+class Phase(NamedTuple):
+    name: str
+    rate: int = 0
+    seconds: int = 0
+    activity: str = ""
+
+
+def parse_phases(text: str) -> list[Phase]:
+    """Parse the argument of --phases. A phase of over a minute becomes one phase for each minute."""
+    phases = []
+    for word in text.split(","):
+        match = re.fullmatch(r"(\d+)(?:\+(backup|relist|join))?:([1-9]\d*)", word)
+        if not match:
+            raise argparse.ArgumentTypeError(f"{word!r} is not RATE[+backup|+relist|+join]:SECONDS")
+        rate, activity, seconds = int(match[1]), match[2] or "", int(match[3])
+        for begin_s in range(0, seconds, 60):
+            parts = f"{rate:,}/s", activity, f"minute {begin_s // 60 + 1}" if seconds > 60 else ""
+            phases.append(Phase(", ".join(filter(None, parts)), rate, min(60, seconds - begin_s), activity))
+    if any(phase.activity == "join" for phase in phases[:-1]):
+        raise argparse.ArgumentTypeError("a phase with +join must come last, and take at most 60 seconds")
+    return phases
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = program.new_parser("bench.workloads.steady", __doc__, keys=140_000)
+    parser.add_argument(
+        "--phases",
+        type=parse_phases,
+        default=PHASES,
+        metavar="RATE[+ACTIVITY]:SECONDS,...",
+        help=f"a long phase is reported minute by minute (default {PHASES})",
+    )
+    parser.add_argument("--system", choices=(OURS, PEER), help="measure only this one")
+    arguments = parser.parse_args(argv)
+    phases = [Phase("fill", activity="fill"), *arguments.phases]
+    points = [{**phase._asdict(), "figures": {}} for phase in phases]
+    systems = [arguments.system] if arguments.system else [OURS, PEER]
+    settings = {"keys": arguments.keys, "systems": systems}
+    report: Report = {"schema": SCHEMA, "settings": settings, "phases": points}
+
+    def measure_all(generator: Path) -> None:
+        for kind in systems:
+            with fresh_system(kind, generator, arguments.directory) as system:
+                _measure(system, arguments.keys, points)
+
+    program.run(arguments, report, measure_all)
+    steady_summary.evaluate(report)
+    return program.publish(arguments, report, steady_summary.as_text(report))
+
+
+def _measure(system: System, keys: int, phases: list[dict[str, Any]]) -> None:
+    """Add the system's figures to each phase."""
+    load = Load("steady", Keys(count=keys), Clients(timeouts=f"{samples.TIMEOUT_US}us"))
+    measured: dict[Path, dict[str, Any]] = {}
+    try:
+        with system.running(load) as ask:
+            for number, phase in enumerate(phases):
+                progress(f"{system.name}: {phase['name']}")
+                path = system.cluster.directory / f"samples-{number}.csv"
+                figures = _run_phase(system, ask, phase | {"samples": str(path)})
+                measured[path] = phase["figures"][system.name] = figures
+    finally:  # not between the phases, where it would give the cluster a rest
+        for path, figures in measured.items():
+            with path.open(encoding="utf-8", newline="") as lines:
+                figures |= samples.summarize(lines, figures["seconds"])
+
+
+def _run_phase(system: System, ask: Callable[[str], str], phase: dict[str, Any]) -> dict[str, Any]:
+    """Return what the generator reports of a phase, and the resources that the members have used."""
+    members, directory = list(system.cluster.members), system.cluster.directory
+    cpu_before_s, written_before_mib = sum(cpu_s(one.pid) for one in members), _written_mib(directory)
+    memory_mib = space_mib = 0.0
+    pool = ThreadPoolExecutor()
+    reply = pool.submit(ask, json.dumps(phase))
+    joining = pool.submit(catch_up_s, system.cluster) if phase["activity"] == "join" else None
+    pool.shutdown(wait=False)
+    is_over = False
+    while not is_over:
+        is_over = bool(wait([reply], SAMPLING_INTERVAL_S).done)
+        system.turns.check_members(members)
+        memory_mib = max(memory_mib, *(rss_mib(one.pid, "RssAnon") for one in members))
+        space_mib = max(space_mib, *(disk_mib(one.data_dir) for one in members))
+    figures: dict[str, Any] = json.loads(reply.result())
+    return figures | {
+        "server_cores": (sum(cpu_s(one.pid) for one in members) - cpu_before_s) / figures["seconds"],
+        "written_mib": (_written_mib(directory) - written_before_mib) or None,
+        "anonymous_mib": memory_mib,
+        "disk_mib": space_mib,
+        "catch_up_s": joining.result() if joining else None,
+    }
+
+
+def _written_mib(directory: Path) -> float:
+    """Return how much has been written to the block device of `directory`; 0 if it is on none."""
+    device = directory.stat().st_dev
+    counters = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+    return int(counters.read_text(encoding="ascii").split()[6]) * 512 / 2**20 if counters.exists() else 0.0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
