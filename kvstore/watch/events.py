@@ -33,6 +33,11 @@ class Event:
         self._record = event
         self._plain = b""
 
+    @property
+    def has_previous(self) -> bool:
+        """Whether the version that it has replaced is at hand."""
+        return self._previous is not None
+
     def encoded(self, before: Before | None) -> bytes:
         """Return this event as a serialized `WatchResponse`. With `before`, it includes the key's previous
         version, if there was one."""

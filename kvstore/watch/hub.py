@@ -34,7 +34,7 @@ import logging
 import traceback
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import cycle, islice
 from typing import Final, NamedTuple
 
 from kvstore.errors import SERVER_STOPPED, ApiError
@@ -68,9 +68,16 @@ REVISION_BYTES_MAX: Final = 64 * MIB
 YIELD_COST: Final = 2000
 """How much work is done before yielding to the event loop. The other costs have the same unit, which is about
 a microsecond."""
+BUSY_FACTOR_MAX: Final = 4
+"""On a busy loop, the hub works for as long as it had to wait, up to this many times `YIELD_COST`. With a
+fixed amount, its share of the time would shrink as the rate of changes grows."""
 REPLY_COST: Final = 4
 """The cost of queueing a reply. The replies of one iteration share the writes to their connections."""
 EVENT_COST: Final = 10
+BYTES_PER_COST: Final = 1024
+"""How many bytes of an event are encoded for one unit."""
+LOOKUP_COST: Final = 30
+"""The cost of reading a previous version from history."""
 WATCH_COST: Final = 1
 """The cost of examining one watch or one change."""
 
@@ -85,22 +92,26 @@ again."""
 class _Budget:
     """A work budget: yields to the event loop regularly, however many watches or events there are."""
 
-    __slots__ = ("_spent",)
+    __slots__ = ("_left",)
 
     def __init__(self) -> None:
-        self._spent = 0
+        self._left: float = YIELD_COST
 
     def exhausts(self, cost: int) -> bool:
-        """Count work, and return whether it is time to yield."""
-        self._spent += cost
-        if self._spent < YIELD_COST:
-            return False
-        self._spent = 0
-        return True
+        """Count work, and return whether it is time to `pause`."""
+        self._left -= cost
+        return self._left <= 0
+
+    async def pause(self) -> None:
+        """Yield to the event loop, and renew the budget."""
+        now_s = asyncio.get_running_loop().time
+        began_s = now_s()
+        await asyncio.sleep(0)
+        self._left = min(max(YIELD_COST, (now_s() - began_s) * 1e6), BUSY_FACTOR_MAX * YIELD_COST)
 
     async def spend(self, cost: int) -> None:
         if self.exhausts(cost):
-            await asyncio.sleep(0)
+            await self.pause()
 
 
 class _Batch(NamedTuple):
@@ -155,7 +166,7 @@ class WatchHub:
             self._skip_queue()
             self.position = self._dispatched
             self._end_following = self._store.feed.follow_groups(self._receive)
-        stream = WatchStream(self.waiting, self._unpark)
+        stream = WatchStream(self.waiting, self._unpark, self._part_bytes_max)
         self.streams[stream] = None
         return stream
 
@@ -256,15 +267,16 @@ class WatchHub:
 
     async def _dispatch(self) -> None:
         """Dispatch the queued groups to the synced watches."""
+        budget = _Budget()
         try:
             while self._queue or self._has_gap:
                 if self._has_gap:
-                    await self._skip_gap()
+                    await self._skip_gap(budget)
                 else:
                     group = self._queue.popleft()
                     self._queued_bytes -= _size_bytes(group)
                     self._dispatched = group.revision
-                    await self._dispatch_group(group)
+                    await self._dispatch_group(group, budget)
                 self.position = self._dispatched
                 self.answer_progress_requests()
         except Exception as error:
@@ -275,8 +287,7 @@ class WatchHub:
             self._dispatch_task = None
             self._maybe_unfollow()
 
-    async def _dispatch_group(self, group: AppliedGroup) -> None:
-        budget = _Budget()
+    async def _dispatch_group(self, group: AppliedGroup, budget: _Budget) -> None:
         if group.range_tombstones:
             for watcher in tuple(self._synced.all):
                 if watcher in self._synced and overlapping(group.range_tombstones, *watcher.span.latest()):
@@ -286,9 +297,8 @@ class WatchHub:
             found = await self._match_events(self._synced, group.events(), group.previous, budget)
             await self._send_all(self._synced, found, 0, group.revision, budget)
 
-    async def _skip_gap(self) -> None:
+    async def _skip_gap(self, budget: _Budget) -> None:
         """Send the synced watches to history for the missing and the queued changes."""
-        budget = _Budget()
         self._skip_queue()
         for watcher in tuple(self._synced.all):
             if watcher in self._synced:
@@ -328,8 +338,12 @@ class WatchHub:
             self._classify(watcher)
 
     async def _sync_watchers(self) -> None:
-        """Send history to the unsynced watches, a batch at a time, until all are synced or parked."""
-        budget = _Budget()
+        """Send history to the unsynced watches, a batch at a time, until all are synced or parked.
+
+        Every other batch is for the watch that is furthest behind, so that it reaches the others, and they
+        share their reads from then on. The rest go round, so that no watch has to wait for that.
+        """
+        budget, is_for_oldest = _Budget(), cycle((True, False))
         try:
             while self._newly_unsynced or self._unsynced.all:
                 late, self._newly_unsynced = self._newly_unsynced, {}
@@ -343,7 +357,9 @@ class WatchHub:
                 if compacted:
                     await self._cancel_all(compacted, begin, "", budget)
                 elif self._unsynced.all:
-                    await self._sync_batch(next(iter(self._unsynced.all)).next_revision - 1, budget)
+                    needed = (watcher.next_revision for watcher in self._unsynced.all)
+                    first = min(needed) if next(is_for_oldest) else next(needed)
+                    await self._sync_batch(first - 1, budget)
                 self.answer_progress_requests()
         except Exception as error:
             self._fail(error)
@@ -421,7 +437,7 @@ class WatchHub:
                 for matched in matches:
                     found.setdefault(matched, []).append(event)
             if budget.exhausts(WATCH_COST):
-                await asyncio.sleep(0)
+                await budget.pause()
         return found
 
     async def _send_all(
@@ -447,7 +463,7 @@ class WatchHub:
                 if batch is not None and watcher in index.all:
                     self._send(index, watcher, batch, through)
                 if budget.exhausts(WATCH_COST if batch is None else REPLY_COST):
-                    await asyncio.sleep(0)
+                    await budget.pause()
 
     async def _encode_batch(
         self, watcher: Watcher, events: Sequence[Event], budget: _Budget
@@ -458,7 +474,10 @@ class WatchHub:
             (event,) = events
             if not watcher.wants(event):
                 return None
-            return _Batch((Part(event.revision, event.encoded(before), 1, False),), event.revision, 0)
+            encoded = event.encoded(before)
+            if budget.exhausts(_encoding_cost(watcher, event, encoded)):
+                await budget.pause()
+            return _Batch((Part(event.revision, encoded, 1, False),), event.revision, 0)
         splitter = ReplySplitter(self._part_bytes_max, allows_fragments=watcher.allows_fragments)
         begin = 0
         for event in events:
@@ -470,8 +489,10 @@ class WatchHub:
                 return _Batch(splitter.finish(), begin, event.revision)
             if splitter.size_bytes > REVISION_BYTES_MAX:
                 return _Batch((), begin, event.revision + 1)
-            splitter.add(event.revision, event.encoded(before))
-            await budget.spend(EVENT_COST)
+            encoded = event.encoded(before)
+            splitter.add(event.revision, encoded)
+            if budget.exhausts(_encoding_cost(watcher, event, encoded)):
+                await budget.pause()
         return _Batch(splitter.finish(), begin, 0) if begin else None
 
     def _send(self, index: WatcherIndex, watcher: Watcher, batch: _Batch, through: int) -> None:
@@ -496,6 +517,11 @@ class WatchHub:
             logger.error("watches: unexpected %s\n%s", type(error).__name__, frames)
         for stream in self.streams:
             stream.fail(SERVER_STOPPED.error())
+
+
+def _encoding_cost(watcher: Watcher, event: Event, encoded: bytes) -> int:
+    needs_lookup = watcher.wants_previous and not event.has_previous
+    return EVENT_COST + len(encoded) // BYTES_PER_COST + LOOKUP_COST * needs_lookup
 
 
 def _size_bytes(group: AppliedGroup) -> int:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Final
 
 from kvstore.pb.rpc_pb2 import WatchResponse
 from kvstore.watch.events import Part
@@ -17,6 +18,14 @@ MIB: Final = KIB * KIB
 WAITING_BYTES_MAX: Final = 256 * KIB
 """The limit for the send buffer of one stream. Events that do not fit are read from history later."""
 
+BURST_FACTOR: Final = 32
+"""A send buffer may grow to this many times its limit while all of them together are under half of theirs. A
+busy member applies more than the limit in one iteration of the loop, and history costs far more time."""
+
+MERGE_FROM_BYTES: Final = 32 * KIB
+"""From this size of a send buffer on, new events join the queued reply of their watch. After every 64 KiB of
+replies gRPC waits for the event loop, so a busy member can send a backlog only in large replies."""
+
 ALL_WAITING_BYTES_MAX: Final = 64 * MIB
 """The limit for the send buffers of all streams of this member. Beyond it, each may buffer one reply."""
 
@@ -26,10 +35,11 @@ REPLY_BYTES: Final = 128
 _FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 
-class Reply(NamedTuple):
+@dataclass(slots=True)
+class Reply:
     revision: int
     """For the header."""
-    parts: Sequence[bytes]
+    parts: list[bytes]
     """Serialized parts of the message, without its header."""
     size_bytes: int
 
@@ -46,8 +56,11 @@ class Waiting:
 class WatchStream:
     """The state of one Watch RPC. `WatchHub.open` creates it, and `WatchHub.close` ends it."""
 
-    def __init__(self, waiting: Waiting, when_room: Callable[[WatchStream], None]) -> None:
-        """`when_room` is called when there is room for replies again."""
+    def __init__(
+        self, waiting: Waiting, when_room: Callable[[WatchStream], None], merged_bytes_max: int
+    ) -> None:
+        """`when_room` is called when there is room for replies again. `merged_bytes_max` limits the size of
+        a reply that further events join."""
         self.watchers: dict[int, Watcher] = {}
         """By id."""
         self.parked: dict[Watcher, None] = {}
@@ -55,6 +68,9 @@ class WatchStream:
         self._all_waiting = waiting
         self._when_room = when_room
         self._replies: deque[Reply] = deque()
+        self._mergeable: dict[bytes, Reply] = {}
+        """By `Watcher.head`, the last queued reply of a watch, if further events may join it."""
+        self._merged_bytes_max = merged_bytes_max
         self._waiting_bytes = 0
         self._has_reply = asyncio.Event()
         self._has_room = asyncio.Event()
@@ -75,20 +91,42 @@ class WatchStream:
         """Whether the send buffer has room for another reply."""
         if not self._replies:
             return True
-        return (
-            self._waiting_bytes < WAITING_BYTES_MAX and self._all_waiting.size_bytes < ALL_WAITING_BYTES_MAX
-        )
+        all_bytes = self._all_waiting.size_bytes
+        if 2 * all_bytes < ALL_WAITING_BYTES_MAX:
+            return self._waiting_bytes < BURST_FACTOR * WAITING_BYTES_MAX
+        return self._waiting_bytes < WAITING_BYTES_MAX and all_bytes < ALL_WAITING_BYTES_MAX
 
     def send(self, revision: int, message: WatchResponse) -> None:
         """Send a reply without events."""
-        self._add(Reply(revision, (message.SerializeToString(),), REPLY_BYTES))
+        self._mergeable.clear()  # events must not overtake it: a client resumes from a progress notification
+        self._add(Reply(revision, [message.SerializeToString()], REPLY_BYTES))
 
     def send_events(self, watcher: Watcher, parts: Iterable[Part]) -> None:
         """Send events to one watch."""
         watcher.had_events = True
         for part in parts:
+            if self._mergeable and self._merge(watcher, part):
+                continue
             head = watcher.head + _FRAGMENT if part.is_fragment else watcher.head
-            self._add(Reply(part.revision, (head, part.events), REPLY_BYTES + len(part.events)))
+            reply = Reply(part.revision, [head, part.events], REPLY_BYTES + len(part.events))
+            self._add(reply)
+            if self._waiting_bytes >= MERGE_FROM_BYTES and not (part.is_fragment or self._is_over):
+                self._mergeable[head] = reply
+
+    def _merge(self, watcher: Watcher, part: Part) -> bool:
+        """Add events to the last queued reply of their watch, and return whether that was possible."""
+        reply, size_bytes = self._mergeable.get(watcher.head), REPLY_BYTES + len(part.events)
+        if reply is None:
+            return False
+        if part.is_fragment or reply.size_bytes + size_bytes > self._merged_bytes_max:
+            del self._mergeable[watcher.head]
+            return False
+        reply.revision = part.revision
+        reply.parts.append(part.events)
+        reply.size_bytes += size_bytes
+        self._waiting_bytes += size_bytes
+        self._all_waiting.size_bytes += size_bytes
+        return True
 
     def _add(self, reply: Reply) -> None:
         if self._is_over:
@@ -106,6 +144,7 @@ class WatchStream:
         events may be missing before them."""
         self._failure = self._failure or error
         self._is_over = True
+        self._mergeable.clear()
         self._has_reply.set()
 
     async def wait_for_reply(self) -> None:
@@ -121,6 +160,8 @@ class WatchStream:
         if not self._replies:
             return None
         reply = self._replies.popleft()
+        if self._mergeable and self._mergeable.get(reply.parts[0]) is reply:
+            del self._mergeable[reply.parts[0]]
         self._forget(reply.size_bytes)
         if self._waiting_bytes <= WAITING_BYTES_MAX // 2:
             self._has_room.set()
@@ -136,6 +177,7 @@ class WatchStream:
         """Discard the buffered replies, and accept no further ones."""
         self._is_over = True
         self._replies.clear()
+        self._mergeable.clear()
         self._forget(self._waiting_bytes)
 
     def _forget(self, size_bytes: int) -> None:

@@ -175,6 +175,8 @@ async def run(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     random_ = random.Random(seed)
     # Small limits, so that watches fall behind and large deletes are deferred all the time.
     monkeypatch.setattr(stream_module, "WAITING_BYTES_MAX", random_.choice((300, 3000)))
+    monkeypatch.setattr(stream_module, "BURST_FACTOR", 2)
+    monkeypatch.setattr(stream_module, "MERGE_FROM_BYTES", 200)
     monkeypatch.setattr(hub_module, "QUEUED_BYTES_MAX", random_.choice((2000, 100_000)))
     monkeypatch.setattr(hub_module, "YIELD_COST", 1)
     monkeypatch.setattr(hub_module, "BATCH_BYTES", random_.choice((100, 100_000)))
@@ -404,6 +406,7 @@ async def test_previous_versions_count_towards_the_batch_size(
     for name in ("BATCH_BYTES", "REVISION_BYTES_MAX"):
         monkeypatch.setattr(hub_module, name, 2000)
     monkeypatch.setattr(stream_module, "WAITING_BYTES_MAX", 2000)
+    monkeypatch.setattr(stream_module, "BURST_FACTOR", 1)
     fill(store, *(PutRequest(key=b"a%02d" % i, value=bytes(1000)) for i in range(20)))
     hub = WatchHub(store, 400, lambda: True)
     stream = hub.open()
