@@ -9,12 +9,14 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/etcdserverpb"
 	"go.etcd.io/etcd/api/mvccpb"
 	etcd "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 )
 
 const (
@@ -133,11 +135,42 @@ func (r *resource) remove(ctx context.Context, q request) error {
 	return err
 }
 
-// A session is a lease with its own keep-alive stream, which is nil until it is needed.
+// A session is a lease with its own keep-alive stream. As in etcd's client, renewals do not wait for earlier ones.
 type session struct {
-	lease  etcd.LeaseID
-	stream pb.Lease_LeaseKeepAliveClient
-	cancel func()
+	mutex    sync.Mutex
+	lease    etcd.LeaseID
+	stream   pb.Lease_LeaseKeepAliveClient // nil until it is needed, and after it has failed
+	outcomes []chan error                  // of the renewals in flight
+}
+
+func (s *session) renew(connection *etcd.Client) <-chan error {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	if s.stream == nil {
+		s.stream = must(pb.NewLeaseClient(connection.ActiveConnection()).LeaseKeepAlive(untimed, grpc.WaitForReady(true)))
+		go s.receive(s.stream)
+	}
+	outcome := make(chan error, 1)
+	s.outcomes = append(s.outcomes, outcome)
+	_ = s.stream.Send(&pb.LeaseKeepAliveRequest{ID: int64(s.lease)}) // only Recv knows why a stream has ended
+	return outcome
+}
+
+func (s *session) receive(stream pb.Lease_LeaseKeepAliveClient) {
+	reply, err := stream.Recv()
+	for ; err == nil; reply, err = stream.Recv() {
+		s.mutex.Lock()
+		expect(len(s.outcomes) > 0 && reply.TTL == ttlSeconds, "a renewal restores the TTL")
+		s.outcomes[0] <- nil
+		s.outcomes = s.outcomes[1:]
+		s.mutex.Unlock()
+	}
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	for _, outcome := range s.outcomes {
+		outcome <- err
+	}
+	s.stream, s.outcomes = nil, nil
 }
 
 type kubernetes struct {
@@ -148,7 +181,7 @@ type kubernetes struct {
 	lastEvent           int
 	eventLease          atomic.Int64
 	nextCompaction      atomic.Int64
-	idleSessions        []chan *session // by member
+	sessions            [][]session // by member
 }
 
 func newKubernetes(r *run) *kubernetes {
@@ -185,7 +218,7 @@ func (k *kubernetes) draw(random *rand.Rand) (kind string, n int, send func(cont
 	case percent < 94:
 		return "write", max(0, k.lastEvent-random.IntN(100)), k.events.remove
 	case percent < 99:
-		return "renew", 0, k.renew
+		return "renew", random.IntN(leasesPerMember), k.renew
 	default:
 		return "list", pod, k.pods.list
 	}
@@ -194,12 +227,13 @@ func (k *kubernetes) draw(random *rand.Rand) (kind string, n int, send func(cont
 // start creates the leases and the watches.
 func (k *kubernetes) start(random *rand.Rand) {
 	for member, connection := range k.connections {
-		idle := make(chan *session, leasesPerMember)
-		inParallel(leasesPerMember, leasesPerMember, func(int) {
+		sessions := make([]session, leasesPerMember)
+		inParallel(leasesPerMember, leasesPerMember, func(i int) {
 			lease := retried(func() (*etcd.LeaseGrantResponse, error) { return connection.Grant(untimed, ttlSeconds) })
-			idle <- &session{lease: lease.ID}
+			sessions[i].lease = lease.ID
+			retried(func() (any, error) { return nil, <-sessions[i].renew(connection) })
 		})
-		k.idleSessions = append(k.idleSessions, idle)
+		k.sessions = append(k.sessions, sessions)
 		for _, objects := range []*resource{k.pods, k.nodes, k.events} {
 			objects.watched = append(objects.watched, k.watch(member, objects, objects.prefix, etcd.WithPrevKV()))
 		}
@@ -239,25 +273,13 @@ func (k *kubernetes) replaceEventLease(ctx context.Context, q request) error {
 	return err
 }
 
-func (k *kubernetes) renew(ctx context.Context, q request) (err error) {
-	s := <-k.idleSessions[q.member]
-	defer func() { k.idleSessions[q.member] <- s }()
-	if s.stream == nil {
-		var lifetime context.Context
-		lifetime, s.cancel = context.WithCancel(untimed)
-		if s.stream, err = pb.NewLeaseClient(q.ActiveConnection()).LeaseKeepAlive(lifetime); err != nil {
-			return err
-		}
+func (k *kubernetes) renew(ctx context.Context, q request) error {
+	select {
+	case err := <-k.sessions[q.member][q.n].renew(q.Client):
+		return err
+	case <-ctx.Done():
+		return ctx.Err()
 	}
-	keepOpen := context.AfterFunc(ctx, s.cancel)
-	sendErr := s.stream.Send(&pb.LeaseKeepAliveRequest{ID: int64(s.lease)})
-	reply, err := s.stream.Recv()
-	if !keepOpen() || sendErr != nil || err != nil {
-		s.cancel()
-		s.stream = nil
-	}
-	expect(err != nil || reply.TTL == ttlSeconds, "a renewal restores the TTL")
-	return err
 }
 
 // compact keeps the history since its previous call.
