@@ -41,6 +41,8 @@ much: one read barrier releases up to a thousand scans, which would delay heartb
 
 BACKGROUND_SHARE = 0.05
 """Share of the loop's time for work that nobody waits for."""
+BACKGROUND_QUANTUM_SECONDS_MAX = 0.005
+"""A busy loop wakes such work late. Its quanta then grow up to this, so that it keeps its share."""
 
 
 class _ReadScheduler:
@@ -107,12 +109,16 @@ def run_at_once(work: Sliced[T]) -> T:
 
 async def run_in_background(work: Sliced[T], share: float = BACKGROUND_SHARE) -> T:
     """Run `work` in a small share of the loop's time."""
+    quantum_s = QUANTUM_SECONDS
     try:
         while True:
             began = perf_counter()
-            while (spent_s := perf_counter() - began) < QUANTUM_SECONDS:
+            while (spent_s := perf_counter() - began) < quantum_s:
                 next(work)
-            await asyncio.sleep(spent_s / share)
+            pause_s = spent_s / share
+            await asyncio.sleep(pause_s)
+            late_s = perf_counter() - began - spent_s - pause_s
+            quantum_s = min(max(late_s * share, QUANTUM_SECONDS), BACKGROUND_QUANTUM_SECONDS_MAX)
     except StopIteration as stop:
         result: T = stop.value
         return result

@@ -109,3 +109,25 @@ async def test_an_abandoned_read_costs_the_others_nothing(clock: Clock) -> None:
         read.cancel()
     results = await asyncio.gather(*reads, return_exceptions=True)
     assert results[1::2] == [20] * (READS // 2)
+
+
+@pytest.mark.parametrize(("late_s", "steps"), [(0, 2), (0.015, 4), (1, 6)])
+async def test_background_work_keeps_its_share_of_a_busy_loop(monkeypatch, late_s, steps):
+    now_s, quanta = 0.0, [0]
+
+    def work():
+        nonlocal now_s
+        while len(quanta) < 4:
+            now_s += 0.0009
+            quanta[-1] += 1
+            yield
+
+    async def sleep(seconds):
+        nonlocal now_s
+        now_s += seconds + late_s
+        quanta.append(0)
+
+    monkeypatch.setattr(slices, "perf_counter", lambda: now_s)
+    monkeypatch.setattr(slices.asyncio, "sleep", sleep)
+    await slices.run_in_background(work(), 0.2)
+    assert quanta == [2, steps, steps, 0]
