@@ -21,7 +21,6 @@ from zlib import crc32
 
 from kvstore.mvcc.stubs import POINTER, POINTER_BYTES
 from kvstore.storage import plyvel
-from kvstore.storage.errors import reason_of
 from raft import sync_file, sync_path
 
 SUFFIX: Final = ".values"
@@ -87,7 +86,7 @@ class ValueFiles:
         except FileNotFoundError as error:
             raise self.damaged(number, "is missing") from error
         except OSError as error:
-            raise plyvel.IOError(f"{self._path(number)}: {error.strerror}") from error
+            raise plyvel.IOError(f"IO error: {self._path(number)}: {error.strerror}") from error
         if len(stored) != length or crc32(stored) != checksum:
             raise self.damaged(number, f"has a checksum mismatch at offset {offset}")
         return stored
@@ -170,7 +169,7 @@ class ValueFiles:
             raise plyvel.IOError(self._failure)
 
     def _fail(self, what: str, cause: OSError) -> Exception:
-        self._failure = f"a value file could not be {what}: {reason_of(cause)}"
+        self._failure = f"IO error: a value file could not be {what}: {cause.strerror}"
         error: Exception = plyvel.IOError(self._failure)
         return error
 

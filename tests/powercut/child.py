@@ -20,18 +20,19 @@ import json
 import os
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from kvstore.slices import run_sliced
 from kvstore.snapshots import sink as state_sink
 from kvstore.snapshots import source
 from kvstore.storage import collector, deletion_backlog, engine, leveldb, sweeper, value_files
-from kvstore.store import open_or_rebuild
-from raft import SnapshotSink, sync_file
+from kvstore.store import Store, open_or_rebuild
+from raft import SnapshotSink
 from tests.powercut import planted_bugs
 from tests.powercut.replay import MARKS_FD
 from tests.powercut.runs import Run
 from tests.powercut.workload import Workload
+from tests.support.kvstore.helpers import until
 
 MEMTABLE_BYTES = 64 * 1024
 """The smallest size that LevelDB accepts."""
@@ -49,9 +50,9 @@ def mark(text: str) -> None:
     os.write(MARKS_FD, text.encode() + b"\n")
 
 
-def slow_sync(descriptor: int, *, data_only: bool) -> None:
+def slow_sync(files: value_files.ValueFiles, sync: Callable[..., None] = value_files.ValueFiles.sync) -> None:
     """Sync like a real disk: commands arrive meanwhile, and are not covered."""
-    sync_file(descriptor, data_only=data_only)
+    sync(files)
     time.sleep(3 * SWEEPING_S)
 
 
@@ -60,13 +61,20 @@ def shrink(run: Run) -> None:
     if run.has_small_memtable:
         leveldb.MEMTABLE_BYTES_MAX = state_sink.MEMTABLE_BYTES_MAX = MEMTABLE_BYTES
     else:
-        value_files.sync_file = slow_sync
+        value_files.ValueFiles.sync = slow_sync
     deletion_backlog.BACKLOG_RECORDS_MAX = deletion_backlog.HISTORY_BACKLOG_RECORDS_MAX = 300
     setattr(source, "SNAPSHOT_CHUNK_BYTES", 16 * 1024)  # noqa: B010 (it is another module's constant)
     sweeper.RECLAIM_BYTES_MIN = 32 * 1024
     value_files.FILE_BYTES = 24 * 1024
     collector.GARBAGE_BYTES_MIN = 0
     engine.PAUSE_S_MAX = SWEEPING_S
+
+
+async def until_idle(store: Store) -> None:
+    """Let sweeper and collector finish. A run is too short for them to remove a value file otherwise."""
+    await until(lambda: store._next_work() is None and not store._sweeper._collector.is_due())
+    if store._sweeper._collecting is not None:
+        await store._sweeper._collecting
 
 
 class Child:
@@ -80,7 +88,8 @@ class Child:
 
     async def live(self) -> None:
         run = self._run
-        self._store.start()
+        if run.requests_flushes:
+            self._store.start()
         if run.receive_at:
             await self._apply(run.receive_from)
             await self._receive()
@@ -102,8 +111,12 @@ class Child:
             end = group[-1].index
             mark(f"begun {end}")
             await run_sliced(self._store.apply_sliced(group, end))
-            if end in self._workload.flush_after:
+            if not self._run.has_small_memtable:
+                self._store.finish_write()  # as a read would, so that values arrive during each flush
+            if self._run.requests_flushes and end in self._workload.flush_after:
                 await self._flushed()
+                if not self._run.has_small_memtable:
+                    await until_idle(self._store)
                 self._store.finish_write()
                 self._flushing = asyncio.get_running_loop().run_in_executor(None, self._flush)
             await asyncio.sleep(SWEEPING_S)

@@ -123,7 +123,7 @@ DISK: dict[str, Callable[[str, Inode], bool]] = {
 ALL = (*CHILD, *JUDGE, *DISK)
 
 SCENARIOS = {
-    "full-memtable-overlooked": "starts",
+    "full-memtable-overlooked": "automatic",
     "values-after-last-sync": "flushes",
     "removal-without-flush": "flushes",
 }

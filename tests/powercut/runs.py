@@ -25,6 +25,8 @@ class Run(NamedTuple):
     """The directory of that state."""
     has_small_memtable: bool = True
     """Whether LevelDB often flushes on its own. Value files are then synced before most writes."""
+    requests_flushes: bool = True
+    """False leaves out the background work too, since that flushes."""
 
 
 def starts_and_stops(workload: Workload, other: str) -> Sequence[Run]:
@@ -36,6 +38,11 @@ def starts_and_stops(workload: Workload, other: str) -> Sequence[Run]:
 def requested_flushes(workload: Workload, other: str) -> Sequence[Run]:
     """The same with a memtable of the real size, so that values stay unsynced until a flush."""
     return [run._replace(has_small_memtable=False) for run in starts_and_stops(workload, other)]
+
+
+def automatic_flushes(workload: Workload, other: str) -> Sequence[Run]:
+    """One start, in which only LevelDB decides when a table is written."""
+    return [Run(workload.end, "die", requests_flushes=False)]
 
 
 def switches(workload: Workload, other: str) -> Sequence[Run]:
@@ -61,7 +68,8 @@ def one_start(workload: Workload, other: str) -> Sequence[Run]:
 SCENARIOS = {
     "starts": starts_and_stops,
     "flushes": requested_flushes,
+    "automatic": automatic_flushes,
     "switches": switches,
     "start": one_start,
 }
-LONG = ("starts", "flushes", "switches")
+LONG = ("starts", "flushes", "automatic", "switches")

@@ -33,8 +33,8 @@ from tests.support.cluster.lagging_member import (
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
-FILL_TXNS = 120
-"""2 MB of keys and values, which are about 40 pieces of a snapshot."""
+FILL_TXNS = 240
+"""4 MB of keys and values, which are about 40 pieces of a snapshot."""
 BYTES_PER_S = 2_500_000
 """A transfer then lasts two seconds, or five when four clusters load the machine."""
 SLOW_BYTES_PER_S = 1_000_000
