@@ -15,6 +15,7 @@ import weakref
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -362,6 +363,7 @@ def test_two_servers_cannot_share_a_port(server: LocalServer) -> None:
 def test_publishing_goes_on_until_it_is_done(server: LocalServer, client: Client) -> None:
     async def publish() -> int:
         server.replica.failure = raft.OutcomeUnknown()
+        server.replica.read_barrier = AsyncMock()  # only the proposal fails
         context = server.context
         task = server._loop.create_task(publish_member(context, "one", ["http://127.0.0.1:5"]))
         await server.replica.proposed.wait()
