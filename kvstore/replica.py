@@ -246,15 +246,22 @@ def ack_wait_s(replica: Replica) -> float:
 
 
 async def propose_own(
-    replica: Replica, kind: CommandKind, request: Message, *, timeout_s: float, patience_s: float = 0.0
+    replica: Replica,
+    kind: CommandKind,
+    request: Message,
+    *,
+    timeout_s: float,
+    patience_s: float = 0.0,
+    is_urgent: bool = False,
 ) -> object:
     """Propose an internal command, as `Replica.propose` does. It succeeds once it is applied, whatever the
     ack policy. That delays it only with `before_apply`, where no command may overtake a hidden write.
-    `patience_s`: how long the leader may hold it back, to share a round with those of other members."""
+    `patience_s`: how long the leader may hold it back, to share a round with those of other members.
+    `is_urgent`: whether it overtakes the writes that are queued at this member."""
     command = encode_command(kind, request.SerializeToString(deterministic=True))
     if hasattr(replica, "propose_nowait"):
         return await replica.propose_nowait(
-            command, timeout_s=timeout_s, patience_s=patience_s, waits_for_acks=False
+            command, timeout_s=timeout_s, patience_s=patience_s, waits_for_acks=False, is_urgent=is_urgent
         )
     try:
         return await replica.propose(command, timeout_s=timeout_s)

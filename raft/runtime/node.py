@@ -237,12 +237,16 @@ class Node:
         timeout_s: float = TIMEOUT_S,
         patience_s: float = 0.0,
         waits_for_acks: bool = True,
+        is_urgent: bool = False,
     ) -> asyncio.Future[object]:
         """Like `propose`, but returns a future, so that a command needs no coroutine. Raises
         ProposalTooLarge, Overloaded and Stopping at once.
 
         With `waits_for_acks=False` the result comes as soon as the command is applied, whatever the ack
         policy. Call `ack_barrier` before you act on it.
+
+        With `is_urgent=True` the command overtakes those that are queued at this node, and is exempt from
+        flow control. Use it only for small, infrequent commands that must get through under overload.
         """
         driver = self._running()
         data = command if type(command) is bytes else encode_command(command)
@@ -252,7 +256,7 @@ class Node:
             raise ValueError(f"patience_s must be from 0 to {PATIENCE_S_MAX}, not {patience_s}")
         due_s = self._loop.time() + timeout_s
         return driver.proposals.submit(
-            data, due_s, self._loop, None, patience_s, waits_for_acks=waits_for_acks
+            data, due_s, self._loop, None, patience_s, waits_for_acks=waits_for_acks, is_urgent=is_urgent
         )
 
     async def propose_acked(

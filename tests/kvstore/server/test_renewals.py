@@ -67,6 +67,7 @@ async def test_only_a_batch_of_several_may_wait_for_other_members(monkeypatch) -
     patience_s = []
 
     async def propose_own(replica, kind, command, **options):
+        assert options["is_urgent"]
         patience_s.append(options["patience_s"])
         return Renewed(1, (10,) * len(command.renew.ids))
 

@@ -55,9 +55,9 @@ class Table:
         self._answer: Answer = self.not_now
 
     def submit(
-        self, command: bytes = b"x", due_s: float = 5.0, patience_s: float = 0.0
+        self, command: bytes = b"x", due_s: float = 5.0, patience_s: float = 0.0, **options: bool
     ) -> asyncio.Future[object]:
-        return self.table.submit(command, due_s, asyncio.get_running_loop(), None, patience_s)
+        return self.table.submit(command, due_s, asyncio.get_running_loop(), None, patience_s, **options)
 
     def _propose(self, payloads: Sequence[bytes], patience_us: int) -> Proposed:
         """Stand for the core."""

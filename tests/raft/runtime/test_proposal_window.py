@@ -89,6 +89,16 @@ async def test_a_burst_that_fits_its_deadline_is_not_refused(
     assert link.outcomes == {"applied": count}
 
 
+async def test_an_urgent_proposal_passes_a_full_window_alone() -> None:
+    link = Link(1e6)
+    link.submit(100, timeout_s=60)
+    link.tick()
+    link.table.submit(b"renew", is_urgent=True)
+    ((_, payloads),) = link.table.offer(lambda _: Proposed(1, 1, 0))
+    assert [payload[ORIGIN.size :] for payload in payloads] == [b"renew"]
+    assert not link.table.offer(lambda _: Proposed(1, 1, 0))
+
+
 async def test_a_pause_before_the_first_commit_is_not_taken_for_a_thin_link() -> None:
     link = Link(1e9, round_trip_s=3.0)
     link.submit(600)

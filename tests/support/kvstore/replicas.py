@@ -178,7 +178,14 @@ class LocalReplica:
         return self.acks.settings.policy.wait_timeout_ms / 1000 if self.is_ack_policy_on else 0.0
 
     def propose_nowait(
-        self, command: bytes, /, *, timeout_s: float, patience_s: float = 0.0, waits_for_acks: bool = True
+        self,
+        command: bytes,
+        /,
+        *,
+        timeout_s: float,
+        patience_s: float = 0.0,
+        waits_for_acks: bool = True,
+        is_urgent: bool = False,
     ) -> asyncio.Future[object]:
         return asyncio.ensure_future(self.propose(command, timeout_s=timeout_s))
 
