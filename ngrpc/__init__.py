@@ -8,6 +8,8 @@ grpcio does not have these:
     to the ordinary function, or True and sends `call.answer(response)` or `call.fail(code, details)`, at once
     or later. It gets no requests with metadata, except what `server(ignored_metadata=[...])` names. Instead
     of a list, that may be a function that tests a name.
+  * Load shedding: with `handler._replace(shed=shed)`, calls that would time out on a congested connection
+    fail at once with RESOURCE_EXHAUSTED. `shed()` returns the details and a tuple of trailing metadata.
   * Messages without an extra event loop iteration: `take_each` receives them, and `call.write_nowait(bytes)`
     sends one while `call.has_room`. After `write_through(call)`, a bulk writer waits only for its peer.
   * HTTP/1.1 on the same port: `server(http1=factory)`, with an `http_server.HttpServer` or an
@@ -23,6 +25,7 @@ From top to bottom:
     serving, client             what applications use; also handlers, options, tls
     server_call, client_call    one call on each side; `call` is their common part
     link                        a connection on a socket, with keepalive and timeouts
+    backlog                     decides which calls a congested connection refuses
     _http2.pyx                  HTTP/2 and gRPC's message framing, without sockets; compiled
     ports, listener, peer       bind addresses, accept connections, and tell who has connected
     http1                       tells HTTP/1.1 from HTTP/2 on one port

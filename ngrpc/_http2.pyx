@@ -11,6 +11,10 @@ Unread data of a slow reader is limited by its stream's window, which opens agai
 The connection's window opens at once, so that one slow stream never stops the others. `held_bytes_max` limits
 the received data of all streams together: a stream that exceeds it is refused.
 
+nghttp2 sends the first DATA frame of any new stream before a further frame of a *started* one. On a congested
+connection, small calls would starve all long streams and large responses. So first frames earn credit for the
+started streams that wait, and with enough credit a server postpones first frames until that is spent.
+
 A server checks the form of requests itself (RFC 9113, section 8). nghttp2's checks can only be turned off all
 together, and they refuse an :authority that some released clients send, and that other servers ignore.
 
@@ -139,6 +143,7 @@ cdef extern from "nghttp2/nghttp2.h":
     int nghttp2_session_set_stream_user_data(nghttp2_session*, int32_t, void*)
     void* nghttp2_session_get_stream_user_data(nghttp2_session*, int32_t)
     int nghttp2_session_resume_data(nghttp2_session*, int32_t)
+    int32_t nghttp2_session_get_remote_window_size(nghttp2_session*)
     int nghttp2_session_get_last_proc_stream_id(nghttp2_session*)
     uint32_t nghttp2_session_get_next_stream_id(nghttp2_session*)
     uint32_t nghttp2_session_get_remote_settings(nghttp2_session*, int)
@@ -208,6 +213,8 @@ cdef enum:
     HEADER_OVERHEAD_BYTES = 32  # for each pair, as HTTP/2 counts
     READ_AHEAD_BYTES = 65536  # unread messages of a stream, beyond which its window stays closed
     LITTLE_HELD_BYTES = 65536  # every connection may have this, so that small calls always get through
+    CREDIT_PER_BYTE = 4  # so started streams may take four fifths of a congested connection
+    CREDIT_BYTES_MAX = 262144  # a new call waits for about this much of them at a time
     LITTLE_UNSENT_BYTES = 32768  # below this, a waiting writer may continue
     RECENT_PAIRS_MAX = 8
     RECENT_VALUE_BYTES_MAX = 256
@@ -318,7 +325,7 @@ cdef class Stream:
     cdef Py_ssize_t prefix_bytes  # of each message to send
     cdef _Pairs request  # a client's headers, until they are given to nghttp2
     cdef _Pairs last_words  # a server's trailers, unless they are those of OK
-    cdef bint is_listed, is_deferred, is_trailing, is_reset
+    cdef bint is_listed, is_deferred, is_trailing, is_reset, is_started
 
     def __init__(self):
         raise TypeError("a Stream is made by its Connection")
@@ -445,6 +452,10 @@ cdef class Stream:
         self._drop_body()
         self._hold(-self.held_bytes)
         self.request = None
+        if not self.is_started:
+            self.connection.postponed.pop(self, None)
+        elif not self.is_closed:
+            self.connection.open_started_count -= 1
         self.is_closed = True
         self.error_code = error_code
         if error_code or self.wants_room or not (self.is_answered and self.is_ended):
@@ -452,9 +463,28 @@ cdef class Stream:
         return 0
 
     cdef inline void _note_unsent(self, Py_ssize_t size) noexcept:
+        if self.is_started:
+            self.connection.started_unsent_bytes += size
+        else:
+            self.connection.queued_count += <int>(self.unsent_bytes + size > 0) - <int>(self.unsent_bytes > 0)
         self.unsent_bytes += size
         self.connection.unsent_bytes += size
         self.connection.memory.used_bytes += size
+
+    cdef void _note_frame(self, Py_ssize_t size) noexcept:
+        """Account for a DATA frame that a server has filled."""
+        cdef Connection connection = self.connection
+        if self.is_started:
+            connection.credit_bytes = max(0, connection.credit_bytes - size)
+            return
+        if connection.started_unsent_bytes:
+            connection.credit_bytes += CREDIT_PER_BYTE * size
+        self.is_started = True
+        connection.started_count += 1
+        connection.open_started_count += 1
+        connection.started_unsent_bytes += self.unsent_bytes
+        if self.unsent_bytes:
+            connection.queued_count -= 1
 
     cdef void _drop_unsent(self) noexcept:
         self._note_unsent(-self.unsent_bytes)
@@ -685,6 +715,12 @@ cdef class Connection:
     cdef readonly Py_ssize_t queued_bytes
     """On a server: what nghttp2 has allocated since the connection began, for frames to send, open streams, and
     known headers."""
+    cdef readonly Py_ssize_t queued_count
+    """On a server: how many streams have data to send, and have sent none yet."""
+    cdef readonly Py_ssize_t started_count
+    """On a server: how many streams have ever sent data."""
+    cdef Py_ssize_t open_started_count, started_unsent_bytes, credit_bytes
+    cdef dict postponed  # the streams whose first frame waits until the credit is spent, in their order
     cdef readonly Memory memory
     cdef readonly Py_ssize_t sent_bytes
     """The size of everything that `output` has returned."""
@@ -712,6 +748,7 @@ cdef class Connection:
         self.memory = Memory(PY_SSIZE_T_MAX) if memory is None else memory
         self.streams = {}
         self.waiting = {}
+        self.postponed = {}
         self.news = []
         self.recent_pairs = []
         self.message_bytes_max = message_bytes_max
@@ -763,6 +800,11 @@ cdef class Connection:
         cdef Py_ssize_t size = self.held_bytes + self.unsent_bytes + self.queued_bytes
         return size > self.held_bytes_max or not self.memory.allows(size)
 
+    @property
+    def unstarted_count(self):
+        """On a server: how many open streams have sent no data yet."""
+        return len(self.streams) - self.open_started_count
+
     def receive(self, bytes data not None):
         """Process received data. Return the streams that have changed. Raises ConnectionFault."""
         if self.session is NULL:
@@ -788,7 +830,12 @@ cdef class Connection:
             while filled < bytes_max:
                 if self.is_client and len(self.waiting):
                     self._open_waiting()
+                if len(self.postponed) and not self.credit_bytes:
+                    self._resume_postponed()
                 size = nghttp2_session_mem_send(self.session, &data)
+                if not size and len(self.postponed) and nghttp2_session_get_remote_window_size(self.session) > 0:
+                    self.credit_bytes = 0  # no started stream can use it
+                    continue
                 if size <= 0:
                     break
                 if filled + size > buffer.room:
@@ -803,6 +850,14 @@ cdef class Connection:
         self._exit(min(size, <ssize_t>0))
         self.sent_bytes += filled
         return said
+
+    cdef int _resume_postponed(self) except -1:
+        cdef Stream stream
+        postponed, self.postponed = self.postponed, {}
+        for stream in postponed:
+            if not stream.is_reset:
+                _check(nghttp2_session_resume_data(self.session, stream.id))
+        return 0
 
     cdef inline int _note_output(self) except -1:
         if not self.is_output_due:
@@ -1252,8 +1307,15 @@ cdef ssize_t _on_read(nghttp2_session* session, int32_t stream_id, uint8_t* room
     """Fill `room` with data to send on the stream."""
     cdef Stream stream = <Stream>source.ptr
     cdef size_t filled = 0
+    cdef Connection connection = <Connection>user
     try:
+        if not stream.is_started and stream.sending is not None:
+            if len(connection.postponed) or connection.credit_bytes >= CREDIT_BYTES_MAX:
+                connection.postponed[stream] = None
+                return NGHTTP2_ERR_DEFERRED
         filled = _fill(stream, room, room_bytes)
+        if filled and not connection.is_client:
+            stream._note_frame(filled)
         if stream.wants_room and stream.unsent_bytes < LITTLE_UNSENT_BYTES:
             stream.wants_room = False
             stream._list()

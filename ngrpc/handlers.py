@@ -26,6 +26,9 @@ class RpcMethodHandler(NamedTuple):
     stream_stream: Callable[..., Any] | None = None
     direct: Callable[[bytes, DirectCall], bool] | None = None
     """Answers simple calls faster than `unary_unary`: see direct_call.py. grpcio has no equivalent."""
+    shed: Callable[[], tuple[str, Metadata]] | None = None
+    """Allows a congested connection to refuse calls: see backlog.py. It is called for each refusal, and
+    returns its details and trailing metadata. grpcio has no equivalent."""
 
 
 class HandlerCallDetails:

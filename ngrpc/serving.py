@@ -12,9 +12,11 @@ import itertools
 import logging
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, cast
 
 from ngrpc import _http2
+from ngrpc.backlog import BACKLOG_RESPONSES_MIN, Backlog
 from ngrpc.compression import Compression
 from ngrpc.direct_call import USUAL_HEADERS, answer_directly
 from ngrpc.handlers import HandlerCallDetails
@@ -257,6 +259,12 @@ class Server:
             self._quiet.set()
 
 
+@lru_cache(maxsize=16)
+def _overload_status(details: str, trailing: Metadata) -> list[tuple[bytes, bytes]]:
+    """Cached, since a refusal must cost much less than the call that it saves."""
+    return status_headers(StatusCode.RESOURCE_EXHAUSTED, details, trailing)
+
+
 class ServerLink(Link):
     """A server's connection."""
 
@@ -264,6 +272,7 @@ class ServerLink(Link):
         super().__init__(server.settings, is_client=False, memory=server.memory)
         self.server = server
         self._plain_headers: list[tuple[bytes, bytes]] | None = None
+        self._backlog: Backlog | None = None
         self.closed: asyncio.Future[None] = self.loop.create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -324,6 +333,8 @@ class ServerLink(Link):
             self._refuse(stream, StatusCode.RESOURCE_EXHAUSTED, text)
         elif timeout_s == 0:
             self._refuse(stream, StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+        elif (shed := getattr(handler, "shed", None)) and self.would_time_out(timeout_s):
+            stream.finish(_overload_status(*shed()))
         else:
             request, direct = None, getattr(handler, "direct", None)
             if direct is not None and stream.is_ended:
@@ -345,6 +356,17 @@ class ServerLink(Link):
     def _refuse(self, stream: _http2.Stream, code: StatusCode, text: str) -> None:
         """End a call that has no handler running."""
         stream.finish(status_headers(code, text, self.server.refusal_metadata))
+
+    def would_time_out(self, timeout_s: float | None) -> bool:
+        """Return whether too many responses wait on this connection to admit a call with this timeout."""
+        if self._backlog is None and self.http2.queued_count < BACKLOG_RESPONSES_MIN:
+            return False
+        now_s = self.loop.time()
+        self._backlog = self._backlog or Backlog(self.http2, now_s)
+        if not self._backlog.update(now_s):
+            self._backlog = None
+            return False
+        return timeout_s is not None and self._backlog.refuses(timeout_s, now_s)
 
     def is_idle(self) -> bool:
         """Whether it has no calls, and received nothing for a while."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import ngrpc
 from kvstore.errors import (
     TIMEOUT,
+    TOO_MANY_REQUESTS,
     ApiError,
     Code,
     Trailers,
@@ -46,6 +47,7 @@ CLOSE_GRACE_S = 0.2
 """The grace period for sending responses that are ready when the server closes."""
 
 _STATUS = {code.value[0]: code for code in ngrpc.StatusCode}
+_OVERLOADED: Final = TOO_MANY_REQUESTS.message, error_trailers(TOO_MANY_REQUESTS.error())
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,7 +308,12 @@ def _unary(method: Method, calls: Calls, gate: Gate) -> Any:
         calls.started -= 1
         return False
 
-    return handler._replace(direct=direct)
+    def shed() -> tuple[str, Trailers]:
+        with calls:
+            calls.fail(TOO_MANY_REQUESTS.code)
+        return _OVERLOADED
+
+    return handler._replace(direct=direct, shed=shed)
 
 
 _NO_END: Final = nullcontext()

@@ -22,6 +22,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.server import direct
+from kvstore.server.calls import APPLIED_KEY
 from kvstore.server.context import ApiContext
 from kvstore.store import Store
 from raft import AckState, NoQuorum, OutcomeUnknown, Overloaded, PolicyUnmet
@@ -276,3 +277,14 @@ async def test_calls_are_counted(server: LocalServer, ask: Ask) -> None:
         (2, 2, 1),
         (2, 2, 1),
     ]
+
+
+async def test_a_write_that_would_time_out_is_refused_and_not_applied(
+    ask: Ask, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("ngrpc.serving.ServerLink.would_time_out", lambda *_: True)
+        code, message, trailers = await ask(PUT, put(b"a"), timeout=60)
+    assert (code, message) == ("RESOURCE_EXHAUSTED", "etcdserver: too many requests")
+    assert trailers[APPLIED_KEY] == "no"
+    assert not RangeResponse.FromString((await ask(RANGE, get(b"a")))[0]).kvs
