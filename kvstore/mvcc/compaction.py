@@ -100,6 +100,7 @@ def sweep_slice(db: Any, swept: bytes, compact_revision: int, through: bytes = b
     ):
         for record, event in found:
             events += 1
+            start = record + b"\x00"
             gone = _superseded_by(index, record, event)
             if record >= bound and event[0] == EVENT_TOMBSTONE:
                 is_whole = False
@@ -112,7 +113,7 @@ def sweep_slice(db: Any, swept: bytes, compact_revision: int, through: bytes = b
         else:
             # plyvel is silent about damage in the very last block (`SnapshotView.items`), which would look
             # like the end of the work. This raises it.
-            index.seek_to_last()
+            index.seek(start)
             if not is_whole and not through:
                 end = swept_end(compact_revision)
     garbage_bytes = bytes_in_files(db, superseded)

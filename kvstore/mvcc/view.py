@@ -304,7 +304,7 @@ class SnapshotView:
             if 0 < len(records) <= sought:
                 return
             began_s = perf_counter()
-            for item in self._stepped(records[-1] if records else start, stop, _keep_stub):
+            for item in self._stepped(records[-1] if records else start, stop):
                 took_s = perf_counter() - began_s
                 yield item if item[1] < STUB_MIN else (item[0], expand(*item))
                 start = item[0] + b"\x00"
@@ -333,22 +333,25 @@ class SnapshotView:
             raise AssertionError("the index has a record that LevelDB lacks")
         return points.value()  # type: ignore[no-any-return]
 
-    def _stepped(self, start: bytes, stop: bytes, expand: Expand) -> Iterator[tuple[bytes, bytes]]:
+    def _stepped(
+        self, start: bytes, stop: bytes, expand: Expand | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
         scans, last_scan = self._scans, self._scan
         scan = last_scan[0] = object()
         scans.seek(start)
+        record = b""
         for item in scans:
             record = item[0]
             if record >= stop:
                 return
-            yield item if item[1] < STUB_MIN else (record, expand(*item))
+            yield item if expand is None or item[1] < STUB_MIN else (record, expand(*item))
             if last_scan[0] is not scan:
                 last_scan[0] = scan
                 scans.seek(record + b"\x00")
         # plyvel 1.5.1 asks LevelDB for an error only after another record. Damage in the very last block
         # looks like an early end, and a copy or a hash of the state would be incomplete without notice. This
-        # seek raises it.
-        self._points.seek_to_last()
+        # seek repeats the last step, and raises it.
+        self._points.seek(record + b"\x00" if record else start)
 
     def everything(self, after: bytes = b"") -> Iterator[tuple[bytes, bytes] | None]:
         """Yield the records of this state that follow `after`, and None at yield points: all that a

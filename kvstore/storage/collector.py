@@ -21,7 +21,16 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Executor
 from shutil import disk_usage
 
-from kvstore.mvcc.keys import EVENT, LATEST, key_of_event
+from kvstore.mvcc.keys import (
+    EVENT,
+    EVENT_END,
+    LATEST,
+    LATEST_END,
+    META_POSITION,
+    POSITION,
+    key_of_event,
+    pack_revision,
+)
 from kvstore.mvcc.stubs import FAMILIES, POINTER_BYTES, STUB_MIN, header_offset, pointer_of
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background
 from kvstore.storage.engine import Engine
@@ -228,16 +237,21 @@ def _rewrite(engine: Engine, records: list[bytes], numbers: Collection[int]) -> 
     return engine.write(engine.raw.write_batch(), large, may_inline=False)
 
 
+def _events_end(engine: Engine) -> bytes:
+    """Return a bound above all puts so far, so that a scan does not chase the writers."""
+    position = engine.get(META_POSITION)
+    if position is None:
+        return EVENT_END
+    _, _, revision, _ = POSITION.unpack(position)
+    return EVENT + pack_revision(revision + 1, 0)
+
+
 def _stubs(engine: Engine, family: bytes, moved: Collection[int] = ()) -> Iterator[list[tuple[bytes, bytes]]]:
     """Yield the stubs of a family, a slice at a time. Values in the files `moved` count towards a slice."""
-    # Raw iterators report a damaged block at each step. Stubs that were skipped would pass for garbage.
-    with engine.raw.raw_iterator(verify_checksums=True) as cursor:
-        cursor.seek_to_last()
-        # Events come last. Ending at the current last one keeps the scan from chasing the writers.
-        stop = min(cursor.key() + b"\x00", (family[0] + 1).to_bytes())
-    start = family
+    start, stop = family, LATEST_END if family == LATEST else _events_end(engine)
     while start < stop:
         found, worked = [], 0
+        # Raw iterators report a damaged block at each step. Stubs that were skipped would pass for garbage.
         with engine.raw.raw_iterator(verify_checksums=True, fill_cache=False) as cursor:
             cursor.seek(start)
             while (start := cursor.key() if cursor.valid() else stop) < stop and worked < SLICE_BYTES:

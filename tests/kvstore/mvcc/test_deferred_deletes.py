@@ -726,3 +726,12 @@ def backup_of(store: Store) -> list[tuple[bytes, bytes]]:
     found = [record for record in backup_records(view) if record is not None]
     view.close()
     return found
+
+
+def test_scans_over_large_inline_values_yield_by_size(store: Store) -> None:
+    fill(store, *(PutRequest(key=b"k%d" % i, value=bytes(deletes.SLICE_BYTES)) for i in range(20)))
+    fill(store, DELETE_ALL)
+    view = store._view()
+    assert len(list(deletes.count_deleted(view, store._range_tombstones[0]))) == 20
+    assert list(view.latest(b"ck", b"cl")) == [None] * 20
+    view.close()

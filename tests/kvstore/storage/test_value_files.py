@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import resource
+from contextlib import closing
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -23,7 +24,7 @@ from kvstore.mvcc.keys import (
     put_event,
 )
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
-from kvstore.storage import collector, engine, leveldb, slots
+from kvstore.storage import collector, engine, leveldb, plyvel, slots
 from kvstore.storage import value_files as files_module
 from kvstore.storage.errors import StateCorrupt, StateFailed
 from kvstore.store import SWITCH_POLL_S, Store, open_or_rebuild
@@ -308,6 +309,22 @@ async def test_values_behind_a_damaged_table_are_not_taken_for_garbage(store, cr
     again._sweeper.start()
     await until(lambda: isinstance(again._failure, StateCorrupt))
     assert value_files(again)
+
+
+@pytest.mark.parametrize("scan", ["view", "sweep", "collector"])
+def test_damage_in_the_last_block_does_not_look_like_the_end(store, crash, scan):
+    random = Random(1)
+    puts = [PutRequest(key=b"z%d" % number, value=random.randbytes(900)) for number in range(50)]
+    fill(store, *puts, compact_request(store.revision + 50))
+    store.flush()
+    [table] = tables(store._path)
+    flip(table, Path(table).read_bytes().rindex(puts[-1].value[400:420]))
+    again = crash()
+    with closing(again._view()) as view, pytest.raises(plyvel.CorruptionError):
+        if scan == "sweep":
+            sweep_all(again)
+        else:
+            list(view.everything() if scan == "view" else collector.live_bytes(again._db))
 
 
 # -- collection
