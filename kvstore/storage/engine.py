@@ -108,21 +108,21 @@ class Engine:
     def write(self, batch: Any, large: dict[bytes, bytes] | None = None, *, may_inline: bool = True) -> bool:
         """Write a batch of plyvel together with `large` records, whose values go to a file.
 
-        While a flush forbids new pointers, store them inline if `may_inline`. Otherwise write nothing, and
-        return False.
+        Return False if a flush forbids new pointers. Then they were stored inline if `may_inline`, and
+        otherwise nothing was written.
         """
         with self._write_lock:
             if (self.files.unsynced_bytes or self._closed_log is not None) and self._is_memtable_full():
                 self._may_have_switched_itself = True
                 self.files.sync()  # this write makes LevelDB flush the earlier ones
+            is_closed = bool(large) and self._is_memtable_closed()
+            if is_closed and not may_inline:
+                return False
             if large:
-                is_closed = self._is_memtable_closed()
-                if is_closed and not may_inline:
-                    return False
                 for record, value in large.items() if is_closed else self._separate(large):
                     batch.put(record, value)
             batch.write()
-        return True
+        return not is_closed
 
     def load(self, batch: SeparatingBatch) -> None:
         """Write `batch` to a state that is not active yet. A crash discards such a state, so its tables may
@@ -207,6 +207,8 @@ def newest_log(slot: str) -> int:
 class Batch:
     """Changes that are written atomically."""
 
+    separated_bytes = 0
+
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._raw = raw = engine.raw.write_batch()
@@ -231,6 +233,8 @@ class SeparatingBatch:
         self.raw = engine.raw.write_batch()
         self.delete = self.raw.delete
         self.large: dict[bytes, bytes] = {}
+        self.separated_bytes = 0
+        """After `write`: the whole size of the records that have become stubs."""
 
     def put(self, record: bytes, value: bytes) -> None:
         excess = len(value) - stubs.LARGE_BYTES_MIN
@@ -240,7 +244,8 @@ class SeparatingBatch:
             self.raw.put(record, value)
 
     def write(self) -> None:
-        self._engine.write(self.raw, self.large)
+        if self._engine.write(self.raw, self.large):
+            self.separated_bytes = sum(map(len, self.large.values()))
 
 
 class _WholeRecords:

@@ -411,3 +411,14 @@ async def test_on_a_full_disk_only_files_without_live_values_go(store, monkeypat
     discard(store, 19)
     await collect(store)
     assert [path.name for path in value_files(store)] == ["000002.values"]
+
+
+def test_a_flush_is_due_when_the_files_have_grown_by_twice_its_threshold(store):
+    store.flush()
+    store._flush_bytes = 10 * STORED_BYTES
+    fill(store, *map(large, range(19)))
+    store.finish_write()
+    assert not store.flush_wanted()
+    fill(store, large(19))
+    store.finish_write()
+    assert store.flush_wanted()
