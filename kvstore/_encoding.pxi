@@ -88,6 +88,17 @@ def encode_items(list items):
     return b"".join([_key_value_field(2, _text(<bytes?>key), _text(<bytes?>stored)) for key, stored in items])
 
 
+def encode_put_event(bytes key not None, bytes event not None, bytes previous):
+    """Return the `events` of a WatchResponse for the `r` record of a put. `previous`: a stored version, or None."""
+    if len(event) < EVENT_HEAD_BYTES + len(key):
+        raise ValueError("an event is shorter than its key")
+    cdef bytes new = _key_value_field(2, _text(key), _text(event, EVENT_HEAD_BYTES + len(key)))
+    cdef bytes old = b"" if previous is None else _key_value_field(3, _text(key), _text(previous))
+    cdef uint8_t head[11]
+    cdef uint8_t* end = _begin_field(head, 11, len(new) + len(old))
+    return b"".join((PyBytes_FromStringAndSize(<char*>head, end - head), new, old))
+
+
 cdef bytes _compare(str key, uint64_t revision):
     """Return a comparison of a TxnRequest: whether `key` has this revision."""
     cdef Py_ssize_t key_size

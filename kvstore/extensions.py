@@ -7,7 +7,7 @@ from typing import Any
 
 
 def load_apply() -> Any:
-    return _load("kvstore._apply", version=10)
+    return _load("kvstore._apply", version=11)
 
 
 def load_known_keys() -> Any:

@@ -9,7 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvstore.mvcc.keys import EVENT, EVENT_PUT, key_of_event, stored_of_event, unpack_header, unpack_revision
+from kvstore.mvcc import txn
+from kvstore.mvcc.keys import (
+    EVENT,
+    EVENT_HEAD_BYTES,
+    EVENT_PUT,
+    key_of_event,
+    stored_of_event,
+    unpack_header,
+    unpack_revision,
+)
 from kvstore.mvcc.ranges import fill_kv
 from kvstore.pb.kv_pb2 import Event as EventMessage
 from kvstore.pb.rpc_pb2 import WatchResponse
@@ -47,22 +56,26 @@ class Event:
         return self._plain
 
     def _encode(self, before: Before | None) -> bytes:
+        previous = None
+        if before is not None and not self._creates_key():
+            previous = self._previous or before(self.key, self.revision)
+        if self.is_put and txn.compiled is not None:  # protobuf would copy each value several times more
+            encoded: bytes = txn.compiled.encode_put_event(self.key, self._record, previous)
+            return encoded
         reply = WatchResponse()
         event = reply.events.add()
-        is_first = False
         if self.is_put:
-            stored = stored_of_event(self._record, self.key)
-            fill_kv(event.kv, self.key, stored)
-            is_first = unpack_header(stored)[2] == 1
+            fill_kv(event.kv, self.key, stored_of_event(self._record, self.key))
         else:
             event.type = EventMessage.DELETE
             event.kv.key = self.key
             event.kv.mod_revision = self.revision
-        if before is not None and not is_first:
-            previous = self._previous or before(self.key, self.revision)
-            if previous is not None:
-                fill_kv(event.prev_kv, self.key, previous)
+        if previous is not None:
+            fill_kv(event.prev_kv, self.key, previous)
         return reply.SerializeToString()
+
+    def _creates_key(self) -> bool:
+        return self.is_put and unpack_header(self._record, EVENT_HEAD_BYTES + len(self.key))[2] == 1
 
 
 class Part(NamedTuple):
