@@ -205,7 +205,7 @@ class ReadIndex(_Message):
     position: int
     run_id: int
     confirms_leader: bool = False
-    """The sender has forgotten no term, so this message counts like its reply to a heartbeat (reads.py).
+    """The sender is not recovering, so this message counts like its reply to a heartbeat (reads.py).
     Releases up to 0.5.0 neither set nor read it."""
 
 

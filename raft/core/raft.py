@@ -942,7 +942,7 @@ class Raft:
                 term=self.term,
                 position=reads.issued,
                 run_id=self.run_id,
-                confirms_leader=not (self.is_recovering or self.holds_votes),
+                confirms_leader=not self.is_recovering,
             )
         )
 
@@ -1241,12 +1241,12 @@ class Raft:
         """Whether this member lost durable data, and has not got all of it back."""
         return self.recovery.run > 0
 
-    def set_back(self) -> None:
+    def set_back(self, acknowledged_index: LogIndex = 0) -> None:
         """This member runs with an older copy of its disk, as its driver has learned: it is recovering, as if
-        the start had found the end of the log lost."""
+        the start had found the end of the log lost. `acknowledged_index`: what its leader says it had."""
         if self.role is not Role.FOLLOWER:
             self.become_follower(self.term, NO_NODE)
-        self.recovery.begin(self.run_id)
+        self.recovery.begin(self.run_id, acknowledged_index)
         # Promises that have not left yet need not leave.
         promises = (RequestVoteReply, AppendEntriesReply)
         self._replies = [reply for reply in self._replies if not isinstance(reply, promises)]
@@ -1258,7 +1258,7 @@ class Raft:
             self.recovery.take_goal(message)
         elif not self.is_recovering and self.log.commit_index < message.index:
             # If this member has committed more, it has recovered or caught up since: that goal is late.
-            self.set_back()
+            self.set_back(message.index)
             self._is_set_back_news = True
 
     def become_recovered(self) -> None:

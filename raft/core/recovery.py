@@ -30,9 +30,10 @@ The run id proves that the goal was created after the loss. Let T be the term in
   not do as a goal: X may have acknowledged later ones.
 * Terms. Every leader of a term after T has the goal when it is elected (Leader Completeness). So there was no
   such leader before the loss, and X has forgotten no promise to one.
-* Votes. X may have voted in a term after T, and may now vote in it again. But the first candidate campaigned
-  without the goal, so it can never win that term. In T itself, X refuses every candidate, since none has an
-  entry of T.
+* Votes. X may have voted in a term after T, and may now vote in it again. But the first campaign began
+  without the goal, so it cannot succeed. If its candidate is rolled back too, and campaigns in that term
+  again, X's first vote must not reach it: we rely on no message outliving the processes at both of its ends,
+  as none does on a connection. In T itself, X refuses every candidate, since none has an entry of T.
 * Configurations. X makes no decision by its old configuration: the leader's decides whether the goal is
   committed. Configurations are entries, so X has every committed one again before it votes.
 
@@ -72,10 +73,11 @@ class Recovery:
         self.is_ending = False
         """The log writer was asked to note that it has recovered."""
 
-    def begin(self, run_id: int) -> None:
-        """It was set back, in the run `run_id` of its process."""
-        # A new id: a leader that has seen this member recover takes the old one for a late message.
-        self.run = self._last_run = max(self._last_run, run_id) % _RUN_MAX + 1
+    def begin(self, run_id: int, acknowledged_index: LogIndex) -> None:
+        """It was set back, in the run `run_id` of its process. See `Raft.set_back`."""
+        # A new id: a leader that has seen this member recover takes the old one for a late message. If the
+        # same image of a machine's memory is restored twice, only the leader's index differs.
+        self.run = self._last_run = (max(self._last_run, run_id) + acknowledged_index) % _RUN_MAX + 1
         self._goal_index = 0
         self._owed = None
         self.is_ending = False

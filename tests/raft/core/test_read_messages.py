@@ -54,13 +54,13 @@ def test_a_new_leader_first_commits_an_entry():
     assert leader().step(QUESTION) == []
 
 
-@pytest.mark.parametrize("doubt", [None, "set_back", "hold_votes"])
-def test_a_member_that_may_have_forgotten_a_term_confirms_nobody(doubt):
+@pytest.mark.parametrize("is_recovering", [False, True])
+def test_a_recovering_member_confirms_nobody(is_recovering):
     node = member(log=(1,))
-    if doubt:
-        getattr(node.core, doubt)()
+    if is_recovering:
+        node.core.set_back()
     node.step(heartbeat(2, 1, 1))
-    assert the(ReadIndex, read(node)).confirms_leader == (doubt is None)
+    assert the(ReadIndex, read(node)).confirms_leader is not is_recovering
 
 
 @pytest.mark.parametrize(("log", "committed"), [((1, 2, 2, 2), 3), ((1, 2), 2), ((1, 1, 1), 0)])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
+
 import pytest
 
 from raft.core.errors import ChangeRefusal, ChangeRefused, TransferFailed
@@ -398,6 +400,19 @@ def test_it_may_be_set_back_again_in_the_same_run():
         group.tick(3)
         assert not group[1].core.is_recovering
         assert not group[2].core._leading().is_recovering(1)
+
+
+def test_it_recovers_each_time_that_the_same_image_of_its_memory_is_restored():
+    group = Group(3)
+    group.elect(1)
+    image = deepcopy(group[3])
+    for _ in range(2):
+        group[1].core.propose([b"a"])
+        group.run()
+        group.nodes[3] = deepcopy(image)
+        group[1].core.report_unreachable(3)
+        group.tick(5, only=[1])
+        assert not group[3].core.is_recovering and group[3].disk.list == group[1].disk.list
 
 
 def test_promises_that_were_not_sent_yet_are_dropped():
