@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import argparse
 import json
+import shlex
 import sys
 import time
 from dataclasses import replace
+from itertools import product
 
-from tests.explorer.member import event_names
+from tests.explorer.member import EVENTS
 from tests.explorer.models import MODELS, Model
 from tests.explorer.planted_bugs import BUGS, NO_BUG
 from tests.explorer.search import STATES_MAX, Result, explore
@@ -31,22 +33,39 @@ def parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
         "--allow",
         action="append",
         default=[],
-        type=events,
         metavar="EVENT",
-        help=f"widen the bounds by one event, such as '2,3 restart'. Events: {', '.join(event_names())}",
+        help=f"widen the bounds by one event, such as '2,3 restart'. Events: {', '.join(EVENTS)}",
     )
     parser.add_argument("--delays", type=int, metavar="N", help="let N messages of any type be delayed")
     parser.add_argument("--json", action="store_true", help="print one JSON object for each model")
     options = parser.parse_args(arguments)
     if unknown := set(options.models) - MODELS.keys():
         parser.error(f"unknown model {min(unknown)!r}; --list shows them")
+    if options.states < 1 or (options.delays or 0) < 0:
+        parser.error("--states must be positive, and --delays must not be negative")
+    for name, text in product(options.models or MODELS, options.allow):
+        if not is_valid(text, MODELS[name]):
+            parser.error(
+                f"{text!r} is no event of {name}: give members, an event, and its numbers if it has any"
+            )
     return options
 
 
-def events(text: str) -> str:
-    if any(event.what.split()[0] not in event_names() for event in parse_events(text)):
-        raise ValueError(text)
-    return text
+def is_valid(text: str, model: Model) -> bool:
+    try:
+        events = [(event.node_id, *event.what.split()) for event in parse_events(text)]
+    except ValueError:
+        return False
+    return all(
+        node_id in model.members and EVENTS.get(name) == len(numbers) and all(map(str.isdecimal, numbers))
+        for node_id, name, *numbers in events
+    )
+
+
+def trace_arguments(name: str, options: argparse.Namespace) -> str:
+    """Return the arguments that give a saved trace its model, its bounds and its planted bug."""
+    given = [("--plant", options.plant), ("--delays", options.delays), *product(["--allow"], options.allow)]
+    return shlex.join([name, *(f"{flag}={value}" for flag, value in given if value is not None)])
 
 
 def widened(model: Model, options: argparse.Namespace) -> Model:
@@ -80,7 +99,7 @@ def main(arguments: list[str] | None = None) -> int:
         if result.violation is not None:
             status = 1
             if not options.json:
-                header = [f"# {result.violation}", f"# model: {name}", f"# bug: {options.plant or 'none'}"]
+                header = [f"# {result.violation}", f"# arguments: {trace_arguments(name, options)}"]
                 print(*header, *result.trace, sep="\n")
     return status
 

@@ -78,6 +78,8 @@ class Member(Node):
             "append_bytes_max": 1,  # one entry in each append, so that replication can stop after any
             "pre_vote": model.pre_vote,
             "check_quorum": model.pre_vote,
+            "delays_commits": model.defers,
+            "asks_quorum_first": model.defers,
         }
         membership = Membership(frozenset(model.voters), frozenset(model.learners))
         super().__init__(node_id, membership, options=options, random=_ShortestTimeout(), core_class=bug.raft)
@@ -171,6 +173,11 @@ class Member(Node):
         for _ in range(TIMEOUT_TICKS):
             self.tracker.tick()
 
+    def on_send_deferred(self) -> None:
+        _require(self.core.owes_commits or self.core.partial_round)
+        self.core.tell_commits()
+        self.core.widen_round()
+
     def on_suspect(self) -> None:
         """The leader's port refuses a connection, whether or not the leader is down."""
         self.core.leader_unreachable(self.core.leader)
@@ -249,5 +256,9 @@ class Member(Node):
         self.restart()
 
 
-def event_names() -> list[str]:
-    return [name.removeprefix("on_").replace("_", "-") for name in vars(Member) if name.startswith("on_")]
+EVENTS = {
+    name.removeprefix("on_").replace("_", "-"): method.__code__.co_argcount - 1
+    for name, method in vars(Member).items()
+    if name.startswith("on_")
+}
+"""The names of the events, and how many numbers each takes."""

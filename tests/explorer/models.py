@@ -24,6 +24,8 @@ class Model:
     """Members whose requests for reads are those of release 0.5.0, and always need a round."""
     pre_vote: bool = False
     """Whether pre-vote and check-quorum are on. They only prevent elections, at the cost of more states."""
+    defers: bool = False
+    """Whether leaders defer commit indexes and parts of rounds, as in the runtime. That resembles a loss."""
     prefix: Sequence[str] = ("1 campaign",)
     """Events before the search (member.py). All their messages arrive, unless the line ends with
     "without 2,3" or "delayed for 4"."""
@@ -56,6 +58,7 @@ class Model:
         rows = {
             "members": "; ".join(f"{name} {list(ids)}" for name, ids in groups.items() if ids),
             "pre-vote": "on" if self.pre_vote else "",
+            "defers": "on" if self.defers else "",
             "prefix": "; ".join(self.prefix),
             "events": "; ".join(f"{count} x ({events})" for events, count in self.budgets.items()),
             "delays": f"{self.delays} x ({' | '.join(self.delayable) or 'any message'})"
@@ -134,6 +137,30 @@ _MODELS = (
         finds=["uncommitted-goal"],
     ),
     Model(
+        name="second-vote",
+        about="a rolled-back member recovers, and votes again in a term that it has forgotten",
+        voters=(1, 2, 3, 4, 5),
+        prefix=(
+            *("1 campaign", "3 copy-disk", "2 campaign without 1,5 delayed for 4", "3 roll-back"),
+            "1 heartbeat 3 without 2,4",
+        ),
+        budgets={"5 campaign": 1},
+        cuts=[(2, 1), (2, 3), (2, 5), (1, 2), (5, 2), (5, 4)],
+        finds=["uncommitted-goal"],
+    ),
+    Model(
+        name="two-losses",
+        about="two members lose a committed entry, and the second needs the first to commit its goal",
+        voters=(1, 2, 3, 4, 5),
+        prefix=(
+            *("1 campaign", "1 write without 4,5", "2 lose 1", "3 lose 1"),
+            *("1 heartbeat 4", "1 heartbeat 5", "1 heartbeat 2 without 3"),
+        ),
+        budgets={},
+        cuts=[(1, 5)],
+        finds=["counts-the-recovering"],
+    ),
+    Model(
         name="recovery-by-snapshot",
         about="a rolled-back member needs a snapshot, and meets a deposed leader",
         prefix=("1 campaign", "3 copy-disk", "2 campaign without 1", "2 write without 1", "3 roll-back"),
@@ -203,6 +230,15 @@ _MODELS = (
         budgets={"2 campaign": 1, "1,3 read": 1},
         delays=1,
         finds=["reads-by-old-replies"],
+    ),
+    Model(
+        name="deferred-messages",
+        about="a leader defers a commit index and part of a round, and is deposed",
+        defers=True,
+        prefix=("1 campaign", "1 read without 2"),
+        budgets={"1 write": 1, "2 campaign": 1, "1,3 read": 1},
+        cuts=[(2, 1)],
+        finds=["stale-read"],
     ),
     Model(
         name="reads-and-restart",

@@ -23,8 +23,6 @@ IGNORED = frozenset(
         *("_recent", "_recent_index", "_recent_bytes"),
         # Accounting for a limit that no model reaches
         *("_pending", "_uncommitted_bytes"),
-        # Only used to leave out messages, which the network may lose anyway
-        "quickest",
         # Only reported
         *("reason", "_reason", "_has_had_leader", "counts", "views", "_last_view"),
         # Only used to choose a successor. Models name theirs

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import pairwise
 
+from raft.core.errors import InvariantViolation
 from tests.explorer.states import State, StateSpace, Step
 
 STATES_MAX = 5_000_000
@@ -39,7 +40,10 @@ def explore(
     report_progress: Callable[[Result], None] = lambda _: None,
 ) -> Result:
     """Search until no new state is left, a property is broken, or about `states_max` states are known."""
-    level, result = [space.initial()], Result()
+    try:
+        level, result = [space.initial()], Result()
+    except InvariantViolation as violation:  # in the prefix
+        return Result(violation=violation)
     parents: dict[State, State | None] = {level[0]: None}
     with _only_young_collections():
         while level:

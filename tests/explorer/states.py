@@ -2,7 +2,7 @@
 
 An event at one member sends messages, which cause further ones. They are in flight in the order of sending,
 and each is either delivered or lost. The next event happens when none is left. So any subset of the messages
-can be lost, which covers every partition and pause. In addition, the network may *delay* as many messages as
+can be lost, which covers every partition. In addition, the network may *delay* as many messages as
 the model allows: it keeps a copy, and delivers that instead of any later event. The original may arrive too,
 so this covers reordering and duplication.
 
@@ -118,10 +118,12 @@ class StateSpace:
         self._events = [event for at, text in enumerate(model.budgets) for event in parse_events(text, at)]
         has_time = model.learners or any(event.what == "timeout" for event in self._events)
         self.ignored = IGNORED if has_time else IGNORED_WITHOUT_TIME
+        if not model.defers:
+            self.ignored |= {"quickest"}
         for node_id in model.members:
             peers = [peer for peer in model.members if peer != node_id and (node_id, peer) not in model.cuts]
             self._events += [Event(node_id, f"heartbeat {peer}") for peer in peers]
-            self._events.append(Event(node_id, "sync"))
+            self._events += [Event(node_id, "sync"), Event(node_id, "send-deferred")]
 
     def initial(self) -> State:
         """Return the state after the model's prefix."""

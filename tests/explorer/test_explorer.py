@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import random
 import re
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from raft.testing.checkers.invariants import Violation
-from tests.explorer.__main__ import main
+from tests.explorer.__main__ import main, parse_arguments, widened
 from tests.explorer.member import Member
 from tests.explorer.models import MODELS
 from tests.explorer.objects import fingerprint
@@ -54,13 +55,13 @@ def test_the_model_finds_its_planted_bugs(name):
 
 def check_trace(text):
     """The core survives the trace. The planted bug that it names does not, so it has not gone stale."""
-    header = dict(re.findall(r"^# (model|bug): (.+)$", text, re.MULTILINE))
+    options = parse_arguments(shlex.split(re.search(r"^# arguments: (.+)$", text, re.MULTILINE)[1]))
     trace = [line for line in text.splitlines() if not line.startswith("#")]
-    model = MODELS[header["model"]]
+    model = widened(MODELS[options.models[0]], options)
     replay(StateSpace(model, NO_BUG), trace)
-    if header["bug"] != NO_BUG.name:
+    if options.plant:
         with pytest.raises(Violation):
-            replay(StateSpace(model, BUGS[header["bug"]]), trace)
+            replay(StateSpace(model, BUGS[options.plant]), trace)
 
 
 @pytest.mark.parametrize("path", TRACES, ids=lambda path: path.stem)
@@ -69,7 +70,7 @@ def test_saved_trace(path):
 
 
 def test_a_violation_is_printed_as_a_trace_that_can_be_saved(capsys):
-    assert main(["reads", "--plant", "stale-read"]) == 1
+    assert main(["figure-8", "--allow", "1 read", "--plant", "stale-read"]) == 1
     summary, trace = capsys.readouterr().out.split("\n", 1)
     # The shortest: a campaign, a vote and a commit of two messages each, and the read.
     assert summary.endswith("VIOLATION after 6 steps")
@@ -83,6 +84,12 @@ def test_the_report_tells_a_stopped_search_from_an_exhausted_one(capsys):
     assert json.loads(capsys.readouterr().out)["is_exhausted"] is False
     tiny = replace(MODELS["reads"], budgets={"1 write": 1}, delays=0)
     assert explore(StateSpace(tiny, NO_BUG)).verdict == "exhausted"
+
+
+@pytest.mark.parametrize("event", ["restart", "0 restart", "9 restart", "1 fly", "1 transfer", "1 lose x"])
+def test_a_wrong_event_is_no_violation(event):
+    with pytest.raises(SystemExit, match="2"):
+        main(["reads", "--allow", event])
 
 
 class Shadowed(StateSpace):
