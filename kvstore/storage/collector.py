@@ -54,8 +54,10 @@ SMALL_FILES_MAX = 8
 """Each start and each collection may leave a small file. More than this many are merged."""
 
 ROUND_BYTES_MAX = 256 * 1024 * 1024
-ROUND_FREE_SHARE = 1 / 2
-"""Moved values exist twice until their round ends. These two limit them, the latter by free disk space."""
+ROUND_STATE_SHARE = 1 / 16
+ROUND_FREE_SHARE = 1 / 8
+"""Moved values exist twice until their round ends, which must not use up the quota or the disk's reserve. So
+a round takes no further file beyond this size, this share of all files, or this share of the free space."""
 UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
 """Moving waits for a sync after this much, so it never outruns the disk that it shares with the Raft log."""
 
@@ -86,6 +88,8 @@ class Collector:
         self.is_space_short = False
         self._is_requested = engine.has_value_files
         self._is_thorough = False
+        self._is_interrupted = False
+        """Whether the last collection has left work for when `_removable` is empty."""
         self._removable: set[int] = set()
         """Retired files that only readers may still need."""
 
@@ -109,12 +113,14 @@ class Collector:
             enough_bytes = size_bytes * GARBAGE_SHARE_SHORT
         else:
             enough_bytes = max(size_bytes * GARBAGE_SHARE, GARBAGE_BYTES_MIN)
-        is_wanted = self._is_requested or self.garbage_bytes > enough_bytes
+        may_resume = self._is_interrupted and not self._removable
+        is_wanted = self._is_requested or may_resume or self.garbage_bytes > enough_bytes
         return is_wanted and (self.garbage_bytes > GARBAGE_BYTES_MAX or self._is_swept())
 
     async def collect(self) -> None:
         """Run one collection."""
-        share = LIVE_SHARE_MAX_THOROUGH if self._is_thorough or self.is_space_short else LIVE_SHARE_MAX
+        is_thorough, self._is_interrupted = self._is_thorough, False
+        share = LIVE_SHARE_MAX_THOROUGH if is_thorough or self.is_space_short else LIVE_SHARE_MAX
         self._is_requested, self._is_thorough = not self._is_swept(), False
         self.garbage_bytes = 0
         self._files.seal()
@@ -125,6 +131,10 @@ class Collector:
             {number: size for number, size in sizes.items() if live[number]}, live, share
         )
         while numbers := self._next_round(chosen, live):
+            if self._removable:  # while a reader pins the old copies, moving more would only take space
+                self._is_interrupted = True
+                self._is_thorough |= is_thorough
+                return
             moving = move_values(self._engine, numbers)
             while not await run_in_background(self._until_sync_is_due(moving), LOOP_SHARE):
                 await self._in_thread(self._files.sync)
@@ -133,10 +143,13 @@ class Collector:
 
     def _next_round(self, chosen: list[int], live: Mapping[int, int]) -> set[int]:
         """Return the first of the `chosen` files, as many as there is room to rewrite."""
-        room_bytes = disk_usage(self._engine.name).free * ROUND_FREE_SHARE
+        free_bytes = disk_usage(self._engine.name).free
+        bytes_max = min(
+            ROUND_BYTES_MAX, self._files.size_bytes * ROUND_STATE_SHARE, free_bytes * ROUND_FREE_SHARE
+        )
         numbers, moved_bytes = set(), 0
         for number in chosen:
-            if moved_bytes < ROUND_BYTES_MAX and moved_bytes + live[number] <= room_bytes:
+            if moved_bytes < bytes_max and moved_bytes + live[number] <= free_bytes / 2:
                 numbers.add(number)
                 moved_bytes += live[number]
         return numbers

@@ -422,3 +422,18 @@ def test_a_flush_is_due_when_the_files_have_grown_by_twice_its_threshold(store):
     fill(store, large(19))
     store.finish_write()
     assert store.flush_wanted()
+
+
+async def test_no_further_file_is_rewritten_while_a_reader_pins_the_first(store, monkeypatch):
+    for first in (10, 20):
+        store.finish_write()
+        store._db.files.seal()
+        fill(store, *map(large, range(first, first + 10)))
+    fill(store, *(DeleteRangeRequest(key=large(number).key) for number in range(30) if number % 10 < 6))
+    discard(store, 1)
+    with closing(store.open_snapshot()):
+        await collect(store)
+        assert value_bytes(store) == 34 * STORED_BYTES
+    monkeypatch.setattr(collector, "PINNED_POLL_S", 0)
+    await store._sweeper._collector.run()
+    assert value_bytes(store) == 12 * STORED_BYTES
