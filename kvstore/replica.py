@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
+from functools import cache
+from inspect import signature
 from typing import Final, Protocol
 
 from google.protobuf.message import Message
@@ -245,6 +247,13 @@ def ack_wait_s(replica: Replica) -> float:
     return wait_s and min(wait_s, ACK_WAIT_S_MAX)
 
 
+@cache
+def _knows_urgency(replica_class: type) -> bool:
+    """A replica that was written for release 0.5.0 does not."""
+    method = getattr(replica_class, "propose_nowait", None)
+    return method is not None and "is_urgent" in signature(method).parameters
+
+
 async def propose_own(
     replica: Replica,
     kind: CommandKind,
@@ -260,8 +269,9 @@ async def propose_own(
     `is_urgent`: whether it overtakes the writes that are queued at this member."""
     command = encode_command(kind, request.SerializeToString(deterministic=True))
     if hasattr(replica, "propose_nowait"):
+        urgency = {"is_urgent": True} if is_urgent and _knows_urgency(type(replica)) else {}
         return await replica.propose_nowait(
-            command, timeout_s=timeout_s, patience_s=patience_s, waits_for_acks=False, is_urgent=is_urgent
+            command, timeout_s=timeout_s, patience_s=patience_s, waits_for_acks=False, **urgency
         )
     try:
         return await replica.propose(command, timeout_s=timeout_s)

@@ -3,7 +3,7 @@
 While one command with renewals is in flight, further ones accumulate, and the next command takes them all. So
 a hundred thousand leases cost few entries, and a single renewal does not wait. A command may also be lost on
 its way to the leader. Then the next one is sent after `BATCH_WAIT_S_MAX`, so that this costs no other client
-its lease. Renewals overtake the writes that are queued at this member, so that overload ends no lease.
+its lease. Renewals overtake the writes that are queued at this member, so that overload seldom ends one.
 
 A batch of several renewals shows that the member is busy. It may then wait a few milliseconds for further
 renewals, and for those of other members, since leases last for seconds.

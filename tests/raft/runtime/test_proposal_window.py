@@ -6,7 +6,7 @@ from collections import Counter, deque
 
 import pytest
 
-from raft.core.errors import DropReason
+from raft.core.errors import DropReason, NotLeader
 from raft.core.ready import Proposed
 from raft.runtime.deadlines import Deadlines
 from raft.runtime.proposal_window import ProposalWindow
@@ -97,6 +97,20 @@ async def test_an_urgent_proposal_passes_a_full_window_alone() -> None:
     ((_, payloads),) = link.table.offer(lambda _: Proposed(1, 1, 0))
     assert [payload[ORIGIN.size :] for payload in payloads] == [b"renew"]
     assert not link.table.offer(lambda _: Proposed(1, 1, 0))
+
+
+async def test_an_urgent_proposal_also_overtakes_those_that_are_retried() -> None:
+    def no_leader(_):
+        raise NotLeader
+
+    link = Link(1e6)
+    link.submit(100, timeout_s=60)
+    link.table.offer(no_leader)
+    link.table.submit(b"renew", is_urgent=True)
+    link.table.offer(no_leader)
+    link.table.table.retry_backlog()
+    (_, payloads), *_ = link.table.offer(lambda _: Proposed(1, 1, 0))
+    assert payloads[0][ORIGIN.size :] == b"renew"
 
 
 async def test_a_pause_before_the_first_commit_is_not_taken_for_a_thin_link() -> None:
