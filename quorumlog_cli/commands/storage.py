@@ -17,6 +17,7 @@ _UPGRADE_HELP = """\
 Switch the cluster to the newest storage format, which has each large value once: on disk, in snapshots for
 members, and in backups. A new cluster has it from the start. One that was upgraded from release 0.5.0 or
 earlier, or restored from a backup in the old format, keeps the old format until you run this command.
+Large values are no longer compressed, so those that compress very well take more space than before.
 
 This cannot be undone: release 0.5.0 and earlier ones cannot run as members afterwards. It is refused while a
 member runs such a release. It takes effect at once, without a restart, and is safe to repeat. With
