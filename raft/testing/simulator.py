@@ -257,7 +257,9 @@ class Simulation:
         self.faults_stopped = True
         self.network.heal()
         self.network.faults = self.profile.network.without_faults()
-        self._lasting = draw_lasting_faults(self, self.split_random())
+        # A founding member votes only when it has met all the others, so until then none may stay broken.
+        if all(record.term for record in self.cluster.nodes.values()):
+            self._lasting = draw_lasting_faults(self, self.split_random())
         self.network.cut(self._lasting.links)
         for node_id, node in self.nodes.items():
             node.end_faults()

@@ -61,9 +61,6 @@ def draw_lasting_faults(world: World, random: Random) -> LastingFaults:
     if any(record.is_recovering for record in world.cluster.nodes.values()):
         # The quorum must do without the recovering member, so it may need all the others.
         return lasting
-    if not all(record.term for record in world.cluster.nodes.values()):
-        # A founding member votes only when it has met all the others.
-        return lasting
     voters = sorted(membership.voters)
     minority = (len(voters) - 1) // 2
     some = random.sample(voters, random.randrange(1, minority + 1)) if minority else []
