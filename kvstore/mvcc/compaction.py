@@ -48,6 +48,9 @@ SLICE_RECORDS_MAX = 256
 """Records removed in a slice: a tombstone removes twice as many as a new version."""
 SLICE_BYTES_MAX = 256 * 1024
 """Bytes of events read in a slice; at least one event, which a client's request limit bounds."""
+LAST_SLICE_FACTOR = 8
+"""A slice may grow by this factor to finish the puts of the compact revision. A cursor within that revision
+cannot record that its events are all retained, so watches from it would be refused."""
 
 NOTHING_SWEPT = pack_revision(0, 0)
 
@@ -106,8 +109,9 @@ def sweep_slice(db: Any, swept: bytes, compact_revision: int, through: bytes = b
                 is_whole = False
             superseded += gone
             read_bytes += sum(size for _, size in gone) or len(event)
-            is_full = events >= SLICE_EVENTS_MAX or len(superseded) >= SLICE_RECORDS_MAX
-            if is_full or read_bytes >= SLICE_BYTES_MAX:
+            factor = LAST_SLICE_FACTOR if is_whole and record >= bound else 1
+            is_full = events >= factor * SLICE_EVENTS_MAX or len(superseded) >= factor * SLICE_RECORDS_MAX
+            if is_full or read_bytes >= factor * SLICE_BYTES_MAX:
                 end = record[len(EVENT) :]
                 break
         else:

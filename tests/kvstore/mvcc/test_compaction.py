@@ -17,7 +17,7 @@ import pytest
 from kvstore.errors import ApiError
 from kvstore.mvcc import compaction
 from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END
-from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest
+from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.storage import sweeper
 from kvstore.storage.errors import StateFailed
 from kvstore.store import Store
@@ -333,3 +333,14 @@ async def test_a_compaction_is_an_entry_of_the_log(store: Store) -> None:
     [result] = store.apply([Command(1, 1, bad)], 1)
     assert isinstance(result, ApiError)
     assert command_of(compact_request(1))[0] == 5
+
+
+@pytest.mark.parametrize("earlier", range(5))
+def test_the_puts_of_the_compact_revision_can_be_watched_wherever_a_slice_ends(store, monkeypatch, earlier):
+    monkeypatch.setattr(compaction, "SLICE_EVENTS_MAX", 4)
+    puts = [{"request_put": PutRequest(key=key)} for key in (b"a", b"b", b"c")]
+    fill(store, *[PutRequest(key=b"a")] * earlier, TxnRequest(success=puts))
+    fill(store, compact_request(store.revision))
+    while not store.is_swept:
+        store.sweep_slice()
+        assert store.events_begin == store.revision
