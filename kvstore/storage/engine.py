@@ -207,8 +207,6 @@ def newest_log(slot: str) -> int:
 class Batch:
     """Changes that are written atomically."""
 
-    separated_bytes = 0
-
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._raw = raw = engine.raw.write_batch()
