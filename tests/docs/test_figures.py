@@ -28,6 +28,14 @@ def test_the_headlines(page: str, heading: str) -> None:
     section = (ROOT / page).read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
     results = re.findall(r"^\|.* \| (.*) \|$", section, re.M)[1:]
     measured = [
+        [
+            cells(row)[2]
+            for row in (
+                "write p50 with relists, ms",
+                "write p99 with relists, ms",
+                "loading, requests per second",
+            )
+        ],
         cells("all 27"),
         ratios("put", 256),
         ratios("get", 256),
