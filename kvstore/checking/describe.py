@@ -82,7 +82,7 @@ def result_text(result: Result) -> str:
         before = f"; before: {_kvs_text(result.prev)}" if result.prev else ""
         return f"{result.deleted} deleted{before}"
     if isinstance(result, RangeResult):
-        return _kvs_text(result.kvs)
+        return _kvs_text(result.kvs) + ("" if result.count is None else f"; {result.count} in the range")
     if isinstance(result, LeaseResult):
         return f"the lease {result.lease} has {result.ttl_s} s" if result.ttl_s else "the lease is over"
     if isinstance(result, Events):
@@ -129,7 +129,8 @@ def operation_text(operation: Operation, origin_ns: int) -> str:
 def _compare_text(compare: Compare) -> str:
     expected = compare.expected
     told = data_text(expected) if isinstance(expected, bytes) else str(expected)
-    return f"{compare.target} of {data_text(compare.key)} is {told}"
+    verb = "is" if compare.operator == "=" else compare.operator
+    return f"{compare.target} of {_keys_text(compare.key, compare.range_end)} {verb} {told}"
 
 
 def _ops_text(ops: tuple[Put | Delete | Range, ...]) -> str:

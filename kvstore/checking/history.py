@@ -19,12 +19,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from operator import attrgetter, eq, gt, lt, ne
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from kvstore.checking.changes import Change
 
 Outcome = Literal["ok", "fail", "info"]
-Target = Literal["value", "create", "mod", "version"]
+Target = Literal["value", "create", "mod", "version", "lease"]
+Operator = Literal["=", "!=", "<", ">"]
+
+_OPERATORS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
+_FIELDS: Final = {"create": "create_revision", "mod": "mod_revision"}
 
 
 class Kv(NamedTuple):
@@ -54,20 +59,37 @@ class Delete:
 
 
 @dataclass(frozen=True, slots=True)
+class RangeOptions:
+    """How a read filters, sorts and limits its keys. History files have no such reads."""
+
+    limit: int = 0
+    sort_field: str = "key"
+    is_descending: bool = False
+    keys_only: bool = False
+    count_only: bool = False
+    mod_revisions: tuple[int, int] = (0, 0)
+    create_revisions: tuple[int, int] = (0, 0)
+    """The lowest and the highest, where 0 means no bound."""
+
+
+@dataclass(frozen=True, slots=True)
 class Range:
     key: bytes
     range_end: bytes = b""
     serializable: bool = False
+    options: RangeOptions | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """The condition that `target` of `key` equals `expected`. For a missing key numbers are 0, and no
-    value matches."""
+    """A comparison of `target` of `key`, or of each key in a range, with `expected`. For a missing key
+    numbers are 0, and no value matches. History files have only "=", on single keys."""
 
     key: bytes
     target: Target
     expected: bytes | int
+    operator: Operator = "="
+    range_end: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +147,8 @@ class DeleteResult:
 @dataclass(frozen=True, slots=True)
 class RangeResult:
     kvs: tuple[Kv, ...]
+    count: int | None = None
+    """For a read with options: the number of keys in its range."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,8 +254,11 @@ def selected(state: State, key: bytes, range_end: bytes) -> list[Kv]:
     """Return the keys of `state` that (key, range_end) selects in etcd, in key order."""
     if not range_end:
         return [state[key]] if key in state else []
-    open_end = range_end == b"\0"
-    return [state[k] for k in sorted(state) if k >= key and (open_end or k < range_end)]
+    return [state[k] for k in sorted(state) if is_in_range(k, key, range_end)]
+
+
+def is_in_range(key: bytes, first: bytes, range_end: bytes) -> bool:
+    return key >= first and (range_end == b"\0" or key < range_end)
 
 
 def apply(state: State, request: Request, revision: int) -> tuple[Result, Effects]:
@@ -334,16 +361,28 @@ def _apply_one(
         return PutResult(old if request.prev_kv else None), {request.key: new}
     found = selected(state, request.key, request.range_end)
     if isinstance(request, Range):
-        return RangeResult(tuple(found)), {}
+        return _with_options(found, request.options) if request.options else RangeResult(tuple(found)), {}
     effects: Effects = {kv.key: None for kv in found}
     return DeleteResult(len(found), tuple(found) if request.prev_kv else ()), effects
 
 
+def _with_options(found: list[Kv], options: RangeOptions) -> RangeResult:
+    def is_within(revision: int, low: int, high: int) -> bool:
+        return low <= revision <= (high or revision)
+
+    kvs = [
+        kv
+        for kv in sorted(found, key=attrgetter(options.sort_field), reverse=options.is_descending)
+        if is_within(kv.mod_revision, *options.mod_revisions)
+        and is_within(kv.create_revision, *options.create_revisions)
+    ]
+    kvs = [] if options.count_only else kvs[: options.limit or None]
+    return RangeResult(tuple(kv._replace(value=b"") if options.keys_only else kv for kv in kvs), len(found))
+
+
 def _holds(state: State, compare: Compare) -> bool:
-    kv = state.get(compare.key)
-    if compare.target == "value":
-        return kv is not None and kv.value == compare.expected
-    if kv is None:
-        return compare.expected == 0
-    actual = {"create": kv.create_revision, "mod": kv.mod_revision, "version": kv.version}
-    return actual[compare.target] == compare.expected
+    name = _FIELDS.get(compare.target, compare.target)
+    actual = [getattr(kv, name) for kv in selected(state, compare.key, compare.range_end)]
+    if not actual and compare.target == "value":
+        return False
+    return all(_OPERATORS[compare.operator](value, compare.expected) for value in actual or [0])

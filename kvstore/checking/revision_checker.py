@@ -79,12 +79,14 @@ def check_revisions(
     first_revision: int = 1,
     initial: Mapping[bytes, Kv] | None = None,
     records: Mapping[int, Mapping[bytes, bytes | None]] | None = None,
+    external: Mapping[int, Effects] | None = None,
 ) -> list[Violation]:
     """Return what is wrong with the history; an empty list if it is correct.
 
     `first_revision` and `initial` describe the store when the run began. `records`: the changes of each
     revision according to the store (None for a deleted key); the checker tries out revisions that are
-    missing. Raises ValueError if a process has two calls outstanding, and Undecided at CHOICES_MAX.
+    missing. `external`: the revisions that writers outside the history made, which are taken as given.
+    Raises ValueError if a process has two calls outstanding, and Undecided at CHOICES_MAX.
     """
     check_processes(operations)
     known = [operation for operation in operations if operation.outcome == "ok"]
@@ -99,7 +101,9 @@ def check_revisions(
         return violations
     state = dict(initial or {})
     initial_values = {kv.value for kv in state.values()}
-    search = _Search(known, unknown, writers, records or {}, first_revision, initial_values)
+    external = external or {}
+    initial_values |= {kv.value for effects in external.values() for kv in effects.values() if kv}
+    search = _Search(known, unknown, writers, records or {}, external, first_revision, initial_values)
     failure = search.run(state)
     return [failure] if failure else []
 
@@ -194,6 +198,7 @@ class _Search:
     unknown: Sequence[Operation]
     writers: Mapping[int, Operation]
     records: Mapping[int, Mapping[bytes, bytes | None]]
+    external: Mapping[int, Effects]
     first_revision: int
     initial_values: set[bytes]
     readers: dict[int, list[Operation]] = field(default_factory=lambda: defaultdict(list))
@@ -268,6 +273,9 @@ class _Search:
     def _step(self, revision: int, state: dict[bytes, Kv]) -> Violation | None:
         """Bring `state` to `revision` in place."""
         writer = self.writers.get(revision)
+        if writer is None and revision in self.external:
+            update(state, self.external[revision])
+            return self._read_at(revision, state)
         if writer is None:
             candidates = self._candidates(revision, state)
             if not candidates:
@@ -327,7 +335,10 @@ class _Search:
         sole = {
             value: writers[0]
             for value, writers in self.by_value.items()
-            if len(writers) == 1 and value not in written and value not in self.initial_values
+            if value  # a read of keys only shows every value as empty
+            and len(writers) == 1
+            and value not in written
+            and value not in self.initial_values
         }
         places: dict[int, int] = {}
         for operation in self.known:

@@ -19,11 +19,12 @@ of the nodes.
     names        resolves the node names that users type
     launch       starts a node
     child        starts processes that do not outlive this one, for temporary clusters and tests
-    temporary    a cluster that ends with this process, for demos and the benchmark
+    temporary    a cluster that ends with this process, for tests and the benchmark
     scratch      its data directory
     restore      makes the nodes of a new cluster from a backup
     probe        checks whether nodes serve requests, and finds the leader
     members      the members that the cluster lists
     faults       cuts, delays and losses on the links between the nodes
+    relay        a TCP relay that can delay or break its connections
     operations   what the commands do
 """

@@ -115,14 +115,14 @@ def show(cluster: Cluster) -> Requests:
     return {node: {"op": "show"} for node in cluster.nodes}
 
 
-def ask(requests: Mapping[Node, Request]) -> Answers:
+def ask(requests: Mapping[Node, Request], timeout_s: float | None = None) -> Answers:
     """Ask all running nodes at once. Return their answers."""
     questions: dict[Node, PendingRequest] = {}
     answers: Answers = {}
     for node, request in requests.items():
         if node.state == "running":
             try:
-                questions[node] = PendingRequest(str(node.data_dir), request, TIMEOUT_S)
+                questions[node] = PendingRequest(str(node.data_dir), request, timeout_s or TIMEOUT_S)
             except NotRunning:
                 answers[node] = NotRunning("it is still starting, or was started without fault injection")
     for node, question in questions.items():

@@ -29,6 +29,8 @@ STOP_S: Final = 20.0
 
 _ROW: Final = "{:<5} {:<8} {:<8} {:<23} {:<23} {:<11} {:>5} {:>9} {}"
 _HEADER: Final = ("NODE", "STATE", "PID", "CLIENT", "PEER", "ROLE", "TERM", "APPLIED", "FAULTS")
+_FIELDS: Final = ("name", "state", "pid", "client_url", "peer_url", "role", "term", "applied_index", "faults")
+"""The names of those columns in JSON."""
 
 
 def start(cluster: Cluster, output: Output, size: int | None = None) -> None:
@@ -131,19 +133,30 @@ def restore(cluster: Cluster, output: Output, backup: str, size: int | None = No
 
 
 def status(cluster: Cluster, output: Output) -> int:
-    """Print a table of the nodes. Return 0 if all of them run, and 1 otherwise."""
+    """Print the nodes, as a table or as JSON. Return 0 if all of them run, and 1 otherwise."""
     from quorumlog_cli.cluster.probe import PROBE_TIMEOUT_S, Serving, ask
 
     processes = {node: node.process() for node in cluster.nodes}
     running = [node for node, (_, state) in processes.items() if state == "running"]
     answers = ask(running, PROBE_TIMEOUT_S, linearizable=False)
     links = faults.active(cluster)
-    _say(output, _ROW.format(*_HEADER))
+    rows = []
     for node, (pid, state) in processes.items():
         answer = answers.get(node.number)
-        role = answer if isinstance(answer, Serving) else ("unanswering" if answer else "-", "-", "-")
-        urls = node.client_url, node.peer_url
-        _say(output, _ROW.format(node.name, state, pid or "-", *urls, *role, links.get(node.number, "-")))
+        raft = answer if isinstance(answer, Serving) else ("unanswering" if answer else None, None, None)
+        rows.append(
+            (node.name, state, pid or None, node.client_url, node.peer_url, *raft, links.get(node.number))
+        )
+    if output.is_json:
+        output.json(
+            [
+                dict(zip(_FIELDS, row, strict=True), coordinator_url=node.coordinator_url)
+                for node, row in zip(processes, rows, strict=True)
+            ]
+        )
+    else:
+        for cells in (_HEADER, *rows):
+            _say(output, _ROW.format(*("-" if cell is None else cell for cell in cells)))
     return int(len(running) < len(processes))
 
 

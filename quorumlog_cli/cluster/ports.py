@@ -56,17 +56,21 @@ def _holder(port: int) -> str:
 
 
 def port_block() -> int:
-    """Return the first of BLOCK_PORTS free ports in a row, on loopback."""
-    for first in random.sample(RANGE[::BLOCK_PORTS], len(RANGE) // BLOCK_PORTS):
+    """Return the first of BLOCK_PORTS free ports in a row, which stay claimed until this process ends."""
+    first, claim = claim_port_block()
+    claim.detach()
+    return first
+
+
+def claim_port_block() -> tuple[int, socket.socket]:
+    """Return the first of BLOCK_PORTS free loopback ports in a row, and a socket to close to release them."""
+    for first in random.SystemRandom().sample(RANGE[::BLOCK_PORTS], len(RANGE) // BLOCK_PORTS):
         claim = socket.socket(type=socket.SOCK_DGRAM)
-        try:
+        with suppress(OSError):  # it is claimed already
             claim.bind(("127.0.0.1", first))
-        except OSError:
-            claim.close()
-            continue
-        claim.detach()  # it stays open, and the ports claimed, until this process ends
-        if all(is_free(port) for port in range(first, first + BLOCK_PORTS)):
-            return first
+            if all(is_free(port) for port in range(first, first + BLOCK_PORTS)):
+                return first, claim
+        claim.close()
     raise OSError(f"no {BLOCK_PORTS} free ports in a row from {RANGE.start} to {RANGE.stop - 1}")
 
 

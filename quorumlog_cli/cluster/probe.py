@@ -43,12 +43,13 @@ def ask(nodes: Sequence[Node], timeout_s: float, *, linearizable: bool) -> dict[
     deadline = time.monotonic() + timeout_s
 
     async def all_of_them() -> list[Serving | NotServing]:
-        return await asyncio.gather(*(_ask(node, deadline, linearizable) for node in nodes))
+        return await asyncio.gather(*(ask_node(node, deadline, linearizable) for node in nodes))
 
     return dict(zip((node.number for node in nodes), asyncio.run(all_of_them()), strict=True))
 
 
-async def _ask(node: Node, deadline: float, linearizable: bool) -> Serving | NotServing:
+async def ask_node(node: Node, deadline: float, linearizable: bool) -> Serving | NotServing:
+    """Like `ask`, for one node. `deadline` is a value of `time.monotonic`."""
     reason = "its process has ended"
     while node.state != "stopped":
         attempt_s = min(ATTEMPT_S_MAX, max(RETRY_INTERVAL_S, deadline - time.monotonic()))

@@ -1,11 +1,10 @@
-"""A temporary local cluster for a demo or the benchmark. Its processes end when this one does."""
+"""A temporary local cluster for a test or the benchmark. Its processes end when this one does."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import secrets
-import signal
 import subprocess
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -13,11 +12,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-from quorumlog_cli.cluster import faults, probe
+from quorumlog_cli.cluster import probe
 from quorumlog_cli.cluster.child import start_child
 from quorumlog_cli.cluster.launch import serve_command
-from quorumlog_cli.cluster.node import ClusterError, Node
-from quorumlog_cli.cluster.ports import port_block
+from quorumlog_cli.cluster.node import ClusterError
+from quorumlog_cli.cluster.ports import claim_port_block
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_server.environment import ENV_PREFIX, without_etcd_variables
 
@@ -27,6 +26,13 @@ POLL_S: Final = 0.02
 def usable_cpus() -> int:
     """Return the number of CPUs that the nodes share with this process."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def clean_environment() -> dict[str, str]:
+    """Return this process's environment without the settings of the user's own cluster."""
+    return without_etcd_variables(
+        {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
+    )
 
 
 async def wait_until(condition: Callable[[], Awaitable[bool]], what: str, timeout_s: float) -> None:
@@ -42,11 +48,11 @@ class Nodes:
     """`size` nodes with their files under `directory`, numbered from 0. The context manager ends them."""
 
     def __init__(self, directory: Path, size: int) -> None:
-        port = port_block()
+        port, self._claim = claim_port_block()
         numbers = list(range(1, size + 1))
-        self._cluster = Cluster(directory, "", port, port + 2, secrets.token_hex(8), size, numbers)
+        self.record: Final = Cluster(directory, "", port, port + 2, secrets.token_hex(8), size, numbers)
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
-        self.members: Final = self._cluster.nodes
+        self.members: Final = self.record.nodes
 
     def __enter__(self) -> Nodes:
         return self
@@ -58,27 +64,24 @@ class Nodes:
             process.kill()
         for process in self._processes.values():
             process.wait()
+        self._claim.close()
 
-    def start(self, index: int) -> None:
+    def start(self, index: int, flags: Sequence[str] = ()) -> None:
+        """Start a node that is not running. It is killed when the calling thread ends."""
         node = self.members[index]
-        node.home.mkdir(exist_ok=True)
-        # The settings of the user's own cluster are not for this one.
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
-        process = start_child(
-            serve_command(self._cluster, node), node.log, without_etcd_variables(environment)
-        )
+        node.home.mkdir(parents=True, exist_ok=True)
+        if index in self._processes:
+            self._processes[index].wait()
+        process = start_child([*serve_command(self.record, node), *flags], node.log, clean_environment())
         self._processes[index] = process
         node.write_pid(process.pid)
 
-    def kill(self, index: int) -> None:
-        process = self._processes.pop(index)
-        process.send_signal(signal.SIGKILL)
-        process.wait()
-
-    async def wait_serving(self, indices: Sequence[int], timeout_s: float) -> None:
-        """Wait until each of the nodes answers a linearizable read. Raises ClusterError."""
+    async def wait_serving(
+        self, indices: Sequence[int], timeout_s: float, *, linearizable: bool = True
+    ) -> None:
+        """Wait until each of the nodes answers a read. Raises ClusterError."""
         nodes = [self.members[index] for index in indices]
-        answers = await asyncio.to_thread(probe.ask, nodes, timeout_s, linearizable=True)
+        answers = await asyncio.to_thread(probe.ask, nodes, timeout_s, linearizable=linearizable)
         for node in nodes:
             answer = answers[node.number]
             if isinstance(answer, probe.NotServing):
@@ -88,19 +91,3 @@ class Nodes:
     async def leader(self) -> int:
         """Return the index of the node that leads. Raises ClusterError."""
         return self.members.index(await asyncio.to_thread(probe.leader, self.members))
-
-    async def partition(self, *sides: Sequence[int]) -> None:
-        """Cut the links between the sides. Raises ClusterError."""
-        await _send(faults.partition([[self.members[index] for index in side] for side in sides]))
-
-    async def heal(self) -> None:
-        """Restore all links. Raises ClusterError."""
-        await _send(faults.heal(self._cluster))
-
-
-async def _send(requests: dict[Node, faults.Request]) -> None:
-    answers = await asyncio.to_thread(faults.ask, requests)
-    for node in requests:
-        answer = answers.get(node)
-        if not isinstance(answer, dict) or not answer.get("ok"):
-            raise ClusterError(f"{node.name} did not accept the fault request: {answer}")

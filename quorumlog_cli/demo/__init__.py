@@ -11,7 +11,7 @@ one HTML file with a picture of what happened. Somebody who has never read about
     partition, failover, semisync    the scenarios: their steps, and what they show
     run                              the command: runs a scenario, and writes the report
     harness                          the harness of a scenario, and the checks of the clients' history
-    clients                          the clients of the cluster, which is `quorumlog_cli.cluster.temporary`
+    clients                          the clients of the cluster, a `quorumlog_cli.testing.LocalCluster`
     screen                           the live output in the terminal
     record                           the recording: plain data, from which a report is made
     report, picture                  the HTML file

@@ -47,7 +47,7 @@ async def _scenario(harness: Harness) -> None:
     screen.say(f"Now {harness.name(LEADER)} is killed (kill -9). It has no time to tell anybody.")
     killed_s = clients.now_s()
     harness.mark(f"kill -9 {harness.name(LEADER)}", is_fault=True)
-    harness.kill(LEADER)
+    await harness.kill(LEADER)
     await harness.watch(times.fault_s * 0.6)
 
     screen.say(

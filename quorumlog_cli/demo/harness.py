@@ -20,19 +20,19 @@ from kvstore.checking.history import Mark, Put, Range
 from kvstore.checking.linearizability import check_linearizable
 from kvstore.checking.revision_checker import Undecided, Violation, check_revisions, missing_revisions
 from kvstore.pb import rpc_pb2
-from quorumlog_cli.cluster.node import ClusterError
-from quorumlog_cli.cluster.scratch import scratch_directory
-from quorumlog_cli.cluster.temporary import Nodes, usable_cpus, wait_until
+from quorumlog_cli.cluster.node import ClusterError, Node
+from quorumlog_cli.cluster.temporary import usable_cpus, wait_until
 from quorumlog_cli.demo.clients import KEYS, Clients, is_told_applied
 from quorumlog_cli.demo.record import Absence, Cut, Moment, Recording, Section, Table
 from quorumlog_cli.demo.screen import Screen
 from quorumlog_cli.history.calls import past
-from quorumlog_cli.history.rpc import Rpc, raw
+from quorumlog_cli.history.rpc import Rpc
+from quorumlog_cli.testing import LocalCluster
 
-START_TIMEOUT_S = 60.0
 CHECK_TIMEOUT_S = 10.0
-MOVE_TIMEOUT_S = 5.0
 VIOLATIONS_SHOWN = 3
+FULL_LOG = (f"--log-bytes-max={512 << 20}", f"--log-segment-bytes={64 << 20}")
+"""The server's defaults: the demos show how a node catches up from the log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,9 @@ SHORT = Times(before_s=0.6, fault_s=3.5, after_s=1.0, deadline_s=0.8)
 class Harness:
     """Everything that a scenario needs: the cluster, its clients, the screen and the recording."""
 
-    cluster: Nodes
+    cluster: LocalCluster
+    members: Sequence[Node]
+    """The nodes without their proxies, which would add to the latencies that a demo reports."""
     clients: Clients
     recording: Recording
     screen: Screen
@@ -64,7 +66,7 @@ class Harness:
     """The nodes whose processes are gone, and since when."""
 
     def name(self, index: int) -> str:
-        return self.cluster.members[index].name
+        return self.members[index].name
 
     def mark(self, text: str, *, is_fault: bool = False) -> None:
         """Record that something is being done now, for the picture of the report and for that of the
@@ -88,48 +90,39 @@ class Harness:
         self.recording.cuts.append(self.cut._replace(end_s=self.clients.now_s()))
         self.cut = None
 
-    def kill(self, index: int) -> None:
-        self.cluster.kill(index)
+    async def kill(self, index: int) -> None:
         self.gone[self.name(index)] = self.clients.now_s()
+        await asyncio.to_thread(self.cluster.kill, self.cluster.nodes[index])
 
     async def restart(self, index: int) -> None:
-        """Start a node that was killed, and wait until it serves."""
-        self.cluster.start(index)
-        await self.cluster.wait_serving([index], START_TIMEOUT_S)
+        """Start the node that was killed, and wait until it serves."""
+        await asyncio.to_thread(self.cluster.recover)
         name = self.name(index)
         self.recording.absences.append(Absence(self.gone.pop(name), self.clients.now_s(), name))
 
     async def move_leader(self, target: int) -> None:
         """Hand leadership over to `target`, so that the scenario is always about the same node."""
-        leader = await self.cluster.leader()
-        if leader == target:
-            return
-        members = self.cluster.members
-        async with Rpc(members[leader].endpoint) as rpc, Rpc(members[target].endpoint) as other:
-            request = rpc_pb2.MoveLeaderRequest(targetID=(await other.status()).header.member_id)
-            await rpc.start("Maintenance/MoveLeader", request, raw, MOVE_TIMEOUT_S)
+        await asyncio.to_thread(self.cluster.move_leader, self.cluster.nodes[target])
 
-            async def leads() -> bool:
-                return await self.cluster.leader() == target
+    async def partition(self, *sides: Sequence[int]) -> None:
+        groups = [[self.cluster.nodes[index] for index in side] for side in sides]
+        await asyncio.to_thread(self.cluster.partition, *groups)
 
-            await wait_until(leads, f"{self.name(target)} leads", MOVE_TIMEOUT_S)
+    async def heal(self) -> None:
+        await asyncio.to_thread(self.cluster.heal)
 
 
 @contextlib.asynccontextmanager
 async def running_harness(recording: Recording, screen: Screen, times: Times) -> AsyncIterator[Harness]:
     """Start the cluster, and end it afterwards, whatever happens."""
-    with scratch_directory() as directory:
-        indices = range(len(recording.nodes))
-        with Nodes(directory, len(indices)) as cluster:
-            for index in indices:
-                cluster.start(index)
-            await cluster.wait_serving(indices, START_TIMEOUT_S)
-            clients = Clients(cluster.members, recording, deadline_s=times.deadline_s)
-            recording.conditions = conditions()
-            try:
-                yield Harness(cluster, clients, recording, screen, times)
-            finally:
-                await clients.abandon()
+    async with LocalCluster(len(recording.nodes), flags=FULL_LOG) as cluster:
+        members = [node.direct for node in cluster.nodes]
+        clients = Clients(members, recording, deadline_s=times.deadline_s)
+        recording.conditions = conditions()
+        try:
+            yield Harness(cluster, members, clients, recording, screen, times)
+        finally:
+            await clients.abandon()
 
 
 def conditions() -> str:
@@ -151,7 +144,7 @@ async def check(harness: Harness) -> bool:
 
 async def _last_read(harness: Harness) -> int:
     """Read all keys as one more client. Return the revision."""
-    async with Rpc(harness.cluster.members[0].endpoint) as rpc:
+    async with Rpc(harness.members[0].endpoint) as rpc:
         process = harness.clients.new_process()
         harness.clients.deadline_s = CHECK_TIMEOUT_S
         operation = await harness.clients.call(rpc, 0, process, Range(b"\0", b"\0"))
@@ -164,7 +157,7 @@ async def _check_equality(harness: Harness) -> bool:
     """Compare the hashes of all nodes at one revision."""
     revision = await _last_read(harness)
     rows = []
-    for member in harness.cluster.members:
+    for member in harness.members:
         async with Rpc(member.endpoint, timeout_s=CHECK_TIMEOUT_S) as rpc:
 
             async def reached(rpc: Rpc = rpc) -> bool:
@@ -194,7 +187,7 @@ async def _check_equality(harness: Harness) -> bool:
 
 async def _check_history(harness: Harness) -> bool:
     history = harness.clients.history
-    async with Rpc(harness.cluster.members[0].endpoint) as rpc:
+    async with Rpc(harness.members[0].endpoint) as rpc:
         records = await past(rpc, missing_revisions(history.operations))
     try:
         # In a thread: the search is slow, and Ctrl-C must still work.

@@ -87,7 +87,7 @@ async def _scenario(harness: Harness) -> None:
         f"is in the minority and does not know it yet, so its clients continue to write. {BURST} more writes "
         "are sent to n1 at once, so that its log gets uncommitted entries."
     )
-    await harness.cluster.partition(MINORITY, MAJORITY)
+    await harness.partition(MINORITY, MAJORITY)
     # From here on, and not from when it was asked for: a write may still be acknowledged in between.
     observed.cut_s = clients.now_s()
     harness.mark("cut: n1 n2 | n3 n4 n5", is_fault=True)
@@ -103,7 +103,7 @@ async def _scenario(harness: Harness) -> None:
     screen.say("Now the network is healed. Nothing has to be repaired by hand.")
     observed.heal_begun_s = clients.now_s()
     harness.end_cut()
-    await harness.cluster.heal()
+    await harness.heal()
     observed.healed_s = clients.now_s()
     harness.mark("healed")
     await harness.watch(times.after_s)
@@ -125,14 +125,14 @@ async def _scenario(harness: Harness) -> None:
 
 async def _tail(harness: Harness) -> list[tuple[int, int]]:
     """Return the entries of the old leader's log that it does not know to be committed."""
-    member = harness.cluster.members[LEADER]
+    member = harness.members[LEADER]
     async with Rpc(member.endpoint) as rpc:
         committed = (await rpc.status()).raftIndex
     return await _entries(harness, committed + 1)
 
 
 async def _entries(harness: Harness, first: int, last: int | None = None) -> list[tuple[int, int]]:
-    path = str(harness.cluster.members[LEADER].data_dir)
+    path = str(harness.members[LEADER].data_dir)
 
     def read() -> list[tuple[int, int]]:
         return [
@@ -145,7 +145,7 @@ async def _entries(harness: Harness, first: int, last: int | None = None) -> lis
 async def _staleness(harness: Harness) -> tuple[int, int]:
     revisions = []
     for index in (LEADER, MAJORITY[0]):
-        async with Rpc(harness.cluster.members[index].endpoint) as rpc:
+        async with Rpc(harness.members[index].endpoint) as rpc:
             reply = await rpc.range(rpc_pb2.RangeRequest(key=b"key-00", serializable=True))
             revisions.append(reply.header.revision)
     return revisions[0], revisions[1]
@@ -156,7 +156,7 @@ async def _reread_log(harness: Harness, observed: Observations) -> None:
     if not observed.tail:
         return
     last = max(index for index, _ in observed.tail)
-    async with Rpc(harness.cluster.members[LEADER].endpoint) as rpc:
+    async with Rpc(harness.members[LEADER].endpoint) as rpc:
 
         async def has_followed() -> bool:
             return (await rpc.status()).raftIndex >= last

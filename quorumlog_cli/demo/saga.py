@@ -24,9 +24,11 @@ from quorumlog import (
 )
 from quorumlog._protocol.signing import SECRET_VARIABLE
 from quorumlog_cli.cluster.node import ClusterError
+from quorumlog_cli.cluster.ports import port_block
 from quorumlog_cli.cluster.scratch import scratch_directory
-from quorumlog_cli.cluster.temporary import Nodes, wait_until
+from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.screen import Screen
+from quorumlog_cli.testing import LocalCluster
 from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json
 from quorumlog_cli.tx.story import describe, is_over
 
@@ -90,21 +92,20 @@ async def run_saga(screen: Screen) -> bool:
     os.environ.pop(SECRET_VARIABLE, None)  # the nodes of the demo do not have the user's secret
     screen.title("A saga: the apples and the money, or neither")
     screen.say("Starting three nodes on this machine, on free ports, in a temporary directory ...")
-    with scratch_directory() as directory, Nodes(directory, NODES) as nodes:
-        for index in range(NODES):
-            nodes.start(index)
-        await nodes.wait_serving(range(NODES), TIMEOUT_S)
-        free_port = nodes.members[-1].coordinator_port + 1
+    async with contextlib.AsyncExitStack() as stack:
+        directory = stack.enter_context(scratch_directory())
+        cluster = await stack.enter_async_context(LocalCluster(NODES, directory=directory))
+        free_port = port_block()
         stock = Service(directory, "stock", 10, free_port)
         wallet = Service(directory, "wallet", 10, free_port + 1)
-        shop = Shop(screen, nodes, stock, wallet)
+        shop = Shop(screen, cluster, stock, wallet)
         try:
             async with stock.running():
                 executor = await shop.order_without_the_wallet()
                 screen.say(
                     f"Now kill -9 of {executor}, which is executing the order. Then the wallet comes back."
                 )
-                nodes.kill([node.name for node in nodes.members].index(executor))
+                cluster.kill(next(node for node in cluster.nodes if node.name == executor))
                 async with wallet.running():
                     await shop.see_the_end()
                     await shop.order_too_much()
@@ -117,12 +118,11 @@ async def run_saga(screen: Screen) -> bool:
 class Shop:
     """Sells apples at two euros each."""
 
-    def __init__(self, screen: Screen, nodes: Nodes, stock: Service, wallet: Service) -> None:
+    def __init__(self, screen: Screen, cluster: LocalCluster, stock: Service, wallet: Service) -> None:
         self._screen = screen
-        self._nodes = nodes
         self.stock = stock
         self.wallet = wallet
-        self._urls = ",".join(node.coordinator_url for node in nodes.members)
+        self._urls = ",".join(cluster.coordinator_urls())
         self._client = CoordinatorClient(self._urls, token="", timeout_s=TIMEOUT_S)
         self.is_good = True
 

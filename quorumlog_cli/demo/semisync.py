@@ -81,7 +81,7 @@ async def _scenario(harness: Harness) -> None:
     await harness.watch(times.before_s / 2)
 
     screen.say("Now n3 is lost (kill -9). There is still a majority, but the policy cannot be met.")
-    harness.kill(LOST)
+    await harness.kill(LOST)
     phases.lost_s = clients.now_s()
     harness.mark("kill -9 n3", is_fault=True)
     await harness.watch(part_s)
@@ -117,7 +117,7 @@ async def _scenario(harness: Harness) -> None:
 
 
 async def _set(harness: Harness, settings: ack_pb2.AckSettings) -> None:
-    async with Rpc(harness.cluster.members[LEADER].endpoint, timeout_s=CHANGE_TIMEOUT_S) as rpc:
+    async with Rpc(harness.members[LEADER].endpoint, timeout_s=CHANGE_TIMEOUT_S) as rpc:
         request = ack_pb2.AckSetRequest(settings=settings)
         await rpc.start("Ack/Set", request, ack_pb2.AckSetResponse.FromString, package="quorumlogpb")
 
@@ -133,7 +133,7 @@ async def _state(rpc: Rpc) -> str:
 
 
 async def _wait_in_sync(harness: Harness) -> None:
-    async with Rpc(harness.cluster.members[LEADER].endpoint) as rpc:
+    async with Rpc(harness.members[LEADER].endpoint) as rpc:
 
         async def is_back() -> bool:
             return await _state(rpc) == "sync"
@@ -154,7 +154,7 @@ async def _watched(harness: Harness) -> AsyncIterator[None]:
 
 async def _watch(harness: Harness) -> None:
     policy, clients = harness.recording.policy, harness.clients
-    async with Rpc(harness.cluster.members[LEADER].endpoint) as rpc:
+    async with Rpc(harness.members[LEADER].endpoint) as rpc:
         while True:
             state, at_s = await _state(rpc), clients.now_s()
             if policy:

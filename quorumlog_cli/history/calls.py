@@ -12,20 +12,16 @@ import grpc.aio
 from kvstore.checking.history import (
     Compare,
     Delete,
-    DeleteResult,
-    Kv,
     Operation,
     Put,
     PutResult,
     Range,
-    RangeResult,
     Request,
-    Result,
     Txn,
-    TxnResult,
     is_answer_known,
 )
-from kvstore.pb import kv_pb2, rpc_pb2
+from kvstore.pb import rpc_pb2
+from quorumlog_cli.history.messages import result_from
 from quorumlog_cli.history.rpc import Rpc, applied, is_certainly_not_applied
 
 _REVISION = re.compile(r"revision (\d+)\)$")
@@ -42,7 +38,7 @@ async def perform(rpc: Rpc, operation: Operation, timeout_s: float) -> None:
     operation.return_ns = time.monotonic_ns()
     operation.outcome = "ok"
     operation.revision = reply.header.revision
-    operation.result = _result(reply)
+    operation.result = result_from(reply, operation.request)
 
 
 def _note_error(operation: Operation, error: grpc.aio.AioRpcError) -> None:
@@ -106,31 +102,6 @@ def _wire_compare(compare: Compare) -> rpc_pb2.Compare:
     field = {"create": "create_revision", "mod": "mod_revision", "version": "version"}[compare.target]
     setattr(wire, field, compare.expected)
     return wire
-
-
-def _result(reply: Any) -> Result:
-    if isinstance(reply, rpc_pb2.TxnResponse):
-        return TxnResult(reply.succeeded, tuple(_part(response) for response in reply.responses))
-    return _plain(reply)
-
-
-def _part(response: rpc_pb2.ResponseOp) -> PutResult | DeleteResult | RangeResult:
-    which = response.WhichOneof("response")
-    assert which is not None, "an empty ResponseOp"
-    return _plain(getattr(response, which))
-
-
-def _plain(reply: Any) -> PutResult | DeleteResult | RangeResult:
-    if isinstance(reply, rpc_pb2.PutResponse):
-        return PutResult(_kv(reply.prev_kv) if reply.HasField("prev_kv") else None)
-    if isinstance(reply, rpc_pb2.DeleteRangeResponse):
-        return DeleteResult(reply.deleted, tuple(_kv(kv) for kv in reply.prev_kvs))
-    assert isinstance(reply, rpc_pb2.RangeResponse), f"an unexpected {type(reply).__name__}"
-    return RangeResult(tuple(_kv(kv) for kv in reply.kvs))
-
-
-def _kv(kv: kv_pb2.KeyValue) -> Kv:
-    return Kv(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version)
 
 
 async def past(rpc: Rpc, revisions: Sequence[int]) -> dict[int, dict[bytes, bytes | None]]:

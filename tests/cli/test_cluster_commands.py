@@ -209,7 +209,7 @@ WRONG_NODES = [
     (["remove", "4"], "no node '4'"),
     (["replace"], "which node?"),
     (["add", "4"], "add takes nothing but --learner"),
-    (["status", "-x"], "status takes nothing"),
+    (["status", "-x"], "status takes nothing but -o json"),
     (["faults", "1"], "faults takes nothing"),
     (["heal", "1"], "heal takes nothing"),
     (["slow", "3", "60001"], "'60001' is not a whole number of milliseconds from 0 to 60000"),

@@ -73,6 +73,14 @@ def test_a_wheel_serves(tmp_path: Path, environment: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_wheel_brings_the_pytest_fixture(tmp_path: Path, environment: Path) -> None:
+    run(environment / "bin/pip", "install", "--no-compile", "-c", ROOT / "constraints.txt", "pytest")
+    example = (ROOT / "README.md").read_text().partition("# test_partition.py\n")[2].partition("```")[0]
+    (tmp_path / "test_partition.py").write_text(example)
+    assert "1 passed" in run(environment / "bin/pytest", "-W", "error", cwd=tmp_path)
+
+
+@pytest.mark.slow
 def test_both_wheels_have_the_same_library(wheels: tuple[Path, Path]) -> None:
     def library_in(wheel: Path) -> dict[str, bytes]:
         with zipfile.ZipFile(wheel) as archive:

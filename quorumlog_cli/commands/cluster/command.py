@@ -26,4 +26,6 @@ def run(args: argparse.Namespace) -> int:
     from quorumlog_cli.commands.cluster.subcommands import main
 
     name, *rest = ["help"] if args.help or not args.arguments else args.arguments
+    if name == "status" and not rest and getattr(args, "output", None):  # `quorumlog -o json cluster status`
+        rest = ["-o", args.output]
     return main([name, *login_arguments(args), *rest], "quorumlog cluster")

@@ -45,7 +45,7 @@ class Command(NamedTuple):
     def read(self, name: str, given: Sequence[str], cluster: Cluster) -> list[Any]:
         """Return the arguments for `run`. Raises UsageError, and ClusterError if there is no leader."""
         parameters = self.usage.split()
-        least = sum(not parameter.startswith("[") for parameter in parameters)
+        least = sum(parameter == parameter.strip("[]") for parameter in parameters)
         if not given and parameters[:1] == ["NODE"]:
             raise UsageError(f"which node? Give its number, {numbers(cluster)}, or say leader")
         if not least <= len(given) <= len(parameters) and "..." not in self.usage:
@@ -89,8 +89,18 @@ _IN_WORDS: Final = {
     "[NODE]": "the number of one node, or nothing",
     "GROUPS": 'GROUPS, e.g. "1|2,3"',
     "[--learner]": "nothing but --learner",
+    "[-o json]": "nothing but -o json",
 }
 """Hints for users who gave too many arguments, or too few."""
+
+
+def _status(cluster: Cluster, output: Output, *options: str) -> int:
+    if options:
+        chosen = re.fullmatch("(?:-[ow]|--output|--write-out)[ =]?(json|table|simple)", " ".join(options))
+        if chosen is None:
+            raise UsageError("status takes nothing but -o json")
+        output.format = chosen[1]
+    return operations.status(cluster, output)
 
 
 def _kill(_: Cluster, output: Output, node: Node) -> None:
@@ -185,9 +195,9 @@ COMMANDS: Final[Mapping[str, Command]] = {
         operations.restore,
     ),
     "status": Command(
-        "",
-        "show a table of the nodes; exit status 1 unless all of them are running",
-        operations.status,
+        "[-o json]",
+        "show the nodes as a table, or as JSON; exit status 1 unless all of them are running",
+        _status,
         changes=False,
     ),
     "ui": Command(

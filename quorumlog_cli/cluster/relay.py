@@ -1,0 +1,123 @@
+"""A TCP relay on loopback that can delay or break its connections. It leaves no socket or task behind."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+
+
+class Splice:
+    """A client's connection to the relay (`near`), and the relay's connection to the target (`far`)."""
+
+    def __init__(self, near: asyncio.StreamWriter, far: asyncio.StreamWriter) -> None:
+        self.near = near
+        self.far = far
+        self.is_torn = False
+
+    def tear(self) -> None:
+        """Abort both connections. Unsent data is lost."""
+        self.is_torn = True
+        for writer in (self.near, self.far):
+            writer.transport.abort()
+
+
+class Relay:
+    """Forwards connections from its own port to the target. Use it as an async context manager."""
+
+    def __init__(
+        self, target_port: int, *, target_host: str = "127.0.0.1", bound: socket.socket | None = None
+    ) -> None:
+        """`bound`: a bound socket to listen on, which the relay closes."""
+        self._target = target_host, target_port
+        self._bound = bound
+        self.port = 0
+        """Where it listens. If this is 0, `listen` chooses a port."""
+        self.splices: set[Splice] = set()
+        self._server: asyncio.Server | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._is_over = False
+
+    async def __aenter__(self) -> Relay:
+        await self.listen()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._is_over = True
+        self.close()
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    async def listen(self) -> None:
+        """Accept connections."""
+        if self._bound is not None:
+            self._server = await asyncio.start_server(self._accept, sock=self._bound)
+        else:
+            self._server = await asyncio.start_server(self._accept, "127.0.0.1", self.port)
+        self.port = self._server.sockets[0].getsockname()[1]
+
+    def close(self) -> None:
+        """Refuse new connections. Existing ones stay open."""
+        if self._server is not None:
+            self._server.close()
+            self._server = None
+
+    async def stop_listening(self) -> None:
+        """Like `close`, for use while clients connect: asyncio would leak a socket that it is accepting."""
+        if self._server is not None:
+            asyncio.get_running_loop().remove_reader(self._server.sockets[0].fileno())
+            await asyncio.sleep(0)
+            self.close()
+
+    def tear(self) -> None:
+        """End all connections, which both sides see."""
+        for splice in self.splices:
+            splice.tear()
+
+    async def hold(self, splice: Splice, data: bytes, *, is_outward: bool) -> None:
+        """A hook for subclasses: `data` is forwarded when this returns. Outward means to the target."""
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # Not a coroutine: its task must be known before it starts.
+        if self._is_over:
+            writer.transport.abort()
+            return
+        task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: writer.close())  # it may be cancelled before it starts
+
+    async def _serve(self, near_reader: asyncio.StreamReader, near: asyncio.StreamWriter) -> None:
+        try:
+            far_reader, far = await asyncio.open_connection(*self._target)
+        except OSError:
+            # The target refuses, but the client is connected already.
+            near.transport.abort()
+            return
+        except asyncio.CancelledError:
+            near.transport.abort()
+            raise
+        splice = Splice(near, far)
+        self.splices.add(splice)
+        try:
+            await asyncio.gather(
+                self._carry(near_reader, far, splice, is_outward=True),
+                self._carry(far_reader, near, splice, is_outward=False),
+            )
+        except asyncio.CancelledError:
+            splice.tear()
+            raise
+        finally:
+            self.splices.discard(splice)
+
+    async def _carry(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, splice: Splice, *, is_outward: bool
+    ) -> None:
+        with contextlib.suppress(ConnectionError):
+            while data := await reader.read(65536):
+                await self.hold(splice, data, is_outward=is_outward)
+                writer.write(data)
+                await writer.drain()
+        writer.close()

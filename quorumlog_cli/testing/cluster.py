@@ -1,0 +1,464 @@
+"""`LocalCluster`: real nodes on this machine, with faults that a test controls.
+
+    application --> client link (a proxy) --> node <-- peer links --> other nodes
+
+A background thread with an event loop runs the proxies, so they work whatever the test's own thread does. It
+also starts the nodes, because Linux kills them when the thread that started them ends. So no node survives
+this process, even after SIGKILL. Only files do, which the next cluster or pytest removes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from concurrent.futures import Future
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Self, TypeVar
+
+from kvstore.client import Client, SyncClient
+from kvstore.client.arguments import to_bytes
+from quorumlog_cli.cluster import faults
+from quorumlog_cli.cluster.node import ClusterError, Node, State
+from quorumlog_cli.cluster.numbering import SIZE_MAX
+from quorumlog_cli.cluster.scratch import scratch_directory
+from quorumlog_cli.cluster.temporary import Nodes
+from quorumlog_cli.console.exits import UsageError
+from quorumlog_cli.testing import control, verdict
+from quorumlog_cli.testing.client_links import ClientLink
+from quorumlog_cli.testing.control import TIMEOUT_S
+from quorumlog_cli.testing.peer_links import PeerLinks
+from quorumlog_cli.testing.recorder import Recorder
+from quorumlog_cli.testing.responses import Loss
+
+T = TypeVar("T")
+
+LEADER_TIMEOUT_S: Final = 30.0
+LOG_LINES_SHOWN: Final = 40
+
+_PROXY_PORT_OFFSET: Final = 5
+"""Each node has ten ports, and listens on the first three."""
+_SHORT_LOG: Final = (f"--log-bytes-max={4 << 20}", f"--log-segment-bytes={1 << 20}")
+"""So that `force_snapshot` has little to write."""
+
+
+@dataclass(frozen=True, repr=False)
+class LocalNode:
+    """A node of a `LocalCluster`. Its addresses lead through the client link."""
+
+    direct: Node
+    """The same node, with addresses that bypass the client link."""
+
+    def __repr__(self) -> str:
+        return self.name
+
+    @property
+    def name(self) -> str:
+        return self.direct.name
+
+    @property
+    def endpoint(self) -> str:
+        """The address of the store, as host:port."""
+        return f"127.0.0.1:{self.direct.client_port + _PROXY_PORT_OFFSET}"
+
+    @property
+    def client_url(self) -> str:
+        return f"http://{self.endpoint}"
+
+    @property
+    def coordinator_url(self) -> str:
+        return f"http://127.0.0.1:{self.direct.coordinator_port + _PROXY_PORT_OFFSET}"
+
+    @property
+    def state(self) -> State:
+        return self.direct.state
+
+    @property
+    def log(self) -> Path:
+        return self.direct.log
+
+
+class LocalCluster:
+    """A cluster that runs for the duration of a `with` or `async with` block.
+
+    Args:
+        size: The number of nodes: by default three, or one for each of `zones`.
+        zones: The label `zone` of each node, such as ["main", "main", "dr"].
+        ack_policy: The options of `quorumlog ack set`, such as "--require zone:2".
+        flags: More arguments for `quorumlog serve`.
+        directory: An empty directory for data and logs, which is kept. By default a temporary one.
+
+    The methods block until they have taken effect, and may be called from any thread. They raise ValueError
+    for a wrong argument, and ClusterError if the cluster cannot do what they ask. `options` are always those
+    of `kvstore.client.Client`, such as `user` and `password`.
+    """
+
+    def __init__(
+        self,
+        size: int | None = None,
+        *,
+        zones: Sequence[str] | None = None,
+        ack_policy: str | None = None,
+        flags: Sequence[str] = (),
+        directory: str | os.PathLike[str] | None = None,
+    ) -> None:
+        if isinstance(zones, str) or isinstance(flags, str):
+            raise ValueError("zones and flags must be lists of strings")
+        if not isinstance(ack_policy, str | None):
+            raise ValueError('ack_policy must be the options of `quorumlog ack set`, such as "--replicas 2"')
+        self._size = size if size is not None else len(zones) if zones else 3
+        if self._size not in range(1, SIZE_MAX + 1):
+            raise ValueError(f"a cluster has 1 to {SIZE_MAX} nodes, not {self._size!r}")
+        if zones and len(zones) != self._size:
+            raise ValueError(
+                f"zones must have one entry for each of the {self._size} nodes, not {len(zones)}"
+            )
+        self._zones = zones
+        self._ack_policy = ack_policy
+        self._flags = flags
+        self._directory = None if directory is None else Path(directory).absolute()
+        self.nodes: tuple[LocalNode, ...] = ()
+        self._client_links: dict[LocalNode, list[ClientLink]] = {}
+        self._peer_links = PeerLinks()
+        self._recorder = Recorder()
+        self._clients: list[SyncClient] = []
+        self._events: list[str] = []
+        self._thread: threading.Thread | None = None
+        self._is_running = False
+
+    # Lifecycle
+
+    def __enter__(self) -> Self:
+        started = self._start_thread()
+        try:
+            started.result()
+        except BaseException:
+            self._close()
+            raise
+        return self
+
+    async def __aenter__(self) -> Self:
+        started = self._start_thread()
+        try:
+            await asyncio.wrap_future(started)
+        except BaseException:
+            self._close()
+            raise
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        try:
+            if error is not None:
+                error.add_note(self.report())
+        finally:
+            self._close()
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.__exit__(kind, error, traceback)
+
+    def _start_thread(self) -> Future[None]:
+        if self._thread is not None:
+            raise ClusterError("a LocalCluster can be started only once")
+        self._loop = asyncio.SelectorEventLoop()
+        self._closing = asyncio.Event()
+        self._resources = AsyncExitStack()
+
+        def main() -> None:
+            with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+                runner.run(self._serve())
+
+        self._thread = threading.Thread(target=main, name="quorumlog cluster", daemon=True)
+        self._thread.start()
+        self._is_running = True
+        self._started = asyncio.run_coroutine_threadsafe(self._start(), self._loop)
+        return self._started
+
+    async def _serve(self) -> None:
+        async with self._resources:
+            await self._closing.wait()
+
+    async def _start(self) -> None:
+        directory = self._directory or self._resources.enter_context(scratch_directory())
+        if (directory / "n1").exists():
+            raise ValueError(f"{directory} has the files of another cluster")
+        self._processes = self._resources.enter_context(Nodes(directory, self._size))
+        members = self._processes.members
+        self.nodes = tuple(map(LocalNode, members))
+        for node in self.nodes:
+            on_loss = partial(self._note, f"a response of {node} was lost")
+            ports = node.direct.client_port, node.direct.coordinator_port
+            self._client_links[node] = [
+                ClientLink(port + _PROXY_PORT_OFFSET, port, on_loss) for port in ports
+            ]
+            for link in self._client_links[node]:
+                self._resources.push_async_exit(link)
+        await self._launch(self.nodes)
+        await self._processes.wait_serving(range(self._size), TIMEOUT_S)
+        await control.wait_until_published(members, has_labels=bool(self._zones))
+        if self._ack_policy:
+            await asyncio.to_thread(control.set_ack_policy, members[0], self._ack_policy)
+
+    async def _launch(self, nodes: Sequence[LocalNode]) -> None:
+        indices = [self.nodes.index(node) for node in nodes]
+        for index, node in zip(indices, nodes, strict=True):
+            labels = [f"--labels=zone={self._zones[index]}"] if self._zones else []
+            # Clients that discover the members must get the addresses of the client links too.
+            advertised = f"--advertise-client-urls={node.client_url}"
+            self._processes.start(index, [advertised, *_SHORT_LOG, *labels, *self._flags])
+        await self._processes.wait_serving(indices, TIMEOUT_S, linearizable=False)
+        for node in nodes:
+            await asyncio.to_thread(self._peer_links.node_started, node.direct)
+            for link in self._client_links[node]:
+                await link.set_node_up(True)
+
+    def _close(self) -> None:
+        assert self._thread is not None
+        self._is_running = False
+        self._started.cancel()
+        try:
+            for client in self._clients:
+                client.close()
+        finally:
+            self._loop.call_soon_threadsafe(self._closing.set)
+            self._thread.join()
+
+    # Addresses and clients
+
+    def endpoints(self, *nodes: LocalNode) -> list[str]:
+        """Return the store's addresses at these nodes, or at all."""
+        return [node.endpoint for node in self._checked(*nodes)]
+
+    def coordinator_urls(self, *nodes: LocalNode) -> list[str]:
+        """Return the URLs for transactions and workflows at these nodes, or at all."""
+        return [node.coordinator_url for node in self._checked(*nodes)]
+
+    def client(self, *nodes: LocalNode, **options: Any) -> SyncClient:
+        """Return a recorded client that tries these nodes in order, or all. The cluster closes it."""
+        client = SyncClient(self.endpoints(*nodes), **options)
+        self._recorder.attach(client)
+        self._clients.append(client)
+        return client
+
+    def async_client(self, *nodes: LocalNode, **options: Any) -> Client:
+        """Like `client`, for asyncio: `async with cluster.async_client() as client`."""
+        client = Client(self.endpoints(*nodes), **options)
+        self._recorder.attach(client)
+        return client
+
+    # Leadership
+
+    def leader(self, *, timeout_s: float = LEADER_TIMEOUT_S) -> LocalNode:
+        """Return the leader that a majority follows. Wait for an election if necessary."""
+        return LocalNode(self._run(control.confirmed_leader(self._members(), timeout_s)))
+
+    def followers(self) -> list[LocalNode]:
+        """Return all nodes but the leader, including those that are down or cut off."""
+        leader = self.leader()
+        return [node for node in self.nodes if node != leader]
+
+    def move_leader(self, node: LocalNode, **options: Any) -> None:
+        """Make `node` the leader."""
+        self._begin("move the leader to", node)
+        self._run(control.move_leader(self._members(), node.direct, options))
+
+    # Faults of processes
+
+    def kill(self, node: LocalNode) -> None:
+        """Kill a node (SIGKILL)."""
+        self._begin("kill", node)
+        self._end_process(node, signal.SIGKILL)
+
+    def stop(self, node: LocalNode) -> None:
+        """Stop a node cleanly (SIGTERM)."""
+        self._begin("stop", node)
+        self._end_process(node, signal.SIGTERM)
+
+    def pause(self, node: LocalNode) -> None:
+        """Freeze a node (SIGSTOP). Its connections stay open."""
+        self._begin("pause", node)
+        _signal(node, "paused", signal.SIGSTOP)
+
+    def resume(self, node: LocalNode) -> None:
+        """Resume a paused node (SIGCONT)."""
+        self._begin("resume", node)
+        _signal(node, "running", signal.SIGCONT)
+        self._peer_links.flush()
+
+    def restart(self, node: LocalNode) -> None:
+        """Stop a node if it is running, and start it. It may still have to catch up when this returns."""
+        self._begin("restart", node)
+        if node.state != "stopped":
+            self._end_process(node, signal.SIGTERM)
+        self._run(self._launch([node]))
+
+    def _end_process(self, node: LocalNode, number: int) -> None:
+        self._peer_links.node_stopped(node.direct)
+        _signal(node, "stopped", number, signal.SIGCONT)
+        self._change_client_links([node], lambda link: link.set_node_up(False))
+
+    # Faults between nodes
+
+    def partition(self, *groups: Iterable[LocalNode]) -> None:
+        """Cut the links between the groups, and restore all others. Unnamed nodes form one more group."""
+        if not all(isinstance(group, Iterable) for group in groups):
+            raise ValueError("each group must be a list of nodes: partition([a], [b, c])")
+        sides = [list(group) for group in groups]
+        named = [node for side in sides for node in side]
+        self._checked(*named)
+        sides = [side for side in (*sides, [node for node in self.nodes if node not in named]) if side]
+        if len(sides) < 2 or len(set(named)) < len(named):
+            raise ValueError(f"a partition needs at least two groups without a common node, not {sides}")
+        self._note("partition " + " | ".join(" ".join(map(str, side)) for side in sides))
+        self._peer_links.inject(faults.partition([self._members(*side) for side in sides]))
+
+    def isolate(self, node: LocalNode) -> None:
+        """Cut a node off from all others. Clients still reach it."""
+        self._inject(f"isolate {node}", faults.isolate, *self._members(node))
+
+    def cut(self, sender: LocalNode, receiver: LocalNode, *, one_way: bool = False) -> None:
+        """Cut the link between two nodes. With `one_way`, drop only the messages from `sender`."""
+        self._inject(f"cut {sender} -> {receiver}", faults.cut, *self._members(sender, receiver))
+        if not one_way:
+            self.cut(receiver, sender, one_way=True)
+
+    def slow(self, node: LocalNode, delay_s: float) -> None:
+        """Delay all messages between a node and the others. 0 removes the delay."""
+        self._inject(f"slow {node} by {delay_s:g} s", faults.slow, *self._members(node), f"{delay_s:.3f}s")
+
+    def flaky(self, node: LocalNode, loss_percent: float) -> None:
+        """Drop a random share of the messages between a node and the others. 0 removes the loss."""
+        share = f"{loss_percent:g}%"
+        self._inject(f"drop {share} of the messages of {node}", faults.flaky, *self._members(node), share)
+
+    def force_snapshot(self, node: LocalNode, **options: Any) -> None:
+        """Isolate a node until `heal`, and make the others compact their logs, so that it can catch up only
+        by a snapshot. No key changes."""
+        if self._size < 3:
+            raise ValueError("force_snapshot needs at least three nodes, so that the others are a majority")
+        self.isolate(node)
+        self._run(control.compact_logs(self._members(), node.direct, options))
+        self._note(f"{node} needs a snapshot")
+
+    def _inject(self, text: str, make: Callable[..., faults.Requests], *arguments: Any) -> None:
+        try:
+            requests = make(self._processes.record, *arguments)
+        except UsageError as error:
+            raise ValueError(str(error)) from None
+        self._note(text)
+        self._peer_links.inject(requests)
+
+    # Faults between the application and nodes
+
+    def refuse_clients(self, *nodes: LocalNode) -> None:
+        """Close the client connections of these nodes, or of all, and refuse new ones."""
+        self._begin("refuse the clients of", *nodes)
+        self._change_client_links(nodes, lambda link: link.set_mode("refuse"))
+
+    def hang_clients(self, *nodes: LocalNode) -> None:
+        """Hold back all data between clients and these nodes, or all. It is delivered after `heal`."""
+        self._begin("hang the clients of", *nodes)
+        self._change_client_links(nodes, lambda link: link.set_mode("hang"))
+
+    def lose_response(
+        self, *nodes: LocalNode, containing: str | bytes = b"", hang: bool = False, repeat: bool = False
+    ) -> threading.Event:
+        """Let these nodes, or any, execute the next request, but drop its response and close the connection.
+
+        `containing` selects a request by part of its content, such as a key or an HTTP path. With `hang`, the
+        connection goes silent instead. With `repeat`, this happens to each such request until `heal`.
+        Return an event that is set once a response has been lost.
+        """
+        loss = Loss(to_bytes("containing", containing), hang, repeat)
+        self._begin(f"lose {'every' if repeat else 'the next'} response of", *nodes)
+        self._change_client_links(nodes, lambda link: link.lose(loss))
+        return loss.happened
+
+    def _change_client_links(
+        self, nodes: Sequence[LocalNode], change: Callable[[ClientLink], Awaitable[None]]
+    ) -> None:
+        links = [link for node in self._checked(*nodes) for link in self._client_links[node]]
+
+        async def change_all() -> None:
+            await asyncio.gather(*map(change, links))
+
+        self._run(change_all())
+
+    # Repairs and checks
+
+    def heal(self) -> None:
+        """Remove all network faults. Nodes that are stopped or paused stay so."""
+        self._change_client_links(self.nodes, ClientLink.heal)
+        self._inject("heal", faults.heal)
+
+    def recover(self) -> None:
+        """Heal the network, resume or restart the nodes that need it, and wait until all have caught up."""
+        self.heal()
+        for node in self.nodes:
+            if node.state == "paused":
+                self.resume(node)
+            elif node.state == "stopped":
+                self.restart(node)
+        self._run(self._processes.wait_serving(range(self._size), TIMEOUT_S))
+
+    def assert_linearizable(self, **options: Any) -> None:
+        """Check the reads and writes of all recorded clients so far. This needs a leader.
+
+        Raises NotLinearizable, or Inconclusive if there is no verdict. Both are AssertionErrors.
+        """
+        __tracebackhide__ = True
+        try:
+            client = Client(self.leader().direct.endpoint, **{"timeout_s": TIMEOUT_S, **options})
+            self._run(verdict.check(self._recorder, client))
+        except ClusterError as error:
+            raise verdict.Inconclusive(str(error)) from None
+        except (verdict.Inconclusive, verdict.NotLinearizable) as error:
+            raise error.with_traceback(None) from None
+
+    def report(self) -> str:
+        """Return the faults in order, and the end of each node's log."""
+        lines = ["Faults, in order:", *(self._events or ["none"])]
+        for node in self.nodes:
+            if node.log.exists():
+                lines += ["", f"{node} at {node.endpoint} is {node.state}. The end of {node.log}:"]
+                lines += node.log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:]
+        return "\n".join(lines)
+
+    # Helpers
+
+    def _checked(self, *nodes: LocalNode) -> Sequence[LocalNode]:
+        """Return these nodes, or all if none is given."""
+        if not self._is_running:
+            raise ClusterError("the cluster is not running: use it inside `with LocalCluster() as cluster`")
+        for node in nodes:
+            if node not in self.nodes:
+                raise ValueError(f"{node!r} is not a node of this cluster: pass an item of `cluster.nodes`")
+        return nodes or self.nodes
+
+    def _members(self, *nodes: LocalNode) -> list[Node]:
+        return [node.direct for node in self._checked(*nodes)]
+
+    def _begin(self, action: str, *nodes: LocalNode) -> None:
+        """Check the nodes of an action, and note it for the report."""
+        self._note(f"{action} {', '.join(map(str, self._checked(*nodes)))}")
+
+    def _note(self, text: str) -> None:
+        now = datetime.now().isoformat(timespec="milliseconds")  # as in the nodes' logs
+        self._events.append(f"{now} {text}")
+
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+
+
+def _signal(node: LocalNode, expected: State, *numbers: int) -> None:
+    if node.state == "stopped":
+        raise ClusterError(f"{node} is not running")
+    for number in numbers:
+        node.direct.signal(number)
+    if not node.direct.wait_for(expected, TIMEOUT_S):
+        raise ClusterError(f"{node} is {node.state}, not {expected}, after {TIMEOUT_S:g} s")

@@ -1,0 +1,101 @@
+"""Records the key-value requests of clients, with what the application was told.
+
+A call is one operation, however often the client has retried it. So a retry that takes effect twice shows.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, cast
+
+from kvstore.checking.history import Operation, PutResult, Range, is_answer_known
+from kvstore.client import Client, ClientError, SyncClient
+from kvstore.client.acks import leader_ack_from, revision_in
+from kvstore.client.connection import SPARED_TRAILER, Method
+from kvstore.client.failover import Failover
+from quorumlog_cli.history.messages import KeyRequest, Unsupported, request_from, result_from
+
+OPERATIONS_MAX: Final = 1_000_000
+"""About a gigabyte with small values. A longer history is not checked."""
+
+
+class Recorder:
+    """The history of all clients of one cluster. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._operations: list[Operation] = []
+        self.omissions: set[str] = set()
+        """The kinds of calls that were made, but that the history cannot express."""
+
+    def attach(self, client: Client | SyncClient) -> None:
+        """Record the requests of a client that has not been used yet."""
+        inner = client._client if isinstance(client, SyncClient) else client
+        inner._calls = cast(Failover, _RecordingFailover(inner._calls, self))
+
+    def operations(self) -> list[Operation]:
+        """Return the history so far. The calls in flight have an unknown outcome."""
+        with self._lock:
+            return list(self._operations)
+
+    async def record(self, send: Any, method: Method[Any], message: Any, *args: Any, **options: Any) -> Any:
+        """Call `send`, a method of `Failover`, with the other arguments."""
+        operation = self._begin(message) if isinstance(message, KeyRequest) else None
+        if operation is None:
+            return await send(method, message, *args, **options)
+        try:
+            answer = await send(method, message, *args, **options)
+        except ClientError as error:
+            self._failed(operation, error)
+            raise
+        response, trailers = answer if isinstance(answer, tuple) else (answer, {})
+        if trailers.get(SPARED_TRAILER):
+            self.omissions.add("a delete whose range includes the coordinator's records")
+        if leader_ack_from(trailers) is None:  # otherwise the write may still be lost
+            is_historical = isinstance(operation.request, Range) and message.revision > 0
+            revision = message.revision if is_historical else response.header.revision
+            result = result_from(response, operation.request)
+            self._end(operation, outcome="ok", revision=revision, result=result)
+        return answer
+
+    def _begin(self, message: KeyRequest) -> Operation | None:
+        try:
+            request = request_from(message)
+        except Unsupported as error:
+            self.omissions.add(str(error))
+            return None
+        with self._lock:
+            number = len(self._operations)
+            if number >= OPERATIONS_MAX:
+                self.omissions.add(f"more than {OPERATIONS_MAX:,} calls")
+                return None
+            # Each call is a process of its own, since a client may have many in flight.
+            self._operations.append(Operation(number, number, "", request, time.monotonic_ns()))
+            return self._operations[-1]
+
+    def _failed(self, operation: Operation, error: ClientError) -> None:
+        revision = revision_in(error.message) if error.applied == "yes" else 0
+        if error.applied == "no":
+            self._end(operation, outcome="fail", error=str(error))
+        elif revision and is_answer_known(operation.request):
+            self._end(operation, outcome="ok", revision=revision, result=PutResult(), error=str(error))
+
+    def _end(self, operation: Operation, **fields: Any) -> None:
+        with self._lock:
+            self._operations[operation.id] = replace(operation, return_ns=time.monotonic_ns(), **fields)
+
+
+class _RecordingFailover:
+    """Wraps the `Failover` of a client, through which all its requests pass."""
+
+    def __init__(self, calls: Failover, recorder: Recorder) -> None:
+        self._calls = calls
+        self.read = partial(recorder.record, calls.read)
+        self.write = partial(recorder.record, calls.write)
+        self.write_exactly_once = partial(recorder.record, calls.write_exactly_once)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._calls, name)
