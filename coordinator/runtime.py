@@ -188,6 +188,11 @@ class Runtime:
         epoch = self._membership.held
         return epoch is not None and epoch.is_primary.is_set() and not self._is_foreign
 
+    async def catch_up(self) -> None:
+        """Wait until this node has every acknowledged write. Raises Unavailable without a majority."""
+        with TRANSLATING_ERRORS:
+            await self._kv.catch_up()
+
     async def statistics(self) -> Statistics:
         """Return the data for metrics, from this node's copy of the store."""
         tools, state = self._tools, self.state()

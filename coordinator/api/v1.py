@@ -19,7 +19,7 @@ from coordinator.api.rules import Rule
 from coordinator.api.searches import FILTERS, find_all, read_query
 from coordinator.api.service_view import ServiceView
 from coordinator.coordinator import Coordinator
-from coordinator.errors import BadRequest, NotFound, Unreadable
+from coordinator.errors import BadRequest, NotFound, Unavailable, Unreadable
 from coordinator.participants.protocol import check_query
 from coordinator.repairs import REPAIRS
 from coordinator.scope import Scope
@@ -59,6 +59,7 @@ class V1:
             *self._actions.routes(),
             Route("GET", "/v1/export", read, Rule.IN_HANDLER, self.export),
             Route("GET", "/v1/status", read, Rule.IN_HANDLER, self.status),
+            Route("GET", "/v1/ready", None, Rule.NO_SERVICE, self.ready),
             Route("POST", "/v1/resume", operate, Rule.WHOLE_CLUSTER, self.resume),
         ]
 
@@ -145,6 +146,14 @@ class V1:
         if scope.service:  # without the damaged records, whose service is unknown
             return answer(views.state(await ServiceView(coordinator).state(scope), self._version, {}))
         return answer(views.state(coordinator.state(), self._version, await coordinator.unreadable()))
+
+    async def ready(self, request: Request) -> Response:
+        """The health check of clients and load balancers. It needs no token, so its error names no member."""
+        try:
+            await self._coordinator.catch_up()
+        except Unavailable:
+            raise Unavailable("this node reaches no majority, or has not caught up with it", "no") from None
+        return answer({"ready": True})
 
     async def resume(self, request: Request) -> Response:
         await self._coordinator.resume(request.caller)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from math import inf
 from typing import Any, Final
 
 from coordinator.api import bodies
@@ -57,6 +58,9 @@ from quorumlog._protocol.trace_context import TRACEPARENT, TraceContext, read_tr
 HOST_CHARACTERS_MAX: Final = 255
 """As in DNS. A longer name is cut, since it must not cost a worker its lease."""
 LONG_POLL_MS_MAX: Final = 1_000
+STALE_S_MAX: Final = 0.5
+"""A node reports that no awaited workflow has ended only if it was up to date this recently. One that is cut
+off would otherwise keep its callers waiting forever."""
 ANSWER_BYTES_MAX: Final = 4 << 20
 """Once a response has about this many bytes, the remaining commands that need more are answered `again`."""
 
@@ -64,6 +68,7 @@ ANSWER_BYTES_MAX: Final = 4 << 20
 class Workers:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
+        self._caught_up_s = -inf
 
     def routes(self) -> list[Route]:
         handlers = {"batch": self.batch, "poll": self.poll, "await": self.await_ends, "leave": self.leave}
@@ -119,6 +124,10 @@ class Workers:
             lambda known: ([gid for gid in awaited if known.is_over_for(caller.id, gid)],),
             body.number("wait_ms", LONG_POLL_MS_MAX) / 1000,
         )
+        now_s = asyncio.get_running_loop().time()
+        if not ended and now_s > self._caught_up_s + STALE_S_MAX:
+            await self._coordinator.catch_up()
+            self._caught_up_s = now_s
         return answer({"ended": ended})
 
     async def leave(self, request: Request) -> Response:

@@ -45,6 +45,7 @@ def requests(gid: str, service: str) -> Iterator[tuple[str, dict | None]]:
     for path in "/api/ping", f"{DTM}/version", f"{DTM}/newGid", f"{DTM}/all", "/v1/status", "/v1/schedules":
         yield f"GET {path}", None
     yield "GET /v1/cluster", None
+    yield "GET /v1/ready", None
     for path in "workers", "functions", "transactions?state=running", "transactions?function=pay":
         yield f"GET /v1/{path}", None
     for path in "/v1/transactions", "/v1/export":

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from coordinator.storage.kv import KVUnavailable
 from tests.coordinator.workflows.variants import variants
 from tests.support.coordinator.guarded import Api
 from tests.support.coordinator.world import World, virtually
@@ -22,6 +23,21 @@ async def post(api: Api, route: str, body: object, sender: str = "unbound submit
 async def claim(api: Api, gid: str = "g") -> dict:
     await api.work("shop submit", "poll", "shop", patience_ms=60_000, functions={"order": [0, 0]})
     return await api.command("shop submit", "shop", do="claim", gid=gid)
+
+
+@virtually
+async def test_a_node_without_a_majority_sends_its_callers_away(monkeypatch) -> None:
+    async def fail() -> None:
+        raise KVUnavailable("n2 and n3 do not answer", may_be_applied=False)
+
+    async with World() as world:
+        api, waiting = Api(world), {"service": "shop", "process": "p", "awaited": ["g"], "wait_ms": 1_000}
+        await post(api, "start", START)
+        assert await post(api, "await", waiting) == (await api.ask("", "GET /v1/ready")).status == 200
+        monkeypatch.setattr(world.living, "catch_up", fail)
+        check = await api.ask("", "GET /v1/ready")
+        assert await post(api, "await", waiting) == check.status == 503
+        assert "n2" not in check.text
 
 
 @virtually
