@@ -40,7 +40,7 @@ async def town(bank: Bank, tmp_path: Path) -> AsyncIterator[Cashier]:
 
 
 def urls_of(town: Town) -> tuple[str, ...]:
-    return town.client._coordinator._nodes._urls
+    return [*town.client._coordinator._nodes._router._urls]
 
 
 async def test_the_answer_of_a_try(town: Cashier) -> None:

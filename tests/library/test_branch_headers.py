@@ -55,7 +55,7 @@ async def town(bank: Bank, tmp_path: Path) -> AsyncIterator[Listener]:
 
 
 def client_of(town: Town) -> Coordinator:
-    return Coordinator(town.client._coordinator._nodes._urls, token="of-the-coordinator")
+    return Coordinator([*town.client._coordinator._nodes._router._urls], token="of-the-coordinator")
 
 
 @pytest.mark.parametrize(("kind", "ops"), [(Tcc, ("try", "confirm")), (Xa, ("action", "commit"))])

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -17,8 +19,10 @@ from quorumlog import http
 from quorumlog.http import HttpClient, Reply
 from quorumlog.io import BlockingIo, LoopIo, run, run_outside_loop
 from quorumlog.tls import TlsFiles
+from quorumlog.workflows import connection
 from quorumlog.workflows.connection import HttpTransport
 from tests.support.certificates import make_authority, make_certificate
+from tests.support.endpoints import silent_endpoint
 from tests.support.ports import free_port
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -125,7 +129,8 @@ async def test_a_connection_with_surplus_bytes_is_not_reused(send: Send) -> None
     assert server.connections == 2
 
 
-async def test_a_worker_moves_from_a_follower_to_the_leader() -> None:
+async def test_a_worker_moves_from_a_follower_to_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "LATE_S", 600)  # a health check would use up an answer
     first, second, leader = Server(FROM_FOLLOWER), Server(FROM_FOLLOWER), Server(OK, OK)
     batch = '{"commands": ["a step"]}'
     async with first.running() as one, second.running() as two, leader.running() as three:
@@ -146,6 +151,35 @@ async def test_a_connection_that_was_closed_while_idle(send: Send) -> None:
         assert (server.connections, len(server.requests)) == (2, 3)
         reply = await send(url)
         assert (reply.status, reply.was_sent, len(server.requests)) == (0, True, 5)
+
+
+async def test_a_connection_that_keepalive_has_found_dead_is_replaced() -> None:
+    client, server = HttpClient(LoopIo()), Server(OK, OK)
+    async with server.running() as url:
+        await client.request("GET", url, timeout_s=20)
+        [[idle]] = client._idle.values()
+        idle.stream._writer.transport._fatal_error(OSError(errno.ETIMEDOUT, "Connection timed out"))
+        assert (await client.request("GET", url, timeout_s=20)).text == "ok"
+        await client.close()
+
+
+@pytest.mark.parametrize("io", [LoopIo(), BlockingIo()])
+async def test_connections_have_tcp_keepalive(io) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        stream = await io.connect("", server.getsockname(), None, io.now() + 20)
+        own = stream._writer.get_extra_info("socket") if isinstance(io, LoopIo) else stream._socket
+        assert own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert own.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 15
+        await stream.close()
+
+
+async def test_a_request_can_give_up_while_the_server_does_not_read_it(send: Send) -> None:
+    answers = [False, False, True]
+    with silent_endpoint() as silent:
+        reply = await send(
+            f"http://{silent}", 600, body="x" * (16 << 20), late_s=0, gives_up=lambda: answers.pop(0)
+        )
+    assert (reply, answers) == (Reply(0, http.NO_ANSWER_IN_TIME), [])
 
 
 async def test_requests_at_the_same_time() -> None:

@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import re
 import ssl
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from functools import cache, lru_cache
-from typing import Final, NamedTuple
+from functools import cache, lru_cache, partial
+from math import inf
+from typing import Final, NamedTuple, TypeVar
 from urllib.parse import SplitResult, quote, urlencode, urlsplit
 
 import h11
 
 from ._protocol.headers import merged
 from .io import Io, Stream
+from .names import host_named
 from .tls import ClientTls, handshake_failure
 
+Result = TypeVar("Result")
+
 CONNECT_TIMEOUT_S: Final = 2.0
+"""For each address of a host. It does not include the lookup."""
+LATE_POLL_S: Final = 0.1
+"""How often a request whose response is late asks whether to give up."""
 ANSWER_BYTES_MAX: Final = 16 << 20
 """Keeps a server from exhausting memory. The largest regular response, a transaction with its payloads, has
 about 1 MiB."""
@@ -51,10 +58,48 @@ class Reply(NamedTuple):
     """Whether a node says that the leader would have answered sooner."""
 
 
+class _Server(NamedTuple):
+    scheme: str
+    host: str
+    port: int
+    address: str
+    """One of the IP addresses of the host, or "" for any."""
+
+
+class _Deadline(NamedTuple):
+    """Ends a request at the time `at`, or from `late_at` on as soon as `gives_up` returns true."""
+
+    io: Io
+    at: float
+    late_at: float
+    gives_up: Callable[[], bool]
+
+    def check(self) -> None:
+        """Raise TimeoutError if the request is to end."""
+        now = self.io.now()
+        if now >= self.at or (now >= self.late_at and self.gives_up()):
+            raise TimeoutError
+
+    async def wait(self, step: Callable[[float], Awaitable[Result]]) -> Result:
+        """Return the result of `step`, which takes a deadline, and can be called again after that."""
+        while True:
+            try:
+                return await step(min(self.at, max(self.late_at, self.io.now() + LATE_POLL_S)))
+            except TimeoutError as error:
+                if not _is_deadline(error):
+                    raise
+            self.check()
+
+
+def _is_deadline(error: Exception) -> bool:
+    """A connection that TCP has given up on also raises TimeoutError, but with an error number."""
+    return isinstance(error, TimeoutError) and error.errno is None
+
+
 class _Request(NamedTuple):
     """A validated request without its body."""
 
-    server: tuple[str, str, int]
+    server: _Server
     event: h11.Request
     head: bytes
     """All lines before Content-Length."""
@@ -70,11 +115,11 @@ class _Connection:
         """Whether any bytes have arrived since the last request was sent."""
         self.is_reusable = False
 
-    async def exchange(self, request: _Request, body: bytes, deadline: float) -> Reply:
+    async def exchange(self, request: _Request, body: bytes, deadline: _Deadline) -> Reply:
         """Send a request and return the response. Raises OSError or h11.RemoteProtocolError."""
         self.has_answered = self.is_reusable = False
-        await self.stream.send(b"%bContent-Length: %d\r\n\r\n%b" % (request.head, len(body), body), deadline)
-        received = await self.stream.receive(deadline)
+        self.stream.send(b"%bContent-Length: %d\r\n\r\n%b" % (request.head, len(body), body))
+        received = await deadline.wait(self.stream.receive)
         self.has_answered = bool(received)
         plain = _PLAIN_HEAD.match(received)
         if plain is None or not plain.end() + int(plain["length"]) == len(received) <= ANSWER_BYTES_MAX:
@@ -83,7 +128,7 @@ class _Connection:
         text = received[plain.end() :].decode(errors="replace")
         return Reply(200, text, is_from_follower=b"\nquorumlog-role: follower\r" in plain[0])
 
-    async def _parse(self, request: h11.Request, received: bytes, deadline: float) -> Reply:
+    async def _parse(self, request: h11.Request, received: bytes, deadline: _Deadline) -> Reply:
         """Read any response, given its first bytes."""
         protocol = h11.Connection(h11.CLIENT)
         protocol.send(request)
@@ -93,7 +138,7 @@ class _Connection:
         while True:
             event = protocol.next_event()
             if event is h11.NEED_DATA:
-                protocol.receive_data(await self.stream.receive(deadline))
+                protocol.receive_data(await deadline.wait(self.stream.receive))
             elif isinstance(event, h11.Response):
                 status = event.status_code
                 is_from_follower = (b"quorumlog-role", b"follower") in event.headers
@@ -115,12 +160,21 @@ class HttpClient:
         self._io = io
         self._tls = tls
         self._prepare = lru_cache(maxsize=16)(_prepare)
-        self._idle: dict[tuple[str, str, int], list[_Connection]] = {}
+        self._idle: dict[_Server, list[_Connection]] = {}
 
     async def close(self) -> None:
-        for connections in self._idle.values():
-            while connections:
-                await connections.pop().stream.close()
+        for server in [*self._idle]:
+            await self._close_idle(server)
+
+    async def disconnect(self, url: str, address: str = "") -> None:
+        """Close the idle connections to a server, so that the next request opens a new one."""
+        await self._close_idle(_server(split_url(url), address))
+
+    async def _close_idle(self, server: _Server) -> None:
+        idle = self._idle.get(server, [])
+        with suppress(IndexError):  # other threads take connections, too
+            while True:
+                await idle.pop().stream.close()
 
     async def request(
         self,
@@ -131,26 +185,32 @@ class HttpClient:
         params: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
         body: str = "",
+        address: str = "",
+        late_s: float = inf,
+        gives_up: Callable[[], bool] = lambda: False,
     ) -> Reply:
         """Send a request, with `params` added to the URL's query, and return the response.
+
+        `address` selects one of the IP addresses of the URL's host. After `late_s`, `gives_up` is called
+        repeatedly, and the request times out as soon as it returns true.
 
         Network errors and timeouts are returned as a reply with status 0. Raises ValueError for an invalid
         URL.
         """
-        deadline = self._io.now() + timeout_s
-        message = self._prepare(method, url, (*(params or {}).items(),), (*(headers or {}).items(),))
+        now = self._io.now()
+        deadline = _Deadline(self._io, now + timeout_s, now + late_s, gives_up)
+        message = self._prepare(method, url, address, (*(params or {}).items(),), (*(headers or {}).items(),))
         try:
-            async with self._io.request_slot(deadline):
+            async with self._io.request_slot(deadline.at):
                 return await self._exchange(message.server, message, body.encode(), deadline)
         except TimeoutError:
             return Reply(0, f"too many other requests for {timeout_s:.1f} seconds", was_sent=False)
 
-    async def _exchange(
-        self, server: tuple[str, str, int], message: _Request, body: bytes, deadline: float
-    ) -> Reply:
+    async def _exchange(self, server: _Server, message: _Request, body: bytes, deadline: _Deadline) -> Reply:
         """Send a request on a pooled or new connection, and return the response or the error."""
         was_sent = is_retry = False
         try:
+            deadline.check()  # the wait for a slot may have been long
             while True:
                 connection, is_new = await self._take(server, deadline)
                 was_sent = True
@@ -159,7 +219,7 @@ class HttpClient:
                 except (OSError, h11.RemoteProtocolError) as error:
                     await connection.stream.close()
                     # Retry only if the server had closed an idle connection without reading the request.
-                    if is_new or connection.has_answered or isinstance(error, TimeoutError):
+                    if is_new or connection.has_answered or _is_deadline(error):
                         raise
                     is_retry = True
                     continue
@@ -175,7 +235,7 @@ class HttpClient:
                 return Reply(0, failure, is_retry, is_unreachable=not is_retry, is_tls_failure=True)
             return Reply(0, str(error) or type(error).__name__, was_sent, is_unreachable=not was_sent)
 
-    async def _take(self, server: tuple[str, str, int], deadline: float) -> tuple[_Connection, bool]:
+    async def _take(self, server: _Server, deadline: _Deadline) -> tuple[_Connection, bool]:
         """Return a connection, and whether it is new."""
         owner = self._io.owner()
         idle = self._idle.setdefault(server, [])
@@ -185,14 +245,29 @@ class HttpClient:
                 if connection.owner == owner:
                     return connection, False
                 await connection.stream.close()
-        scheme, host, port = server
-        until = min(deadline, self._io.now() + CONNECT_TIMEOUT_S)
-        tls = None
-        if scheme == "https":
-            tls = _trusted() if self._tls is None else self._tls.context()
-        return _Connection(await self._io.connect(host, port, tls, until), owner), True
+        return _Connection(await self._connect(server, deadline), owner), True
 
-    async def _keep(self, server: tuple[str, str, int], connection: _Connection) -> None:
+    async def _connect(self, server: _Server, deadline: _Deadline) -> Stream:
+        """Connect to the first address of a server that accepts."""
+        addresses = await deadline.wait(partial(host_named(server.host).resolve, self._io))
+        for known in [*self._idle] if server.address else ():
+            if known.host == server.host and known.address not in addresses:
+                await self._close_idle(known)
+        if server.address and server.address not in addresses:
+            raise OSError(f"{server.host} no longer has the address {server.address}")
+        untried = [server.address] if server.address else [*addresses]
+        tls = None
+        if server.scheme == "https":
+            tls = _trusted() if self._tls is None else self._tls.context()
+        while True:
+            until = min(deadline.at, self._io.now() + CONNECT_TIMEOUT_S)
+            try:
+                return await self._io.connect(server.host, (untried.pop(0), server.port), tls, until)
+            except OSError as error:
+                if not untried or handshake_failure(error):
+                    raise
+
+    async def _keep(self, server: _Server, connection: _Connection) -> None:
         if connection.is_reusable and len(self._idle[server]) < IDLE_MAX:
             self._idle[server].append(connection)
         else:
@@ -215,17 +290,24 @@ def split_url(url: str) -> SplitResult:
     raise ValueError("this must be a URL like http://127.0.0.1:8081/take")
 
 
-def _server(parts: SplitResult) -> tuple[str, str, int]:
-    return parts.scheme, str(parts.hostname), parts.port or (443 if parts.scheme == "https" else 80)
+def _server(parts: SplitResult, address: str) -> _Server:
+    port = parts.port or (443 if parts.scheme == "https" else 80)
+    return _Server(parts.scheme, str(parts.hostname), port, address)
 
 
 def _prepare(
-    method: str, url: str, params: tuple[tuple[str, str], ...], headers: tuple[tuple[str, str], ...]
+    method: str,
+    url: str,
+    address: str,
+    params: tuple[tuple[str, str], ...],
+    headers: tuple[tuple[str, str], ...],
 ) -> _Request:
     parts = split_url(url)
     unframed = {k: v for k, v in headers if k.lower() not in ("content-length", "transfer-encoding")}
     event = _message(method, parts, dict(params), unframed)
-    return _Request(_server(parts), event, h11.Connection(h11.CLIENT).send(event).removesuffix(b"\r\n"))
+    return _Request(
+        _server(parts, address), event, h11.Connection(h11.CLIENT).send(event).removesuffix(b"\r\n")
+    )
 
 
 def _message(

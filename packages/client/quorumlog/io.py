@@ -28,6 +28,9 @@ CHUNK_BYTES: Final = 65_536
 REQUESTS_MAX: Final = 100
 """Concurrent requests per event loop; further ones wait. Each holds a file descriptor, and a process often
 has only 1,024. Without an event loop, the number of threads is the limit."""
+KEEPALIVE: Final = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 4}
+"""TCP keepalive probes a quiet connection every 15 seconds, so that no NAT or firewall forgets it, and closes
+it after four lost probes. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS."""
 
 
 def run(coroutine: Coroutine[Any, Any, Result]) -> Result:
@@ -59,10 +62,12 @@ def run_outside_loop(coroutine: Coroutine[Any, Any, Result]) -> Result:
 class Stream(Protocol):
     """A connection to a server. Its methods raise OSError, which includes TimeoutError."""
 
-    async def send(self, data: bytes, deadline: float) -> None: ...
+    def send(self, data: bytes) -> None:
+        """Queue a request. It is sent while `receive` waits, if not before."""
 
     async def receive(self, deadline: float) -> bytes:
-        """Return the bytes that have arrived, or b"" at the end of the stream."""
+        """Return the bytes that have arrived, or b"" at the end of the stream. After the deadline has passed,
+        this may be called again with a later one."""
 
     async def close(self) -> None: ...
 
@@ -79,7 +84,13 @@ class Io(Protocol):
     def request_slot(self, deadline: float) -> AbstractAsyncContextManager[None]:
         """Hold one of the slots that limit concurrent requests. Raises TimeoutError if none becomes free."""
 
-    async def connect(self, host: str, port: int, tls: ssl.SSLContext | None, deadline: float) -> Stream: ...
+    async def connect(
+        self, host: str, address: tuple[str, int], tls: ssl.SSLContext | None, deadline: float
+    ) -> Stream:
+        """Connect to an IP address and port. With `tls`, the certificate must be valid for `host`."""
+
+    async def result(self, future: Future[Result], deadline: float) -> Result:
+        """Wait for the result of a running thread. Raises TimeoutError."""
 
     async def call(self, function: Callable[[], Any]) -> Any:
         """Return the result of a function that uses a database. It may block, or return a coroutine."""
@@ -100,10 +111,16 @@ class BlockingIo:
     def request_slot(self, deadline: float) -> AbstractAsyncContextManager[None]:
         return nullcontext()
 
-    async def connect(self, host: str, port: int, tls: ssl.SSLContext | None, deadline: float) -> Stream:
-        connected = socket.create_connection((host, port), _left_s(deadline))
+    async def result(self, future: Future[Result], deadline: float) -> Result:
+        return future.result(deadline - time.monotonic())
+
+    async def connect(
+        self, host: str, address: tuple[str, int], tls: ssl.SSLContext | None, deadline: float
+    ) -> Stream:
+        connected = socket.create_connection(address, _left_s(deadline))
         try:
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            _enable_keepalive(connected)
             return _Socket(tls.wrap_socket(connected, server_hostname=host) if tls else connected)
         except BaseException:
             connected.close()
@@ -123,17 +140,28 @@ class BlockingIo:
 class _Socket:
     def __init__(self, connected: socket.socket) -> None:
         self._socket = connected
+        self._unsent = b""
 
-    async def send(self, data: bytes, deadline: float) -> None:
-        self._socket.settimeout(_left_s(deadline))
-        self._socket.sendall(data)
+    def send(self, data: bytes) -> None:
+        self._unsent += data
 
     async def receive(self, deadline: float) -> bytes:
+        while self._unsent:
+            self._socket.settimeout(_left_s(deadline))
+            self._unsent = self._unsent[self._socket.send(self._unsent) :]
         self._socket.settimeout(_left_s(deadline))
         return self._socket.recv(CHUNK_BYTES)
 
     async def close(self) -> None:
         self._socket.close()
+
+
+def _enable_keepalive(connected: socket.socket) -> None:
+    with suppress(OSError):  # the system lacks an option, or the server has already closed the connection
+        connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in KEEPALIVE.items():
+            if hasattr(socket, name):
+                connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def _left_s(deadline: float) -> float:
@@ -175,15 +203,17 @@ class LoopIo:
         finally:
             slots.release()
 
-    async def connect(self, host: str, port: int, tls: ssl.SSLContext | None, deadline: float) -> Stream:
-        reader, writer = await _until(deadline, self.open(host, port, tls))
-        return _Streams(reader, writer)
+    async def result(self, future: Future[Result], deadline: float) -> Result:
+        return await _until(deadline, asyncio.wrap_future(future))
 
-    async def open(
-        self, host: str, port: int, tls: ssl.SSLContext | None
-    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Look up a host, and connect to it."""
-        return await asyncio.open_connection(host, port, ssl=tls)
+    async def connect(
+        self, host: str, address: tuple[str, int], tls: ssl.SSLContext | None, deadline: float
+    ) -> Stream:
+        opening = asyncio.open_connection(*address, ssl=tls, server_hostname=host if tls else None)
+        reader, writer = await _until(deadline, opening)
+        if not writer.is_closing() and (connected := writer.get_extra_info("socket")):
+            _enable_keepalive(connected)
+        return _Streams(reader, writer)
 
     async def call(self, function: Callable[[], Any], threads: Executor | None = None) -> Any:
         """Call `function` in one of `threads`, and await its result if that is awaitable.
@@ -225,10 +255,9 @@ class _Streams:
         self._reader = reader
         self._writer = writer
 
-    async def send(self, data: bytes, deadline: float) -> None:
-        self._writer.write(data)
-        if len(data) > CHUNK_BYTES:  # otherwise it fits into the buffer, and `receive` reports any error
-            await _until(deadline, self._writer.drain())
+    def send(self, data: bytes) -> None:
+        if not self._writer.is_closing():  # otherwise `receive` says why
+            self._writer.write(data)
 
     async def receive(self, deadline: float) -> bytes:
         return await _until(deadline, self._reader.read(CHUNK_BYTES))

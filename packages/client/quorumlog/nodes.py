@@ -3,7 +3,7 @@
 Every node accepts every request, and requests are idempotent. So after a missing or indefinite response, the
 client tries the next node. After each unsuccessful round it backs off exponentially, until its timeout. If no
 node accepts connections, it gives up sooner, and later requests fail fast. If TLS is misconfigured, it
-gives up after one round.
+gives up after one round. `routing` chooses the nodes, and says when to stop waiting for one.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ import json
 import logging
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from ._protocol.backoff import backoff_s
@@ -19,15 +21,18 @@ from ._protocol.headers import merged
 from ._protocol.signing import Keys, signature_headers
 from ._protocol.trace_context import TraceContext, with_trace
 from .acks import read_ack
-from .errors import OutcomeUnknown, Unavailable
+from .errors import OutcomeUnknown, TransactionError, Unavailable
 from .http import HttpClient, Reply
-from .io import Io
+from .io import BlockingIo, Io, run
+from .routing import CHECK_TIMEOUT_S, Node, Router
 from .tls import ClientTls
 from .tracing import current_trace
 
 ANSWER_TIMEOUT_S: Final = 8.0
 """The timeout of one attempt. A node that waits for a result responds before this that the transaction is
 still in progress."""
+LATE_S: Final = 0.5
+"""When a response counts as late, so that its node gets health checks."""
 PROBE_TIMEOUT_S: Final = 1.0
 """How long to wait for each node when looking for the leader."""
 UNREACHABLE_S_MAX: Final = 5.0
@@ -42,6 +47,8 @@ DEGRADED_LOG_INTERVAL_S: Final = 60.0
 _API: Final = "/api/dtmsvr/"
 _RETRY_STATUSES: Final = (425, 429)
 """The transaction is still in progress, or there are too many requests."""
+_FAILURE_STATUSES: Final = (0, 502, 503, 504)
+"""The node does not answer, to this client or to a proxy, or it cannot serve requests."""
 _UNKNOWN_PATH: Final = '"404: Not Found"'
 _JSON: Final = {"Content-Type": "application/json"}
 
@@ -86,6 +93,37 @@ def _may_have_had_effect(reply: Reply, path: str) -> bool:
     return reply.was_sent and reply.status not in (404, 429)
 
 
+def _is_ready(tls: ClientTls | None, headers: Mapping[str, str], node: Node) -> bool:
+    """Perform a health check, blocking. A node whose release lacks the route passes if it answers at all."""
+    http, url = HttpClient(BlockingIo(), tls), f"{node.url}/v1/ready"
+    reply = run(http.request("GET", url, timeout_s=CHECK_TIMEOUT_S, headers=headers, address=node.address))
+    run(http.close())
+    return reply.status not in _FAILURE_STATUSES
+
+
+@dataclass(slots=True)
+class _Attempts:
+    """What the unsuccessful attempts of one request have shown."""
+
+    gid: str
+    path: str
+    was_sent: bool = False
+    is_answered: bool = False
+    is_unknown_path: bool = True
+    problem: str = "none"
+
+    def add(self, node: Node, reply: Reply) -> None:
+        self.was_sent |= _may_have_had_effect(reply, self.path)
+        if reply.status or not self.is_answered:  # a server's message is more useful than a network error
+            self.problem = f"{node.url}: {message_of(reply)}"
+            if reply.status == 404:
+                self.problem += ". Upgrade the nodes before the library"
+            self.is_answered = reply.status > 0
+
+    def error(self, text: str) -> TransactionError:
+        return (OutcomeUnknown if self.was_sent else Unavailable)(self.gid, text)
+
+
 logger = logging.getLogger("quorumlog.client")
 
 
@@ -98,9 +136,8 @@ class Nodes:
     ) -> None:
         """`timeout_s` limits each request to the coordinator, including its retries."""
         self._io = io
-        self._urls = tuple(urls)
-        """The URL that answered last comes first."""
         self._headers = _JSON | ({"Authorization": f"Bearer {token}"} if token else {})
+        self._router = Router(urls, partial(_is_ready, tls, self._headers))
         self._timeout_s = timeout_s
         self.attempt_timeout_s = ANSWER_TIMEOUT_S
         self._http = HttpClient(io, tls)
@@ -121,7 +158,7 @@ class Nodes:
     @property
     def api(self) -> str:
         """The URL of DTM's API, for participants that use a client of DTM."""
-        return self._urls[0] + _API.rstrip("/")
+        return self._router.nodes()[0].url + _API.rstrip("/")
 
     async def get(self, path: str, gid: str) -> Reply:
         """Query DTM's API about a transaction. Raises Unavailable or OutcomeUnknown."""
@@ -129,27 +166,28 @@ class Nodes:
 
     async def post(self, path: str, body: Mapping[str, Any]) -> Reply:
         """Post to DTM's API about the transaction `body["gid"]`. Raises Unavailable or OutcomeUnknown."""
-        return await self._request("POST", _API + path, body["gid"], current_trace(), body=json.dumps(body))
+        # A branch of XA has less time than one whole attempt, and must still survive a lost response.
+        attempt_s = self._timeout_s / 2 if path == "registerBranch" else math.inf
+        return await self._request(
+            "POST", _API + path, body["gid"], current_trace(), attempt_s=attempt_s, body=json.dumps(body)
+        )
 
     async def post_native(
-        self, path: str, body: str, gid: str = "", trace: TraceContext | None = None
+        self, path: str, body: str, gid: str = "", trace: TraceContext | None = None, late_s: float = LATE_S
     ) -> Reply:
         """Post JSON to the coordinator's native API. Raises Unavailable or OutcomeUnknown."""
-        return await self._request("POST", path, gid, trace, body=body)
+        return await self._request("POST", path, gid, trace, late_s=late_s, body=body)
 
     async def prefer_leader(self, path: str, body: str) -> None:
         """Find the leader by posting `body`, which must have no effect, to the other nodes. From then on,
         send requests there first."""
-        for url in self._urls[1:]:
-            reply = await self._http.request(
-                "POST", url + path, timeout_s=PROBE_TIMEOUT_S, headers=self._headers, body=body
+        for node in self._router.nodes()[1:]:
+            reply = await self._send(
+                node, "POST", path, timeout_s=PROBE_TIMEOUT_S, headers=self._headers, body=body
             )
             if reply.status == 200 and not reply.is_from_follower:
-                self._prefer(url)
+                self._router.preferred = node
                 return
-
-    def _prefer(self, url: str) -> None:
-        self._urls = (url, *(other for other in self._urls if other != url))
 
     async def call(
         self,
@@ -172,60 +210,82 @@ class Nodes:
         )
 
     async def _request(
-        self, method: str, path: str, gid: str, trace: TraceContext | None = None, **content: Any
+        self,
+        method: str,
+        path: str,
+        gid: str,
+        trace: TraceContext | None = None,
+        *,
+        attempt_s: float = math.inf,
+        late_s: float = LATE_S,
+        **content: Any,
     ) -> Reply:
-        began, headers = self._io.now(), with_trace(self._headers, trace)
-        deadline, is_unknown_path = began + self._timeout_s, True
-        was_sent = is_answered = False
-        problem = "none"
-        rounds = 0
+        deadline, headers = self._io.now() + self._timeout_s, with_trace(self._headers, trace)
+        attempts, rounds = _Attempts(gid, path), 0
         while True:
-            is_unreachable = True
-            for position, url in enumerate(self._urls):
-                timeout_s = min(deadline - self._io.now(), self.attempt_timeout_s)
+            replies: dict[Node, Reply] = {}
+            while node := self._next_node(replies):
+                began = self._io.now()
+                timeout_s = min(deadline - began, attempt_s, self.attempt_timeout_s)
                 if timeout_s <= 0:
-                    kind = OutcomeUnknown if was_sent else Unavailable
-                    raise kind(gid, f"no definite answer before the timeout. Last error: {problem}")
-                reply = await self._http.request(
-                    method, url + path, timeout_s=timeout_s, headers=headers, **content
+                    raise attempts.error(
+                        f"no definite answer before the timeout. Last error: {attempts.problem}"
+                    )
+                reply = replies[node] = await self._send(
+                    node, method, path, timeout_s=timeout_s, late_s=late_s, headers=headers, **content
                 )
                 self._is_outage_logged &= not reply.status
                 self._track_reachability(is_unreachable=reply.is_unreachable)
-                self._track_tls(url, reply)
+                self._track_tls(node.url, reply)
                 if reply.status == 423:  # until an operator resumes the transactions of a backup
                     raise Unavailable(gid, message_of(reply))
                 self._check_ack(reply, gid)
-                if was_sent and reply.status in (401, 403):  # the token may have been revoked in between
+                if attempts.was_sent and reply.status in (401, 403):  # the token was revoked in between
                     raise OutcomeUnknown(gid, f"a retry was refused: {reply.status}: {message_of(reply)}")
                 if _is_definite(reply):
-                    if position:
-                        self._prefer(url)
+                    self._router.note_success(node, self._io.now() - began)
+                    if len(replies) > 1:
+                        self._router.preferred = node
                     return reply
-                if not reply.status:  # a node that hangs could use up the timeout of every later request
-                    self._urls = (*(other for other in self._urls if other != url), url)
-                was_sent |= _may_have_had_effect(reply, path)
-                is_unreachable &= reply.is_unreachable
-                is_unknown_path &= reply.status == 404
-                if reply.status or not is_answered:  # a server's message is more useful than a network error
-                    problem = f"{url}: {message_of(reply)}"
-                    if reply.status == 404:
-                        problem += ". Upgrade the nodes before the library"
-                    is_answered = reply.status > 0
-            if self._tls_failures and (is_unreachable or len(self._tls_failures) == len(set(self._urls))):
-                failures = "; ".join(f"{url}: {text}" for url, text in [*self._tls_failures.items()])
-                kind = OutcomeUnknown if was_sent else Unavailable
-                raise kind(gid, f"TLS failed. Check the URLs, and cacert, cert and key. {failures}")
-            if not is_answered and not self._is_outage_logged:
-                self._is_outage_logged = True
-                logger.warning("no node of the coordinator answers, and requests wait for one. %s", problem)
-            if is_unreachable and self._unreachable_at - self._unreachable_since >= UNREACHABLE_S_MAX:
-                kind = OutcomeUnknown if was_sent else Unavailable
-                raise kind(gid, f"no node of the coordinator can be reached. Is it running? {problem}")
-            if is_unknown_path and rounds >= UNKNOWN_PATH_RETRIES_MAX:
-                raise Unavailable(gid, f"no node of the coordinator supports {path}. {problem}")
+                if reply.status in _FAILURE_STATUSES:
+                    self._router.note_failure(node)
+                    # Its other connections may be dead too, or lead to the same node behind a load balancer.
+                    await self._http.disconnect(*node)
+                attempts.add(node, reply)
+            self._end_round(attempts, replies, rounds)
             delay_s = backoff_s(rounds, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX)
             await self._io.sleep(max(0.0, min(delay_s, deadline - self._io.now())))
             rounds += 1
+
+    def _next_node(self, replies: Mapping[Node, Reply]) -> Node | None:
+        """Return the node to try after the replies of this round; None if the round is over."""
+        node = next((node for node in self._router.nodes() if node not in replies), None)
+        is_ongoing = any(reply.status == 425 for reply in replies.values())
+        return None if node and is_ongoing and self._router.has_failed(node) else node
+
+    async def _send(self, node: Node, method: str, path: str, **options: Any) -> Reply:
+        gives_up = partial(self._router.should_leave, node)
+        return await self._http.request(
+            method, node.url + path, address=node.address, gives_up=gives_up, **options
+        )
+
+    def _end_round(self, attempts: _Attempts, replies: Mapping[Node, Reply], rounds: int) -> None:
+        """Raise Unavailable or OutcomeUnknown if another round would be pointless."""
+        problem = attempts.problem
+        tls_failures = {node.url: reply.text for node, reply in replies.items() if reply.is_tls_failure}
+        if tls_failures and all(reply.is_unreachable or reply.is_tls_failure for reply in replies.values()):
+            failures = "; ".join(f"{url}: {text}" for url, text in tls_failures.items())
+            raise attempts.error(f"TLS failed. Check the URLs, and cacert, cert and key. {failures}")
+        if not attempts.is_answered and not self._is_outage_logged:
+            self._is_outage_logged = True
+            logger.warning("no node of the coordinator answers, and requests wait for one. %s", problem)
+        is_unreachable = all(reply.is_unreachable for reply in replies.values())
+        if is_unreachable and self._unreachable_at - self._unreachable_since >= UNREACHABLE_S_MAX:
+            raise attempts.error(f"no node of the coordinator can be reached. Is it running? {problem}")
+        too_old = {node.url for node, reply in replies.items() if reply.status == 404}
+        attempts.is_unknown_path &= not attempts.was_sent and all(node.url in too_old for node in replies)
+        if attempts.is_unknown_path and rounds >= UNKNOWN_PATH_RETRIES_MAX:
+            raise attempts.error(f"no node of the coordinator supports {attempts.path}. {problem}")
 
     def _check_ack(self, reply: Reply, gid: str) -> None:
         """Raise PolicyUnmet if a request has failed for that reason, and log a degraded ack policy."""
@@ -243,9 +303,9 @@ class Nodes:
 
     def _track_tls(self, url: str, reply: Reply) -> None:
         """Log a failed handshake once, even if another node answers."""
-        if not reply.is_tls_failure:
+        if reply.status:
             self._tls_failures.pop(url, None)
-        elif self._tls_failures.get(url) != reply.text:
+        elif reply.is_tls_failure and self._tls_failures.get(url) != reply.text:
             self._tls_failures[url] = reply.text
             logger.warning("TLS with the coordinator at %s failed: %s", url, reply.text)
 

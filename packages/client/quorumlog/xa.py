@@ -39,7 +39,7 @@ from .io import run_outside_loop
 from .tls import File, TlsFiles
 from .values import to_json
 
-REGISTRATION_TIMEOUT_S: Final = 5.0
+REGISTRATION_TIMEOUT_S: Final = 7.0
 """Less than the eight seconds for which the initiator waits for this service by default."""
 
 

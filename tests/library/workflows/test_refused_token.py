@@ -68,4 +68,4 @@ async def test_a_refused_retry_does_not_say_that_the_request_had_no_effect(monke
 
     monkeypatch.setattr(HttpClient, "request", request)
     with pytest.raises(OutcomeUnknown, match="a retry was refused: 401"):
-        await Nodes(LoopIo(), ["http://a.example"], "token", 5).post("submit", {"gid": "g"})
+        await Nodes(LoopIo(), ["http://127.0.0.1:1"], "token", 5).post("submit", {"gid": "g"})

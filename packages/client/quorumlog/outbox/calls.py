@@ -10,10 +10,10 @@ from .._protocol.redaction import redact, redact_url, secrets_of
 from .._protocol.signing import signature_headers
 from .._protocol.trace_context import with_trace
 from ..http import HttpClient
+from ..io import LoopIo
 from ..nodes import message_of
 from .credentials import Credentials
 from .fairness import DELIVERIES_MAX
-from .resolving import ResolvingIo
 from .table import ASKING, REVERSING, AttemptResult, Message
 
 _JSON: Final = {"Content-Type": "application/json"}
@@ -23,7 +23,7 @@ class Calls:
     """The transport for `http://` and `https://`. It also makes check-backs and calls compensations."""
 
     def __init__(self, timeout_s: float, credentials: Credentials) -> None:
-        self._http = HttpClient(ResolvingIo(requests_max=DELIVERIES_MAX[0]))
+        self._http = HttpClient(LoopIo(requests_max=DELIVERIES_MAX[0]))
         self._credentials = credentials
         self._timeout_s = timeout_s
 

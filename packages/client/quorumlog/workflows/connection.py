@@ -18,7 +18,7 @@ from ..errors import OutcomeUnknown, Rejected, TransactionError, Unavailable, Wo
 from ..http import Reply
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
-from ..nodes import content_of, message_of
+from ..nodes import LATE_S, content_of, message_of
 from ..tls import TlsFiles
 from .tasks import start_task
 
@@ -35,6 +35,8 @@ workflows would move in step, and this process and the coordinator would each be
 For smaller batches, the further round of replication would cost more."""
 BATCH_BYTES_MAX: Final = 900_000
 """The coordinator accepts requests of 1 MiB. A larger command is sent alone."""
+LONG_POLL_LATE_S: Final = 1.25
+"""When the response to a long poll counts as late. A healthy node holds it for up to a second."""
 LEADER_SEARCH_INTERVAL_S: Final = 5.0
 """How often a worker whose batches go to a follower looks for the leader, which saves two hops per step."""
 
@@ -64,7 +66,10 @@ class HttpTransport:
     async def post(self, route: str, body: str, gid: str = "") -> Reply:
         is_urgent, self._is_first = route == "poll" and not self._is_first, False
         reply = await (self._heartbeats if is_urgent else self._requests).post_native(
-            f"/v1/workflows/{route}", body, gid
+            f"/v1/workflows/{route}",
+            body,
+            gid,
+            late_s=LONG_POLL_LATE_S if route in ("poll", "await") else LATE_S,
         )
         if reply.is_from_follower:
             self._look_for_leader(body)

@@ -1,0 +1,122 @@
+"""Resolves host names for the whole process, so that a slow name server delays as little as possible.
+
+The system's resolver blocks until a name server answers, and cannot be interrupted. So each lookup has its
+own thread, which concurrent callers share, and its answer is cached even if all of them have given up. While
+the name server is slow or down, the last answer is served stale.
+
+There are no locks, which a fork could leave held. A race between threads costs one more lookup.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import lru_cache
+from ipaddress import ip_address
+from math import inf
+from threading import Thread
+from typing import Any, Final, NamedTuple
+
+from .io import Io
+
+NAMES_MAX: Final = 1_024
+"""The size of the cache, which keeps the most recently used names."""
+FRESH_S: Final = 1.0
+"""How long an answer is used without a new lookup."""
+SERVE_STALE_AFTER_S: Final = 0.25
+"""How long callers wait for a lookup before they fall back to the last answer."""
+STALE_S_MAX: Final = 300.0
+"""An older answer is not used, since its addresses may belong to other hosts by now."""
+
+_NO_ADDRESS: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
+"""The errors for a name that has no address. Any other means that the name server did not answer."""
+
+
+class _Lookup(NamedTuple):
+    error: Future[str]
+    """Why it has failed; "" if it has succeeded."""
+    began_s: float
+    process: int
+    """A forked child does not inherit the thread."""
+
+
+class Host:
+    """A host name or an IP address. Get it from `host_named`."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.addresses: tuple[str, ...] = ()
+        """The last answer, however old."""
+        self._answered_s = -inf
+        self._lookup: _Lookup | None = None
+        with suppress(ValueError):
+            self.addresses, self._answered_s = (str(ip_address(name)),), inf
+
+    @property
+    def is_name(self) -> bool:
+        return self._answered_s < inf
+
+    async def resolve(self, io: Io, deadline: float) -> tuple[str, ...]:
+        """Return at least one address. Raises OSError. After a TimeoutError, the lookup goes on."""
+        known = self.addresses
+        if known and self._age_s() < FRESH_S:
+            return known
+        lookup = self._begin_lookup()
+        if known and self._age_s() < STALE_S_MAX:
+            wait_s = lookup.began_s + SERVE_STALE_AFTER_S - time.monotonic()
+            try:
+                error = await io.result(lookup.error, min(deadline, io.now() + wait_s))
+            except TimeoutError:
+                return known
+        else:
+            error = await io.result(lookup.error, deadline)
+        if (known := self.addresses) and self._age_s() < STALE_S_MAX:
+            return known
+        raise OSError(f"cannot resolve {self._name}: {error}")
+
+    def refresh(self, interval_s: float) -> None:
+        """Look the name up in the background, unless a lookup has begun within the last `interval_s`."""
+        if self.is_name and (self._lookup is None or time.monotonic() - self._lookup.began_s >= interval_s):
+            self._begin_lookup()
+
+    def _age_s(self) -> float:
+        return time.monotonic() - self._answered_s
+
+    def _begin_lookup(self) -> _Lookup:
+        """Begin a lookup, or return the one in flight."""
+        lookup = self._lookup
+        if lookup is not None and lookup.process == os.getpid() and not lookup.error.done():
+            return lookup
+        error: Future[str] = Future()
+        error.set_running_or_notify_cancel()  # so that no caller can cancel it
+        lookup = self._lookup = _Lookup(error, time.monotonic(), os.getpid())
+        try:
+            Thread(target=self._look_up, args=[error], name=f"look up {self._name}", daemon=True).start()
+        except RuntimeError:  # the interpreter is shutting down, or has too many threads
+            self._look_up(error)
+        return lookup
+
+    def _look_up(self, outcome: Future[str]) -> None:
+        try:
+            entries = socket.getaddrinfo(self._name, None, type=socket.SOCK_STREAM)
+        except Exception as error:
+            if isinstance(error, OSError) and error.errno in _NO_ADDRESS:
+                self.addresses = ()
+            outcome.set_result(str(error))
+        else:
+            found = tuple(dict.fromkeys(_address(entry[4]) for entry in entries))
+            self.addresses, self._answered_s = found, time.monotonic()
+            outcome.set_result("")
+
+
+@lru_cache(maxsize=NAMES_MAX)
+def host_named(name: str) -> Host:
+    return Host(name)
+
+
+def _address(sockaddr: tuple[Any, ...]) -> str:
+    """A link-local IPv6 address needs its scope."""
+    return f"{sockaddr[0]}%{sockaddr[3]}" if any(sockaddr[3:]) else str(sockaddr[0])
