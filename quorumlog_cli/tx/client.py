@@ -4,20 +4,22 @@ client."""
 from __future__ import annotations
 
 import json
+import secrets
+import socket
 import ssl
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from http.client import (
     BadStatusLine,
     HTTPConnection,
     HTTPException,
     HTTPResponse,
-    HTTPSConnection,
     RemoteDisconnected,
 )
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
@@ -26,6 +28,7 @@ from quorumlog_cli.console.ack_options import describe_unmet
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.format import duration, short
 from quorumlog_cli.tx import DEFAULT_PORT
+from quorumlog_cli.tx.hedging import hedged
 
 if TYPE_CHECKING:
     from quorumlog.tls import ClientTls
@@ -33,8 +36,15 @@ if TYPE_CHECKING:
 Json: TypeAlias = Mapping[str, Any]
 Query: TypeAlias = Iterable[tuple[str, str]]
 
+HEDGE_READ_AFTER_S: Final = 1.0
+HEDGE_CHANGE_AFTER_S: Final = 2.0
+"""How long a request may go unanswered before the next node gets it too."""
+READY_FOR_S: Final = 1.0
+"""How long a health check counts, so that a thousand changes do not need one each."""
+
 _ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
 _CHUNK_BYTES: Final = 64 * 1024
+_READY: Final = "/v1/ready"
 _EXAMPLE: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
 
 
@@ -52,6 +62,10 @@ class UnknownTransaction(AskError):
 
 class _UnknownRoute(UnknownTransaction):
     """The node's release is too old for the request. During an upgrade, another node may know it."""
+
+
+class _RepeatRefused(AskError):
+    """A change was refused, but perhaps only because an earlier attempt has been carried out."""
 
 
 class _NoAnswer(Exception):
@@ -73,23 +87,30 @@ class _Address:
     is_tls: bool
     token: str = field(repr=False)
     """The password of the URL, where DTM's clients take the token."""
+    ip: str = ""
+    """One of the IP addresses of `host`; "" for any."""
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 class CoordinatorClient:
-    """Asks the nodes in turn. Any node answers any request, so the first answer is enough. Threads may share
-    it."""
+    """Sends requests with failover between the nodes. Threads may share it.
+
+    Any node answers any request, so the first answer is enough. Reads and idempotent changes are hedged. A
+    change goes first to a node that has passed a health check, and only there unless it is idempotent.
+    """
 
     def __init__(self, urls: str, *, token: str, timeout_s: float, tls_files: Sequence[str] = ()) -> None:
         """`token` is for URLs without one. `tls_files`: --cacert, --cert and --key. Raises UsageError."""
-        self._addresses = [_address(number, url) for number, url in enumerate(split_list(urls), 1)]
+        given = (_address(number, url) for number, url in enumerate(split_list(urls), 1))
+        self._addresses = self._given = [*dict.fromkeys(given)]
         if not self._addresses:
             raise UsageError("no address of a coordinator is given")
         self._token = token
         self._tls = _client_tls(tls_files) if any(each.is_tls for each in self._addresses) else None
         self._timeout_s = timeout_s
+        self._ready_until_s = -inf
         self.now = datetime.now().astimezone()
         """The coordinator's time in its last response. Ages computed from it are right even if the local
         clock is wrong."""
@@ -120,12 +141,22 @@ class CoordinatorClient:
     def intervene(self, gid: str, name: str, reason: str = "") -> Json:
         """Retry, rollback or stop a transaction, and return it. Raises AskError."""
         query = f"?{urlencode({'reason': reason})}" if reason else ""
-        return self._ask("POST", f"{_path(gid)}/{name}{query}", wants="gid")
+        try:
+            return self._ask("POST", f"{_path(gid)}/{name}{query}", wants="gid")
+        except _RepeatRefused:
+            with suppress(AskError):  # a transaction often finishes right after its retry
+                if name == "retry" and (now := self.transaction(gid))["finished"]:
+                    return now
+            raise
 
     def act(self, gid: str, how: str, parameters: Mapping[str, str], value: str | None = None) -> Json:
         """Repair a call of a transaction, or act on a workflow. `value` is JSON. Raises AskError."""
         body = None if value is None else value.encode()
-        return self._ask("POST", f"{_path(gid)}/{how}?{urlencode(parameters)}", wants="gid", body=body)
+        if "message" in parameters:  # with an id, it is delivered once however often it is sent
+            parameters = {"message_id": secrets.token_hex(12), **parameters}
+        path = f"{_path(gid)}/{how}?{urlencode(parameters)}"
+        is_idempotent = how != "rerun" or "dry_run" in parameters
+        return self._ask("POST", path, wants="gid", body=body, is_idempotent=is_idempotent)
 
     def resume(self) -> Json:
         """Raises AskError."""
@@ -144,7 +175,8 @@ class CoordinatorClient:
 
     def change_schedule(self, name: str, how: str) -> Json:
         """Pause, resume or remove a schedule, and return all schedules. Raises AskError."""
-        return self._ask("POST", f"/v1/schedules/{quote(name, safe='')}/{how}", wants="schedules")
+        path = f"/v1/schedules/{quote(name, safe='')}/{how}"
+        return self._ask("POST", path, wants="schedules", is_idempotent=how != "remove")
 
     def export(self, query: Query) -> Iterator[Json]:
         """Yield transactions as they arrive. Raises AskError, also if the stream breaks."""
@@ -155,67 +187,109 @@ class CoordinatorClient:
             except (OSError, HTTPException) as error:
                 raise AskError(f"the export broke off: {_reason(error)}", Exit.UNAVAILABLE) from None
 
-    def _ask(self, method: str, path: str, *, wants: str, body: bytes | None = None) -> Json:
-        with closing(self._open(method, path, body)) as response:
+    def _ask(
+        self, method: str, path: str, *, wants: str, body: bytes | None = None, is_idempotent: bool = True
+    ) -> Json:
+        with closing(self._open(method, path, body, is_idempotent=is_idempotent)) as response:
             return self._read(response, method, wants=wants)
 
-    def _open(self, method: str, path: str, body: bytes | None = None) -> HTTPResponse:
-        """Return the first 200 response, with its body unread. Each address gets a share of the timeout."""
+    def _open(
+        self, method: str, path: str, body: bytes | None = None, *, is_idempotent: bool = True
+    ) -> HTTPResponse:
+        """Return the first 200 response, with its body unread."""
+        if len(self._addresses) == 1 and not self._addresses[0].ip:
+            self._addresses = _nodes_behind(self._addresses[0])
         deadline = time.monotonic() + self._timeout_s
-        failures = []
+        if method != "GET" and len(self._addresses) > 1 and time.monotonic() > self._ready_until_s:
+            self._find_ready_node(deadline)
+        return self._first_response(method, path, body, deadline, is_idempotent=is_idempotent)
+
+    def _find_ready_node(self, deadline: float) -> None:
+        """Put a node first that reaches a majority. Raises AskError if there is none."""
+        try:
+            self._first_response("GET", _READY, None, deadline, is_idempotent=True).close()
+        except AskError as error:  # a node of an earlier release refuses, which shows that it is alive
+            if error.exit_status is not Exit.REFUSED:
+                raise
+        self._ready_until_s = time.monotonic() + READY_FOR_S
+
+    def _first_response(
+        self, method: str, path: str, body: bytes | None, deadline: float, *, is_idempotent: bool
+    ) -> HTTPResponse:
+        addresses, is_change = self._addresses, method != "GET"
+        delay_s = min(
+            HEDGE_CHANGE_AFTER_S if is_change else HEDGE_READ_AFTER_S, self._timeout_s / len(addresses)
+        )
+        unsettled: dict[_Address, AskError] = {}  # the attempts that may have changed something
+        failures: dict[_Address, _NoAnswer] = {}
         refusal = None
-        hint = "is a coordinator running there? (--coordinator names another)"
-        for tried, address in enumerate(self._addresses):
-            left_s = max(deadline - time.monotonic(), 0.001)
-            try:
-                share_s = left_s / (len(self._addresses) - tried)
-                response = self._send(address, method, path, body, share_s, left_s)
-            except _NoAnswer as error:
-                if error.was_sent and method != "GET":
-                    raise _outcome_unknown(f"{address}: {error}") from None
-                failures.append(f"{address}: {error}")
-                if isinstance(error, _TlsFailure):
-                    hint = "nothing was changed (--cacert names the CA, --cert and --key your certificate)"
-                continue
-            self._addresses = [address, *(other for other in self._addresses if other != address)]
-            if response.status == 200:
-                self.ack_warning = _unmet_policy(response) or self.ack_warning
-                return response
+
+        def send(address: _Address) -> HTTPResponse:
+            if is_change:
+                unsettled[address] = _outcome_unknown(f"{address} has not answered")
+            return self._send(address, method, path, body, max(deadline - time.monotonic(), 0.001))
+
+        with closing(hedged(send, addresses, delay_s if is_idempotent else None, deadline)) as attempts:
+            for address, attempt in attempts:
+                unsettled.pop(address, None)
+                try:
+                    return self._accept(address, attempt.result(), method)
+                except _NoAnswer as error:
+                    failures[address] = error
+                    if is_change and error.was_sent:
+                        unsettled[address] = _outcome_unknown(f"{address}: {error}")
+                except AskError as error:
+                    refusal = error
+                    is_too_old = isinstance(error, _UnknownRoute) and path != _READY
+                    if error.exit_status is Exit.UNKNOWN:
+                        unsettled[address] = error
+                    elif error.exit_status is not Exit.UNAVAILABLE and not is_too_old:
+                        if unsettled and error.exit_status is Exit.REFUSED:
+                            unknown = _outcome_unknown(f"an attempt got no answer, and the next was {error}")
+                            raise _RepeatRefused(str(unknown), Exit.UNKNOWN) from None
+                        raise
+                if unsettled and not is_idempotent:
+                    break
+        if len(self._given) == 1:
+            self._addresses = self._given  # to look the name up again
+        raise next(iter(unsettled.values()), refusal) or _nobody_answers(failures)
+
+    def _accept(self, address: _Address, response: HTTPResponse, method: str) -> HTTPResponse:
+        """Return a 200 response, and raise AskError for any other. Its node gets the next request first."""
+        self._addresses = [address, *(other for other in self._addresses if other != address)]
+        self.now = _date(response)
+        if response.status != 200:
             with closing(response):
-                refusal = self._refusal(response, method)
-            if refusal.exit_status is not Exit.UNAVAILABLE and not isinstance(refusal, _UnknownRoute):
-                raise refusal
-        if refusal is not None:
-            raise refusal
-        raise AskError(f"no answer from {'; '.join(failures)}; {hint}", Exit.UNAVAILABLE)
+                raise self._refusal(response, method)
+        self.ack_warning = _unmet_policy(response) or self.ack_warning
+        return response
 
     def _send(
-        self, address: _Address, method: str, path: str, body: bytes | None, share_s: float, left_s: float
+        self, address: _Address, method: str, path: str, body: bytes | None, timeout_s: float
     ) -> HTTPResponse:
-        connection = HTTPConnection(address.host, address.port, timeout=share_s)
-        if self._tls and address.is_tls:
-            connection = HTTPSConnection(
-                address.host, address.port, timeout=share_s, context=self._tls.context()
-            )
+        connection = HTTPConnection(address.host, address.port)
+        connection.default_port = 443 if address.is_tls else 80  # which the Host header leaves out
         token = address.token or self._token
         headers = {"Connection": "close"} | ({"Authorization": f"Bearer {token}"} if token else {})
         try:
-            connection.connect()
+            connection.sock = self._connect(address, timeout_s)
         except OSError as error:
-            raise _no_answer(error, share_s, was_sent=False) from None
-        # A request that changes something goes to one address only, which may use all the time that is left.
-        answer_s = share_s if method == "GET" else left_s
-        with closing(connection.sock) as sock:  # the response keeps the socket open until it is closed
-            sock.settimeout(answer_s)
+            raise _no_answer(error, self._timeout_s, was_sent=False) from None
+        with closing(connection.sock):  # the response keeps the socket open until it is closed
             try:
                 connection.request(method, path, body, headers)
-                response = connection.getresponse()
+                return connection.getresponse()
             except (OSError, HTTPException) as error:
                 if isinstance(error, BadStatusLine) and not isinstance(error, RemoteDisconnected):
                     raise _no_coordinator(address) from None
-                raise _no_answer(error, answer_s, was_sent=True) from None
-        self.now = _date(response)
-        return response
+                raise _no_answer(error, self._timeout_s, was_sent=True) from None
+
+    def _connect(self, address: _Address, timeout_s: float) -> socket.socket:
+        connected = socket.create_connection((address.ip or address.host, address.port), timeout_s)
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if self._tls and address.is_tls:
+            return self._tls.context().wrap_socket(connected, server_hostname=address.host)
+        return connected
 
     def _refusal(self, response: HTTPResponse, method: str) -> AskError:
         """Return the error that an answer other than 200 means for the caller."""
@@ -287,6 +361,16 @@ def _address(number: int, url: str) -> _Address:
     raise UsageError(f"address {number} is not the address of a coordinator: give e.g. {_EXAMPLE}")
 
 
+def _nodes_behind(address: _Address) -> list[_Address]:
+    """Return an address for each IP address of a name, since it may stand for several nodes."""
+    try:
+        found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+    except OSError as error:
+        raise _nobody_answers({address: _no_answer(error, 0, was_sent=False)}) from None
+    ips = (socket.getnameinfo(entry[4], socket.NI_NUMERICHOST)[0] for entry in found)
+    return [replace(address, ip=ip) for ip in dict.fromkeys(ips)]
+
+
 def _client_tls(paths: Sequence[str]) -> ClientTls:
     from quorumlog.tls import ClientTls, TlsFiles  # imported late: the library takes 200 ms
 
@@ -332,6 +416,14 @@ def _no_answer(error: Exception, timeout_s: float, *, was_sent: bool) -> _NoAnsw
         if failure := handshake_failure(error):
             return _TlsFailure(failure, was_sent=False)
     return _NoAnswer(_reason(error, timeout_s), was_sent=was_sent)
+
+
+def _nobody_answers(failures: Mapping[_Address, _NoAnswer]) -> AskError:
+    hint = "is a coordinator running there? (--coordinator names another)"
+    if any(isinstance(error, _TlsFailure) for error in failures.values()):
+        hint = "nothing was changed (--cacert names the CA, --cert and --key your certificate)"
+    reasons = dict.fromkeys(f"{address}: {error}" for address, error in failures.items())
+    return AskError(f"no answer from {'; '.join(reasons)}; {hint}", Exit.UNAVAILABLE)
 
 
 def _outcome_unknown(text: str) -> AskError:

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import re
+import socket
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -43,6 +44,7 @@ from tests.support.coordinator.fake import (
 from tests.support.coordinator.idle import idle_coordinator, pause, store, submitted
 from tests.support.coordinator.serving import ApiServer
 from tests.support.endpoints import refusing_endpoint, silent_endpoint, speaking_endpoint
+from tests.support.resolver import NAME, NameServer
 
 Run = Callable[..., Outcome]
 
@@ -747,13 +749,60 @@ def test_top_refreshes_until_it_is_interrupted(
     assert shown.count("12 unfinished") == 2 and "no quorum (showing the last known state)" in shown
 
 
-async def test_a_change_of_unknown_outcome_is_not_retried(run: Run, fake: FakeCoordinator) -> None:
+UNSURE = (503, {"error": "timed out", "applied": "unknown", "retry": True})
+
+
+@pytest.mark.parametrize(
+    ("path", "change"),
+    [
+        ("/v1/transactions/a/rerun", lambda client: client.act("a", "rerun", {"step": "01"})),
+        ("/v1/schedules/a/remove", lambda client: client.change_schedule("a", "remove")),
+    ],
+)
+def test_a_change_that_is_not_idempotent_is_not_repeated(fake: FakeCoordinator, path: str, change) -> None:
+    with FakeCoordinator() as first, pytest.raises(AskError, match=r"outcome unknown.*before you retry"):
+        first.failures[path] = UNSURE
+        change(CoordinatorClient(f"{first.url},{fake.url}", token="", timeout_s=60))
+    assert "POST" not in dict(fake.requests)
+
+
+def test_a_message_is_repeated_with_the_same_id(fake: FakeCoordinator) -> None:
+    with FakeCoordinator() as first:
+        first.failures["/v1/transactions/a/send"] = UNSURE
+        fake.failures["/v1/transactions/a/send"] = (200, {"gid": "a"})
+        CoordinatorClient(f"{first.url},{fake.url}", token="", timeout_s=60).act(
+            "a", "send", {"message": "m"}
+        )
+    assert first.requests[-1] == fake.requests[-1] and "message_id=" in fake.requests[-1][1]
+
+
+@pytest.mark.parametrize(("change", "status"), [("retry", Exit.OK), ("rollback", Exit.UNKNOWN)])
+def test_a_refused_repeat_does_not_say_that_nothing_was_changed(
+    run: Run, fake: FakeCoordinator, change: str, status: Exit
+) -> None:
+    fake.add(transaction("a", status="succeed", finished=at(0)))
+    path = f"/v1/transactions/a/{change}"
+    with FakeCoordinator() as first:
+        first.failures[path] = UNSURE
+        fake.failures[path] = (409, {"error": "it is finished", "applied": "no", "retry": False})
+        assert run(change, "a", "--yes", at=f"{first.url},{fake.url}").status == status
+
+
+def test_a_change_goes_to_a_node_that_is_ready(run: Run, fake: FakeCoordinator, monkeypatch) -> None:
+    monkeypatch.setattr("quorumlog_cli.tx.client.HEDGE_READ_AFTER_S", 0.01)
     fake.add(transaction("a"))
-    async with speaking_endpoint(b"") as dying:
-        outcome = await asyncio.to_thread(run, "retry", "a", at=f"{dying},{fake.url}")
-        assert_one_line(outcome, 4, "outcome unknown", "before you retry")
-        assert fake.requests == []
-        assert "a" in ok(await asyncio.to_thread(run, "list", at=f"{dying},{fake.url}"))
+    with silent_endpoint() as hung, FakeCoordinator() as cut_off:
+        cut_off.failures["/v1/ready"] = (503, {"error": "no majority", "applied": "no", "retry": True})
+        ok(run("retry", "a", "--timeout", "600", at=f"{hung},{cut_off.url},{fake.url}"))
+    assert "POST" not in dict(cut_off.requests)
+
+
+def test_one_name_may_stand_for_several_nodes(run: Run, fake: FakeCoordinator, monkeypatch) -> None:
+    monkeypatch.setattr("quorumlog_cli.tx.client.HEDGE_READ_AFTER_S", 0.01)
+    NameServer(monkeypatch, "127.0.0.2", "127.0.0.1")
+    port = int(fake.url.rpartition(":")[2])
+    with socket.create_server(("127.0.0.2", port)):  # which never answers
+        ok(run("list", at=f"{NAME}:{port}"))
 
 
 @pytest.mark.parametrize(

@@ -280,6 +280,7 @@ class FakeCoordinator:
                 web.get("/v1/schedules", self._schedules),
                 web.post("/v1/schedules/{name}/{change}", self._schedules),
                 web.post("/v1/resume", self._resume),
+                web.get("/v1/ready", self._ready),
                 web.get("/v1/status", self._status),
                 web.get("/v1/transactions/{gid}/story", self._story),
                 web.get("/v1/functions", self._functions),
@@ -306,6 +307,9 @@ class FakeCoordinator:
             status, body = self.failures[request.path]
             return _json(body, status)
         return await handler(request)
+
+    async def _ready(self, request: web.Request) -> web.Response:
+        return _json({"ready": True})
 
     async def _list(self, request: web.Request) -> web.Response:
         return _json({"transactions": self._found(request), "next_cursor": self.next_cursor})
