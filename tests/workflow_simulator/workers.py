@@ -8,6 +8,7 @@ from contextvars import copy_context
 from coordinator.testing.cluster import UNIX_MS
 from quorumlog import OutcomeUnknown, Unavailable, WorkflowClient
 from quorumlog.http import Reply
+from quorumlog.routing import Node
 from quorumlog.tls import TlsFiles
 from quorumlog.workflows import Workflows
 from quorumlog.workflows.callers import CALLER
@@ -39,9 +40,11 @@ class ClientProcess(Process):
 
     def _transport(self):
         urls = [f"http://{name}" for name in self.simulation.node_names]
-        transport = HttpTransport(self.simulation.random.sample(urls, len(urls)), "", PATIENCE_S, TlsFiles())
+        urls = self.simulation.random.sample(urls, len(urls))
+        transport = HttpTransport(urls, "", PATIENCE_S, TlsFiles())
         for nodes in (transport._requests, transport._heartbeats):
             nodes._http = nodes._io = Network(self)
+            nodes._router = Router(urls)
         return transport
 
     def workflow(self, gid):
@@ -121,6 +124,28 @@ class WorkerProcess(ClientProcess):
         super().kill()
 
 
+class Router:
+    """Tries failed nodes last. The real one has threads, and shares its state with the whole real process."""
+
+    def __init__(self, urls):
+        self._nodes = [*map(Node, urls)]
+
+    def nodes(self):
+        return self._nodes
+
+    def prefer(self, node):
+        self._nodes.sort(key=node.__ne__)
+
+    def note_failure(self, node):
+        self._nodes.sort(key=node.__eq__)
+
+    def note_success(self, node, took_s):
+        pass
+
+    def should_leave(self, node):
+        return False
+
+
 class Network:
     """The HTTP client and the clock of one process."""
 
@@ -131,7 +156,10 @@ class Network:
         self._worker = worker
         self._random = worker.simulation.random
 
-    async def request(self, method, url, *, timeout_s, headers, body):
+    async def disconnect(self, url, address):
+        pass
+
+    async def request(self, method, url, *, timeout_s, body, **_):
         name, _, path = url.removeprefix("http://").partition("/")
         loop, node = asyncio.get_running_loop(), self._worker.simulation.cluster.nodes.get(name)
         if node is None or node.process.died.done():

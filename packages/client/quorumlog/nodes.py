@@ -186,7 +186,7 @@ class Nodes:
                 node, "POST", path, timeout_s=PROBE_TIMEOUT_S, headers=self._headers, body=body
             )
             if reply.status == 200 and not reply.is_from_follower:
-                self._router.preferred = node
+                self._router.prefer(node)
                 return
 
     async def call(
@@ -240,12 +240,12 @@ class Nodes:
                 if reply.status == 423:  # until an operator resumes the transactions of a backup
                     raise Unavailable(gid, message_of(reply))
                 self._check_ack(reply, gid)
-                if attempts.was_sent and reply.status in (401, 403):  # the token was revoked in between
+                if attempts.was_sent and reply.status in (401, 403):  # the token may have been revoked
                     raise OutcomeUnknown(gid, f"a retry was refused: {reply.status}: {message_of(reply)}")
                 if _is_definite(reply):
                     self._router.note_success(node, self._io.now() - began)
                     if len(replies) > 1:
-                        self._router.preferred = node
+                        self._router.prefer(node)
                     return reply
                 if reply.status in _FAILURE_STATUSES:
                     self._router.note_failure(node)

@@ -76,7 +76,7 @@ class Router:
         self._hosts = {url: host_named(str(urlsplit(url).hostname)) for url in urls}
         self._urls = frozenset(urls)
         self._is_ready = is_ready
-        self.preferred = Node(urls[0])
+        self._preferred = Node(urls[0])
 
     def nodes(self) -> list[Node]:
         """Return all nodes: the preferred one first, and failed ones last, in the order of their failures."""
@@ -85,11 +85,14 @@ class Router:
             host.refresh(STALE_S_MAX / 2)  # so that a failover need not wait for a slow name server
             nodes += [Node(url, address) for address in host.addresses if host.is_name] or [Node(url)]
         if len(nodes) > 1:
-            nodes.sort(key=self.preferred.__ne__)
+            nodes.sort(key=self._preferred.__ne__)
             if -inf < self._health(nodes[0]).failed_s <= time.monotonic() - RECHECK_AFTER_S:
                 self._check(nodes[0])
             nodes.sort(key=lambda node: self._health(node).failed_s)
         return nodes
+
+    def prefer(self, node: Node) -> None:
+        self._preferred = node
 
     def has_failed(self, node: Node) -> bool:
         return self._health(node).failed_s > -inf
@@ -114,7 +117,7 @@ class Router:
         for other in others if own.is_suspect else ():
             health = self._check(other)
             if health.passed_s > max(own.unconfirmed_s, health.failed_s) and not health.is_suspect:
-                self.preferred = other
+                self.prefer(other)
                 return True
         return False
 
