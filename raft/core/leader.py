@@ -358,13 +358,11 @@ class Leadership:
         placement, voters = self._placement, self._other_voters()
         delays_ms = {member: self.progress[member].delay_ms for member in voters if self._answers(member)}
         placement.speed.compare(self._membership, {member: ms for member, ms in delays_ms.items() if ms})
-        successors = placement.successors([member for member in voters if self._is_fit(member)])
+        successors, reason = placement.successors([member for member in voters if self._is_fit(member)])
         if successors and self.transfer is None and not self._membership.is_joint:
             target = max(successors, key=self._rank)
             placement.back_off_from(target)
-            self.begin_transfer(
-                target, LeaderReason.SLOW if placement.speed.is_slow else LeaderReason.PRIORITY
-            )
+            self.begin_transfer(target, reason)
 
     def _other_voters(self) -> list[NodeId]:
         """Return those that could take over. A recovering voter would refuse."""

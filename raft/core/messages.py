@@ -182,6 +182,19 @@ class Applied(_Message):
 
 
 @message
+class LinkProbe(_Message):
+    """Asks for a LinkReport. A voter that gets this from its leader also probes the other members. Releases
+    up to 0.5.0 skip both messages."""
+
+
+@message
+class LinkReport(_Message):
+    """The members that have lately answered the sender's own probes."""
+
+    reached: Sequence[NodeId]
+
+
+@message
 class StateRequest(_Message):
     """The sender has its log, but has lost its state. The receiver should send it a snapshot of at least
     `index`, from which its log can continue. The driver handles this; the core drops it.
@@ -286,6 +299,8 @@ Message: TypeAlias = (
     | Acks
     | AckInterest
     | Applied
+    | LinkProbe
+    | LinkReport
     | StateRequest
     | TimeoutNow
     | ReadIndex

@@ -1,10 +1,14 @@
-"""Leader placement: which member should lead, by its priority and its speed.
+"""Leader placement: which member should lead, by its priority, its speed and the ack policy.
 
 Each member has a *priority*, a label in the configuration. A member that is much slower than a majority
 counts as priority 0 (`Speed`). The leader transfers leadership to a voter with a higher priority than its
 own, once that voter has been *fit* for a hold time: it answers, keeps up with the log, and has applied it.
 
+The ack policy comes before priorities. If some voter could meet it as the leader, those that could not are
+unfit, and a leader that cannot hands over whatever the priorities. The driver finds out who could.
+
     the leader's priority                       hold time, in election timeouts
+    any, if it cannot meet the ack policy       3
     0, or it is slow                            1
     any other                                   10
     any, if it has chosen this voter before     30, doubled with each further transfer
@@ -20,7 +24,7 @@ member may have the only surviving copy of a committed entry. Nothing here is du
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Final
 
@@ -37,6 +41,8 @@ SLOW_FACTOR: Final = 4
 SLOW_AFTER: Final = 3
 """For how long a member must be slow before that has consequences."""
 URGENT_HOLD: Final = 1
+ACK_POLICY_HOLD: Final = 3
+"""A member that restarts may connect to another voter sooner than to the leader."""
 HOLD: Final = 10
 REPEATED_HOLD: Final = 30
 HOLD_MAX: Final = 1800
@@ -59,6 +65,7 @@ class LeaderReason(IntEnum):
     STALLED = 7
     SLOW = 8
     PRIORITY = 9
+    ACK_POLICY = 10
 
     @classmethod
     def _missing_(cls, value: object) -> LeaderReason:
@@ -80,6 +87,7 @@ _EXPLANATIONS: Final = {
     LeaderReason.STALLED: "the previous leader's disk hung",
     LeaderReason.SLOW: "the previous leader was much slower than the other members",
     LeaderReason.PRIORITY: "it has a higher priority than the previous leader",
+    LeaderReason.ACK_POLICY: "the previous leader could not reach the members that the ack policy requires",
 }
 
 
@@ -127,10 +135,12 @@ class Placement:
     __slots__ = (
         "_config",
         "_fit_ticks",
+        "_meeting_ticks",
         "_operator_ticks",
         "_priorities",
         "_quiet_ticks",
         "_transfers",
+        "meets_policy",
         "speed",
     )
 
@@ -141,6 +151,10 @@ class Placement:
         """How often this member has lately chosen each other one, or has relieved it because it was slow."""
         self._quiet_ticks = 0
         self._fit_ticks: dict[NodeId, int] = {}
+        self.meets_policy: Mapping[NodeId, bool] = {}
+        """At the leader: whether each voter could meet the ack policy in its place, as far as is known."""
+        self._meeting_ticks: dict[NodeId, int] = {}
+        """For how long each fit voter could have met the ack policy while this member could not."""
         self._operator_ticks = 0
         self.reconfigure(membership)
 
@@ -164,7 +178,7 @@ class Placement:
 
     def elected(self, reason: LeaderReason) -> None:
         """Begin a term as its leader."""
-        self._fit_ticks = {}
+        self._fit_ticks, self._meeting_ticks, self.meets_policy = {}, {}, {}
         is_requested = reason is LeaderReason.REQUESTED
         self._operator_ticks = OPERATOR_HOLD * self._config.election_timeout_ticks if is_requested else 0
 
@@ -172,22 +186,36 @@ class Placement:
         """Lengthen the hold time of `member`, and begin it anew."""
         self._transfers[member] += 1
         self._fit_ticks.pop(member, None)
+        self._meeting_ticks.pop(member, None)
         self._quiet_ticks = 0
 
-    def successors(self, fit: list[NodeId]) -> list[NodeId]:
-        """At the leader, once a tick: take the other voters that are fit now, and return those that should
-        lead instead of this member."""
-        self._fit_ticks = {member: self._fit_ticks.get(member, 0) + 1 for member in fit}
-        if self._operator_ticks and not self.speed.is_slow:
-            return []
-        own, timeout_ticks = self.own_priority, self._config.election_timeout_ticks
-        return [
-            member
-            for member, ticks in self._fit_ticks.items()
-            if self.priority(member) > own and ticks >= self._hold(member) * timeout_ticks
-        ]
+    def may_yield_to(self, voters: Iterable[NodeId]) -> bool:
+        """Whether priority or speed may soon make this leader hand over to one of `voters`."""
+        own = 0 if self.speed.is_too_long(self.speed.delay_ms) else self.own_priority
+        return any(self.priority(voter) > own for voter in voters)
 
-    def _hold(self, member: NodeId) -> int:
-        if count := self._transfers[member]:
-            return min(REPEATED_HOLD << count - 1, HOLD_MAX)
-        return HOLD if self.own_priority else URGENT_HOLD
+    def successors(self, fit: list[NodeId]) -> tuple[list[NodeId], LeaderReason]:
+        """At the leader, once a tick: take the other voters that are fit now. Return those that should lead
+        instead of this member, and why."""
+        meets = self.meets_policy
+        if any(meets.values()):
+            fit = [member for member in fit if meets.get(member, True)]
+        meeting = [] if meets.get(self._config.node_id, True) else [one for one in fit if meets.get(one)]
+        self._fit_ticks = {member: self._fit_ticks.get(member, 0) + 1 for member in fit}
+        self._meeting_ticks = {member: self._meeting_ticks.get(member, 0) + 1 for member in meeting}
+        if due := self._held(self._meeting_ticks, ACK_POLICY_HOLD):
+            return due, LeaderReason.ACK_POLICY
+        own, is_slow = self.own_priority, self.speed.is_slow
+        if is_slow or not self._operator_ticks:
+            held = self._held(self._fit_ticks, HOLD if own else URGENT_HOLD)
+            due = [member for member in held if self.priority(member) > own]
+        return due, LeaderReason.SLOW if is_slow else LeaderReason.PRIORITY
+
+    def _held(self, ticks: Mapping[NodeId, int], first_hold: int) -> list[NodeId]:
+        """Return the members whose `ticks` have reached their hold time."""
+        timeout_ticks = self._config.election_timeout_ticks
+        return [member for member in ticks if ticks[member] >= self._hold(member, first_hold) * timeout_ticks]
+
+    def _hold(self, member: NodeId, first_hold: int) -> int:
+        count = self._transfers[member]
+        return min(REPEATED_HOLD << count - 1, HOLD_MAX) if count else first_hold

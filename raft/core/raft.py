@@ -8,7 +8,7 @@
     a read is confirmed              read_index, _finish_reads
     commands are proposed            propose
     the membership changes           propose_change, _continue_change
-    leadership is transferred        transfer_leadership; by priority or speed: placement.py
+    leadership is transferred        transfer_leadership; automatically: placement.py
     a member recovers lost data      set_back, become_recovered; the rules are in recovery.py
     time passes                      tick
     work is handed out               ready

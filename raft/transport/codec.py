@@ -326,6 +326,8 @@ _ENCODERS: Final[dict[type, tuple[str, _Encoder]]] = {
     m.Acks: ("acks", _acks),
     m.AckInterest: ("ack_interest", lambda x, _: pb.AckInterest(wants_applied=x.wants_applied)),
     m.Applied: ("applied", lambda x, _: pb.Applied(index=x.index)),
+    m.LinkProbe: ("link_probe", lambda x, _: pb.LinkProbe()),
+    m.LinkReport: ("link_report", lambda x, _: pb.LinkReport(reached=x.reached)),
     m.StateRequest: ("state_request", lambda x, _: pb.StateRequest(index=x.index)),
     m.TimeoutNow: ("timeout_now", lambda x, _: pb.TimeoutNow(reason=x.reason)),
     m.ReadIndex: (
@@ -550,6 +552,12 @@ def _decode_acks(e: pb.PeerMessage, body: pb.Acks) -> m.Acks:
     return m.Acks(e.sender, e.to, e.term, members, body.wants_applied)
 
 
+def _decode_link_report(e: pb.PeerMessage, body: pb.LinkReport) -> m.LinkReport:
+    if len(body.reached) > MEMBERS_MAX:
+        raise CodecError(f"links to {len(body.reached)} members, at most {MEMBERS_MAX}")
+    return m.LinkReport(e.sender, e.to, e.term, list(body.reached))
+
+
 def _decode_change_reply(e: pb.PeerMessage, body: pb.ChangeReply) -> m.ChangeReply:
     refusal = ChangeRefusal(body.refusal) if body.HasField("refusal") else None
     if (refusal is None) != (body.index > 0):
@@ -578,6 +586,8 @@ _DECODERS: Final[dict[str, _Decoder]] = {
     "acks": _decode_acks,
     "ack_interest": lambda e, x: m.AckInterest(e.sender, e.to, e.term, x.wants_applied),
     "applied": lambda e, x: m.Applied(e.sender, e.to, e.term, x.index),
+    "link_probe": lambda e, _: m.LinkProbe(e.sender, e.to, e.term),
+    "link_report": _decode_link_report,
     "state_request": lambda e, x: m.StateRequest(e.sender, e.to, e.term, x.index),
     "timeout_now": lambda e, x: m.TimeoutNow(e.sender, e.to, e.term, x.reason),
     "read_index": lambda e, x: m.ReadIndex(e.sender, e.to, e.term, x.position, x.run_id, x.confirms_leader),

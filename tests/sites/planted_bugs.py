@@ -93,7 +93,7 @@ PLANTED_BUGS = {
         "quorumlog_server.backup.report.policy_flags", lambda _: "", "fail", "lost_site", "status is wrong"
     ),
     "the status misses an unmet policy": PlantedBug(
-        _HEALTH + "_suffice", lambda *_: True, "fail", "outage", "status is wrong"
+        _HEALTH + "suffice", lambda *_: True, "fail", "outage", "status is wrong"
     ),
     "the status misses a slow replica": PlantedBug(
         _HEALTH + "_Delay.seconds", lambda *_: 0, "fail", "slow_replica", "status is wrong"

@@ -98,10 +98,10 @@ class AckMonitor:
         delays_s = {node_id: delay.seconds(now_s) for node_id, delay in self._delays.items()}
         heard = {node_id for node_id, member in view.members.items() if member.is_heard}
         timely = {node_id for node_id in heard if delays_s.get(node_id, 0) * 1000 < policy.wait_timeout_ms}
-        if _suffice(timely, view):
+        if suffice(timely, view):
             # A new leader counts a member as heard before it has answered.
             answered = {node_id for node_id in timely if view.members[node_id].persisted_index}
-            return AckHealth(_suffice(answered, view) or None, delays_s=delays_s)
+            return AckHealth(suffice(answered, view) or None, delays_s=delays_s)
         needed = _needed(timely, view)
         return AckHealth(False, needed - heard, needed & heard, delays_s)
 
@@ -111,7 +111,8 @@ def _next_write(members: Set[NodeId], view: AckView) -> AckView:
     return view._replace(members={node_id: MemberAcks(node_id, 1, 1, True) for node_id in members})
 
 
-def _suffice(members: Set[NodeId], view: AckView) -> bool:
+def suffice(members: Set[NodeId], view: AckView) -> bool:
+    """Whether a write meets the policy if exactly these members acknowledge it."""
     return judge(view.settings.policy.requirement, _next_write(members, view), 1).is_met
 
 

@@ -56,6 +56,8 @@ from raft.core.messages import (
     AppendEntriesReply,
     Applied,
     Heartbeat,
+    LinkProbe,
+    LinkReport,
     MemberAcks,
     Message,
     ReadIndexReply,
@@ -64,8 +66,9 @@ from raft.core.raft import Raft
 from raft.core.ready import Ready
 from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
 from raft.runtime.acks.policy import AckView, judge, policy_index
+from raft.runtime.acks.reachability import Reachability
 
-ACK_MESSAGES = (Acks, AckInterest, Applied)
+ACK_MESSAGES = (Acks, AckInterest, Applied, LinkProbe, LinkReport)
 """The messages that trackers send each other. The core looks only at their term."""
 
 
@@ -130,6 +133,7 @@ class AckTracker:
         self._report_left_ticks = 0
         """How much longer the leader wants reports of this node's applied index."""
         self._reported_applied: LogIndex = 0
+        self._reachability = Reachability(core)
         # The core, as it was last seen
         self._leader = (core.term, core.leader)
         self._newest: Configuration | None = None
@@ -206,6 +210,7 @@ class AckTracker:
             self._newest = None  # a new leader must look at the policy
             self.watch = None
             self._heard = {}
+            self._reachability = Reachability(self._core)
             self._asked = None
             self._report_left_ticks = self._reported_applied = 0
 
@@ -258,6 +263,7 @@ class AckTracker:
         watch = self.watch
         if watch is not None:
             watch.tick(membership)
+        self._reachability.tick(None if watch is None else watch.view(membership))
         self._is_active = (
             membership.ack.policy.is_on
             or self._interest_left_ticks > 0
@@ -276,7 +282,9 @@ class AckTracker:
         self._follow()
         if message.term != core.term or message.to != core.node_id or message.sender == core.node_id:
             return
-        if core.leadership is not None:
+        if isinstance(message, (LinkProbe, LinkReport)):
+            self._reachability.step(message)
+        elif core.leadership is not None:
             self._step_leader(message, core.leadership)
         elif isinstance(message, Acks) and message.sender == core.leader:
             self._step_acks(message)

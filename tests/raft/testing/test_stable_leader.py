@@ -10,7 +10,10 @@ from dataclasses import replace
 
 import pytest
 
+from raft.core.acks.types import AckPolicy, AckRequirement, WaitPoint
+from raft.core.placement import LeaderReason
 from raft.core.raft import Raft
+from raft.core.types import MembershipChange
 from raft.testing.faults.partitions import Link, all_but
 from raft.testing.faults.parts import PARTS, STOPS, left_out
 from raft.testing.faults.profile import CoreSettings, NetworkFaults, Profile
@@ -176,4 +179,28 @@ def test_a_leader_that_reaches_only_a_minority_steps_down(make: type[Simulation]
     assert watched.run(LASTS)[0] == 0
     watched.cut([])
     # The members of the minority return with no higher term than they left with.
+    assert watched.run(SETTLES)[0] == 0
+
+
+@pytest.mark.slow
+@BOTH
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("voters", [3, 5])
+def test_a_cut_link_that_defeats_the_ack_policy_costs_one_election(
+    make: type[Simulation], voters: int, seed: int
+) -> None:
+    watched = Watched(make, seed, voters)
+    watched.write()
+    watched.run(SETTLES)
+    nodes, old = watched.simulation.nodes, watched.leader()
+    policy = AckPolicy(AckRequirement(voters - 1), wait_point=WaitPoint.BEFORE_APPLY)
+    nodes[old].core.propose_change(MembershipChange(ack=policy))
+    watched.run(1)
+    end = old % voters + 1
+    watched.cut([[(old, end), (end, old)], [(old, end)], [(end, old)]][seed])
+    assert watched.run(LASTS)[0] == 1
+    assert nodes[watched.leader()].core.leader_reason is LeaderReason.ACK_POLICY
+    elected, answered = watched.run(LASTS)
+    assert not elected and answered
+    watched.cut([])
     assert watched.run(SETTLES)[0] == 0

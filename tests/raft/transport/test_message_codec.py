@@ -93,6 +93,8 @@ MESSAGES = st.one_of(
     st.builds(m.RecoveryGoal, **ENVELOPE, run_id=IDS, index=NUMBERS),
     st.builds(m.Acks, **ENVELOPE, members=ALL_ACKS, wants_applied=st.booleans()),
     st.builds(m.AckInterest, **ENVELOPE, wants_applied=st.booleans()),
+    st.builds(m.LinkProbe, **ENVELOPE),
+    st.builds(m.LinkReport, **ENVELOPE, reached=st.lists(IDS, max_size=5)),
     st.builds(m.Applied, **ENVELOPE, index=NUMBERS),
     st.builds(m.StateRequest, **ENVELOPE, index=NUMBERS),
     st.builds(m.TimeoutNow, **ENVELOPE),

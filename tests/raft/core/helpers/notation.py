@@ -131,6 +131,10 @@ def _show_body(message: m.Message) -> str:
             return f"Acks {show_acks(message.members)}" + (" tell" if message.wants_applied else "")
         case m.AckInterest():
             return "AckInterest" + (" applied" if message.wants_applied else "")
+        case m.LinkProbe():
+            return "LinkProbe"
+        case m.LinkReport():
+            return f"LinkReport {list(message.reached)}"
         case m.Applied():
             return f"Applied {message.index}"
         case m.ReadIndex():
