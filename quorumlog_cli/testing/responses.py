@@ -52,7 +52,7 @@ class ResponseMatcher:
 
     def response(self, data: bytes) -> list[Loss]:
         """Take the server's next bytes. Return the losses that match the requests which they answer."""
-        losses = []
+        losses: list[Loss] = []
         for stream in self._answered_streams(data):
             self._tails.pop(stream, None)
             losses += self._matches.pop(stream, ())

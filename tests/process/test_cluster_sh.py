@@ -38,6 +38,15 @@ def test_a_day_in_the_life(script: Script) -> None:
     leader = script.leader()
     assert script.ok("kill", str(leader)) == f"n{leader} is stopped\n"
     assert script.run("status").returncode == 1
+    nodes = json.loads(script.run("status", "-o", "json").stdout)
+    killed = nodes.pop(leader - 1)
+    assert [killed[field] for field in ("name", "state", "pid", "role")] == [
+        f"n{leader}",
+        "stopped",
+        None,
+        None,
+    ]
+    assert all(str(node["pid"]) in pids and node["term"] > 0 and node["faults"] == "none" for node in nodes)
     script.ok("ctl", "put", "b", "without the leader")
     script.ok("restart", str(leader))
     url = f"127.0.0.1:{script.port + 10 * (leader - 1)}"

@@ -28,6 +28,7 @@ from quorumlog_cli.cluster import faults
 from quorumlog_cli.cluster.node import process_state
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.testing import ClusterError, Inconclusive, LocalCluster, NotLinearizable
+from tests.support.users import ROOT_PASSWORD, require_login
 
 pytestmark = [pytest.mark.slow, pytest.mark.ours]
 single_node = pytest.mark.quorumlog_cluster(size=1)
@@ -45,16 +46,16 @@ def get(url):
 class TestFaults:
     @pytest.fixture(scope="class")
     @staticmethod
-    def shared():
+    def running():
         with LocalCluster() as cluster:
             cluster.client(timeout_s=TIMEOUT_S).put("colour", "red")
             yield cluster
 
     @pytest.fixture
-    def cluster(self, shared):
-        yield shared
-        shared.recover()
-        shared.assert_linearizable()
+    def cluster(self, running):
+        yield running
+        running.recover()
+        running.assert_linearizable()
 
     def test_an_isolated_leader_is_not_reported_as_the_leader(self, cluster):
         old = cluster.leader()
@@ -87,10 +88,10 @@ class TestFaults:
 
     def test_a_forced_snapshot(self, cluster):
         node = cluster.leader()
-        before = node.log.read_text().count("installed")
+        before = node.log.read_text().count("by a snapshot")
         cluster.force_snapshot(node)
         cluster.recover()
-        assert node.log.read_text().count("installed") > before
+        assert node.log.read_text().count("by a snapshot") > before
         assert cluster.client(node, timeout_s=TIMEOUT_S).get("padding") is None
 
     @pytest.mark.parametrize("fault", [LocalCluster.refuse_clients, LocalCluster.hang_clients])
@@ -159,6 +160,24 @@ def test_zones_and_an_ack_policy(quorumlog_cluster):
     cluster.force_snapshot(dr)
     with pytest.raises(PolicyUnmet):
         cluster.client(main, timeout_s=TIMEOUT_S).put("order", "paid")
+    cluster.assert_linearizable()
+
+
+@pytest.mark.quorumlog_cluster(zones=["main", "main", "dr"], ack_policy="--require zone:2")
+async def test_one_cut_link_does_not_defeat_the_ack_policy(quorumlog_cluster):
+    cluster = quorumlog_cluster
+    old, other, dr = cluster.nodes
+    cluster.move_leader(old)
+    cluster.cut(old, dr)
+    async with cluster.async_client(other, timeout_s=TIMEOUT_S) as client:
+
+        async def is_met():
+            try:
+                return bool(await client.put("order", "paid"))
+            except PolicyUnmet:
+                return False
+
+        await wait_until(is_met, "a write meets the policy", TIMEOUT_S)
     cluster.assert_linearizable()
 
 
@@ -244,14 +263,12 @@ def test_a_stale_read_is_found(quorumlog_cluster, monkeypatch):
 @single_node
 def test_with_authentication(quorumlog_cluster):
     cluster = quorumlog_cluster
-    for command in "user add root:secret", "role add root", "user grant-role root root", "auth enable":
-        program = [sys.executable, "-m", "quorumlog", "--endpoints", *cluster.endpoints(), "--timeout", "60"]
-        subprocess.run([*program, *command.split()], check=True)
+    require_login(*cluster.endpoints())
     cluster.restart(cluster.leader())
-    cluster.client(user="root", password="secret", timeout_s=TIMEOUT_S).put("a", "1")
+    cluster.client(user="root", password=ROOT_PASSWORD, timeout_s=TIMEOUT_S).put("a", "1")
     with pytest.raises(Inconclusive, match="requires a user"):
         cluster.assert_linearizable()
-    cluster.assert_linearizable(user="root", password="secret")
+    cluster.assert_linearizable(user="root", password=ROOT_PASSWORD)
 
 
 # The plugin

@@ -211,7 +211,8 @@ def no_import_of_tests(source: Source) -> Iterator[str]:
     if source.layer not in LAYERS or not source.is_python:
         return
     for line, module, _ in _imports(source):
-        if module.split(".")[0] in {"tests", "bench", "pytest", "hypothesis"}:
+        is_plugin = (source.path, module) == ("quorumlog_cli/pytest_plugin.py", "pytest")
+        if module.split(".")[0] in {"tests", "bench", "pytest", "hypothesis"} and not is_plugin:
             yield f"{source.path}:{line}: the program imports {module}"
 
 
