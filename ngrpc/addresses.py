@@ -11,9 +11,8 @@ import stat
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeVar
 
-import aiohappyeyeballs
-
 from ngrpc import names
+from ngrpc.tcp_keepalive import enable_keepalive
 
 BACKLOG: Final = 1024
 """Connections that may wait to be accepted. The kernel may allow fewer."""
@@ -110,41 +109,34 @@ def _is_listening(path: str) -> bool:
         return True
 
 
-async def resolve_endpoint(endpoint: HostPort | str) -> HostPort | str:
-    """Return `endpoint` with a numeric address. If it resolves to several, choose the one that connects
-    first. Raises OSError."""
+async def resolve_endpoint(endpoint: HostPort | str) -> list[HostPort | str]:
+    """Return the numeric addresses of `endpoint`, in the resolver's order. Raises OSError."""
     if isinstance(endpoint, str):
-        return endpoint
+        return [endpoint]
     try:
         # A numeric address needs no resolver, and so no other thread.
         socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-        return endpoint
+        return [endpoint]
     except socket.gaierror:
         found = await names.look_up(endpoint.host, endpoint.port)
     except UnicodeError as error:  # an invalid name, such as "a..b"
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known") from error
-    address = found[0][4]
-    if len(found) > 1:
-        with await aiohappyeyeballs.start_connection(
-            found, happy_eyeballs_delay=NEXT_ADDRESS_DELAY_S
-        ) as first:
-            address = first.getpeername()
-    return HostPort(
-        socket.getnameinfo(address, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0], endpoint.port
-    )
+    numeric = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
+    return [HostPort(socket.getnameinfo(address, numeric)[0], endpoint.port) for *_, address in found]
 
 
 async def connect(endpoint: HostPort | str, protocol_factory: Callable[[], Protocol], **tls: Any) -> Protocol:
-    """Connect to an endpoint. Raises OSError.
+    """Connect to an address that `resolve_endpoint` has returned. Raises OSError.
 
     The event loop must create the socket. If it were given one, and the other side closed the connection
     immediately, both uvloop 0.23 and, later, Python would close the descriptor, which by then may belong to
     another file.
     """
     loop = asyncio.get_running_loop()
-    endpoint = await resolve_endpoint(endpoint)
     if isinstance(endpoint, str):
         _, protocol = await loop.create_unix_connection(protocol_factory, endpoint, **tls)
     else:
-        _, protocol = await loop.create_connection(protocol_factory, *endpoint, **tls)
+        transport, protocol = await loop.create_connection(protocol_factory, *endpoint, **tls)
+        if not transport.is_closing() and (dialled := transport.get_extra_info("socket")):
+            enable_keepalive(dialled)
     return protocol

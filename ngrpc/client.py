@@ -12,15 +12,17 @@ import asyncio
 import math
 import ssl
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, Final
 
 from ngrpc import _http2
-from ngrpc.addresses import connect, parse_target
+from ngrpc.addresses import NEXT_ADDRESS_DELAY_S, HostPort, connect, parse_target, resolve_endpoint
 from ngrpc.client_call import ClientCall, UnaryCall
 from ngrpc.compression import ACCEPTED, ENCODINGS, Compression
 from ngrpc.link import Link
 from ngrpc.metadata import timeout_header, to_headers
 from ngrpc.options import NO_LIMIT, Settings
+from ngrpc.racing import first_success
 from ngrpc.status import Metadata, UsageError
 
 USER_AGENT: Final = "ngrpc"
@@ -139,8 +141,11 @@ class Channel:
         self.target = target
         self.compression = Compression(compression or 0)
         self.is_closed = False
+        self.is_resolving = False
+        """Whether the channel is waiting for a name server."""
         self._endpoint = parse_target(target)
         self._context = context
+        self._rotation = self.settings.address_rotation
         self._link: ClientLink | None = None
         self._dialling: asyncio.Task[ClientLink] | None = None
         agent = f"{self.settings.user_agent} {USER_AGENT}".strip().encode()
@@ -216,6 +221,11 @@ class Channel:
         """Whether there is a connection now."""
         return self.live_link is not None
 
+    @property
+    def received_bytes(self) -> int:
+        """How much the latest connection has received."""
+        return 0 if self._link is None else self._link.received_bytes
+
     async def channel_ready(self) -> None:
         """Wait until there is a connection. Raises OSError if the attempt fails."""
         await self.link()
@@ -262,24 +272,46 @@ class Channel:
         return dialling.result()
 
     async def _dial(self) -> ClientLink:
-        """Connect. A server that is about to stop closes new connections before any call begins. Retry then,
-        because its successor may already be listening."""
+        """Connect to the first address that completes the HTTP/2 handshake. The TCP handshake is not enough:
+        the kernel completes that for a process that hangs."""
         async with asyncio.timeout(self.settings.handshake_timeout_s):
-            for _ in range(_DIALS_MAX - 1):
-                try:
-                    return await self._connect()
-                except ConnectionRefusedError:
-                    raise
-                except ConnectionError:
-                    pass
-            return await self._connect()
+            attempts = [partial(self._connect, address) for address in await self._addresses()]
+            earlier = set(self._links)
+            self._link = await first_success(attempts, NEXT_ADDRESS_DELAY_S)
+        for link in self._links - earlier - {self._link}:
+            link.end("another address was faster")
+        return self._link
 
-    async def _connect(self) -> ClientLink:
+    async def _addresses(self) -> list[HostPort | str]:
+        self.is_resolving = True
+        try:
+            addresses = await resolve_endpoint(self._endpoint)
+        finally:
+            self.is_resolving = False
+        if self._rotation:
+            addresses.sort(key=str)  # name servers rotate too
+        first = self._rotation % len(addresses)
+        self._rotation += 1  # if this connection breaks, another server may do better
+        return addresses[first:] + addresses[:first]
+
+    async def _connect(self, address: HostPort | str) -> ClientLink:
+        """A server that is about to stop closes new connections before any call begins. Retry then, because
+        its successor may already be listening."""
+        for _ in range(_DIALS_MAX - 1):
+            try:
+                return await self._connect_once(address)
+            except ConnectionRefusedError:
+                raise
+            except ConnectionError:
+                pass
+        return await self._connect_once(address)
+
+    async def _connect_once(self, address: HostPort | str) -> ClientLink:
         tls: dict[str, Any] = {}
         if self._context is not None:
             host = "localhost" if isinstance(self._endpoint, str) else self._endpoint.host
             tls = {"ssl": self._context, "server_hostname": self.settings.tls_name or host}
-        link = await connect(self._endpoint, lambda: ClientLink(self.settings), **tls)
+        link = await connect(address, lambda: ClientLink(self.settings), **tls)
         links = self._links
         links.add(link)
         link.closed.add_done_callback(lambda _: links.discard(link))  # must not keep the channel alive
@@ -292,7 +324,6 @@ class Channel:
             link.end("the server is shutting down")
         if link.transport is None or link.is_ending:
             raise ConnectionError(link.cause)
-        self._link = link
         return link
 
     def headers_of(self, path: str) -> list[tuple[bytes, bytes]]:

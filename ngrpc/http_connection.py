@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
@@ -338,8 +337,6 @@ class Connection(asyncio.Protocol):
         self, transport: asyncio.Transport, request: Request, pieces: AsyncGenerator[bytes]
     ) -> None:
         is_chunked = request.version != "1.0"
-        if own := transport.get_extra_info("socket"):
-            own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # ends a quiet stream to a dead host
         try:
             async for piece in pieces:
                 if self._transport is None or transport.is_closing():

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any, Final
 
 from ngrpc.handshake import Handshake, is_plaintext, turn_away
+from ngrpc.tcp_keepalive import enable_keepalive
 
 logger = logging.getLogger(__name__)
 
@@ -132,6 +133,7 @@ class Listener:
                 "connections on %s will soon be refused: most of the %d descriptors for them are in use"
             )
         accepted.setblocking(False)
+        enable_keepalive(accepted)
         task = self._loop.create_task(self._begin(accepted))
         self._beginning[task] = None
         task.add_done_callback(lambda _: self._beginning.pop(task, None))

@@ -3,6 +3,9 @@
 The system's resolver blocks its thread until a name server answers, or for ten seconds and more if none does.
 The event loop has only a few threads for everything that blocks, and hanging lookups would take all of them.
 So each name gets its own thread, and concurrent lookups of the same name share it.
+
+Every call asks the resolver, so a changed address is noticed at once. The last answer is kept, even if it
+came too late for its callers. It is served stale while the name server is slow or down (RFC 8767).
 """
 
 from __future__ import annotations
@@ -10,23 +13,40 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
+import time
 from collections.abc import Sequence
 from concurrent.futures import Future
-from typing import Any, TypeAlias
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeAlias
 
 Found: TypeAlias = Sequence[tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]]
 """What socket.getaddrinfo returns."""
 
-_pending: dict[tuple[str, int | str], Future[Found]] = {}
+SERVE_STALE_AFTER_S: Final = 0.25
+"""How long a caller waits for the resolver if there is a recent answer."""
+RECENT_S: Final = 300.0
+"""An older answer is served only after the lookup has failed."""
+NAMES_MAX: Final = 1024
+"""How many answers are kept: far more than a cluster has members."""
+
+
+class _Answer(NamedTuple):
+    addresses: Found
+    received_s: float
+
+
+_pending: dict[tuple[str, int], Future[Found]] = {}
+_answers: dict[tuple[str, int], _Answer] = {}
+"""The oldest first."""
 _lock = threading.Lock()
-"""Guards `_pending`, which several event loops may use."""
+"""Guards both, since several event loops may use them."""
 
 
 async def look_up(host: str, port: int | str) -> Found:
     """Return the addresses of a name, for connections. Raises OSError."""
-    key = host, port
+    key = host, int(port)
     with _lock:
-        found = _pending.get(key)
+        found, last = _pending.get(key), _answers.get(key)
         if found is None:
             found = Future()
             found.set_running_or_notify_cancel()  # so that no waiter can cancel it
@@ -36,16 +56,28 @@ async def look_up(host: str, port: int | str) -> Found:
             except RuntimeError as error:
                 raise OSError(str(error)) from error
             _pending[key] = found  # the thread waits for the lock before it removes this
-    return await asyncio.wrap_future(found)
+    if last is None or time.monotonic() - last.received_s > RECENT_S:
+        return await asyncio.wrap_future(found)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(SERVE_STALE_AFTER_S):
+            return await asyncio.wrap_future(found)
+    return last.addresses
 
 
-def _ask(key: tuple[str, int | str], found: Future[Found]) -> None:
+def _ask(key: tuple[str, int], found: Future[Found]) -> None:
     try:
         result: Any = socket.getaddrinfo(*key, type=socket.SOCK_STREAM)
     except Exception as error:
         result = error
     with _lock:
         del _pending[key]
+        last = _answers.pop(key, None)
+        if not isinstance(result, Exception):
+            _answers[key] = _Answer(result, time.monotonic())
+        elif last is not None and getattr(result, "errno", None) == socket.EAI_AGAIN:
+            _answers[key], result = last, last.addresses
+        if len(_answers) > NAMES_MAX:
+            del _answers[next(iter(_answers))]
     if isinstance(result, Exception):
         found.set_exception(result)
     else:

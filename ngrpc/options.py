@@ -31,6 +31,8 @@ These are the names and defaults:
     grpc.default_authority                          the header :authority, if it is not the target
     grpc.ssl_target_name_override                   the name that a client expects in the certificate, if it
                                                     is not the target
+    ngrpc.address_rotation               0          a client begins with this address of a name, in sorted
+                                                    order and wrapping around; 0: in the resolver's order
 """
 
 from __future__ import annotations
@@ -63,6 +65,7 @@ _ARGUMENTS: Final = {
     "grpc.primary_user_agent": "user_agent",
     "grpc.default_authority": "authority",
     "grpc.ssl_target_name_override": "tls_name",
+    "ngrpc.address_rotation": "address_rotation",
     "ngrpc.max_connections": "connections_max",
     "ngrpc.spare_descriptors": "spare_descriptors",
     "ngrpc.stalled_write_ms": "stalled_write_s",
@@ -96,6 +99,8 @@ class Settings:
     authority: str = ""
     tls_name: str = ""
     """The name in the server's certificate, if it is not that of the dialled host."""
+    address_rotation: int = 0
+    """Channels with consecutive values begin with different addresses of a name."""
     connections_max: int = 0
     """0: as many as `spare_descriptors` allows."""
     spare_descriptors: int = 0

@@ -1,5 +1,5 @@
-"""TLS certificates from files. A server reloads changed files, since it may run longer than they are
-valid.
+"""TLS certificates from files. Servers and clients reload changed files, since they may run longer than
+those are valid.
 
 Every certificate in a file of CAs is trusted, as in Go, even an intermediate CA without its root.
 """
@@ -27,7 +27,7 @@ def server_credentials(
 
     Raises OSError and ValueError, which name the file.
     """
-    return _ServerContext.of(_Files(certificate, key, client_authorities, restrictions))
+    return _ReloadingContext.of(_Files(True, certificate, key, client_authorities, restrictions))
 
 
 def channel_credentials(
@@ -38,43 +38,50 @@ def channel_credentials(
     file."""
     if bool(certificate) != bool(key):
         raise ValueError(f"{certificate or key}: a certificate and its key must be given together")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    if authorities:
-        _load_authorities(context, authorities)
-    else:
-        context.load_default_certs()
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    if certificate or key:
-        _load_certificate(context, certificate, key)
-    restrictions.apply(context)
-    return context
+    return _ReloadingContext.of(_Files(False, certificate, key, authorities, restrictions))
 
 
 class _Files(NamedTuple):
+    is_server: bool
     certificate: str
     key: str
-    client_authorities: str
+    authorities: str
     restrictions: Restrictions
 
     def stamp(self) -> tuple[object, ...]:
-        """Return a value that changes with the files. Raises OSError."""
-        paths = (self.certificate, self.key, self.client_authorities, self.restrictions.crl)
-        found = [os.stat(path) for path in paths if path]
+        """Return a value that changes with the files."""
+        paths = (self.certificate, self.key, self.authorities, self.restrictions.crl)
+        try:
+            found = [os.stat(path) for path in paths if path]
+        except OSError as error:  # loading them reports it
+            return (error.filename,)
         return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in found)
 
     def load_into(self, context: ssl.SSLContext) -> None:
+        (self._load_server if self.is_server else self._load_client)(context)
+        self.restrictions.apply(context)
+
+    def _load_client(self, context: ssl.SSLContext) -> None:
+        if self.authorities:
+            _load_authorities(context, self.authorities)
+        else:
+            context.load_default_certs()
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        if self.certificate:
+            _load_certificate(context, self.certificate, self.key)
+
+    def _load_server(self, context: ssl.SSLContext) -> None:
         _load_certificate(context, self.certificate, self.key)
-        if self.client_authorities:
-            _load_authorities(context, self.client_authorities)
+        if self.authorities:
+            _load_authorities(context, self.authorities)
             context.verify_mode = ssl.CERT_REQUIRED
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             # Without tickets, each connection presents its certificate again, which may have expired.
             context.options |= ssl.OP_NO_TICKET
             context.num_tickets = 0
-        self.restrictions.apply(context)
 
 
-class _ServerContext(ssl.SSLContext):
+class _ReloadingContext(ssl.SSLContext):
     """Begins each connection with the current files.
 
     Whenever these change, a new context takes over. It has no cached TLS sessions. With the old context,
@@ -88,9 +95,9 @@ class _ServerContext(ssl.SSLContext):
     """The context that has taken over, if the files have changed."""
 
     @classmethod
-    def of(cls, files: _Files) -> _ServerContext:
+    def of(cls, files: _Files) -> _ReloadingContext:
         stamp = files.stamp()
-        context = cls(ssl.PROTOCOL_TLS_SERVER)
+        context = cls(ssl.PROTOCOL_TLS_SERVER if files.is_server else ssl.PROTOCOL_TLS_CLIENT)
         files.load_into(context)
         context._files, context._stamp = files, stamp
         return context
@@ -98,6 +105,8 @@ class _ServerContext(ssl.SSLContext):
     def set_alpn_protocols(self, alpn_protocols: Iterable[str]) -> None:
         self._protocols = tuple(alpn_protocols)
         super().set_alpn_protocols(self._protocols)
+        if self._newest is not None:
+            self._newest.set_alpn_protocols(self._protocols)
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
         """Begin a connection. Event loops call this."""
@@ -117,11 +126,12 @@ class _ServerContext(ssl.SSLContext):
             if stamp == self._stamp:
                 return
             self._stamp = stamp
-            fresh = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            fresh = ssl.SSLContext(self.protocol)
             self._files.load_into(fresh)
             fresh.set_alpn_protocols(self._protocols)
             self._newest = fresh
-            logger.info("the certificate in %s is new, and used from now on", self._files.certificate)
+            path = self._files.certificate or self._files.authorities
+            logger.info("the certificate in %s is new, and used from now on", path)
         except (OSError, ValueError) as error:
             logger.warning("the previous certificate remains in use: %s", error)
 

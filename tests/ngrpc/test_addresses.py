@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import socket
 from pathlib import Path
 
 import pytest
 
-from ngrpc import names
+import ngrpc
+from ngrpc import names, tcp_keepalive
 from ngrpc.addresses import HostPort, listening_sockets, parse_target, resolve_endpoint
 
 
@@ -80,21 +80,41 @@ async def test_an_invalid_name_has_no_address(host):
         await resolve_endpoint(HostPort(host, 1))
 
 
+@pytest.fixture
+async def server():
+    server = ngrpc.server()
+    server.port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    yield server
+    await server.stop(None)
+
+
+@pytest.mark.parametrize("is_backlog_full", [False, True])
 async def test_an_address_that_does_not_answer_does_not_delay_the_others(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+    server, is_backlog_full, monkeypatch
+):
     async def look_up(host: str, port: int) -> list[object]:
-        addresses = ("127.0.0.2", "127.0.0.1") if host == "two.localhost" else (host,)
-        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (each, port)) for each in addresses]
+        return [
+            (socket.AF_INET, socket.SOCK_STREAM, 0, "", (each, port)) for each in ("127.0.0.2", "127.0.0.1")
+        ]
 
     monkeypatch.setattr(names, "look_up", look_up)
-    with socket.create_server(("127.0.0.2", 0), backlog=0) as silent, contextlib.ExitStack() as stack:
-        port = silent.getsockname()[1]
-        for _ in range(3):  # its line is full then
+    with (
+        socket.create_server(("127.0.0.2", server.port), backlog=0) as silent,
+        contextlib.ExitStack() as stack,
+    ):
+        for _ in range(3 * is_backlog_full):
             waiting = stack.enter_context(socket.socket())
             waiting.setblocking(False)
             waiting.connect_ex(silent.getsockname())
-        stack.enter_context(socket.create_server(("127.0.0.1", port)))
-        async with asyncio.timeout(30):
-            found = await resolve_endpoint(HostPort("two.localhost", port))
-        assert found == ("127.0.0.1", port)
+        async with ngrpc.insecure_channel(f"two.localhost:{server.port}") as channel:
+            await channel.channel_ready()
+
+
+async def test_both_ends_of_a_connection_have_tcp_keepalive(server):
+    async with ngrpc.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+        dialled = await channel.link()
+        [accepted] = server.links
+        for end in (link.transport.get_extra_info("socket") for link in (dialled, accepted)):
+            assert end.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == tcp_keepalive.INTERVAL_S

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import queue
 import socket
 import threading
 
 import pytest
 
+from ngrpc import names
 from ngrpc.names import look_up
 
 MORE_THAN_THE_LOOP_HAS_THREADS = 40
@@ -38,3 +40,36 @@ async def test_names_without_an_answer_delay_nothing(monkeypatch: pytest.MonkeyP
     ends = await asyncio.gather(*waiting, return_exceptions=True)
     assert {type(end) for end in ends} == {socket.gaierror}
     assert sorted(asked) == sorted([*silent, "quick"])
+
+
+async def test_the_last_answer_is_served_while_the_name_server_is_slow_or_down(monkeypatch) -> None:
+    answers = queue.Queue()
+
+    def getaddrinfo(*_: object, **__: object) -> object:
+        if isinstance(answer := answers.get(timeout=60), int):
+            raise socket.gaierror(answer, "no answer")
+        return answer
+
+    async def answer_late(answer: object) -> None:
+        pending = asyncio.wrap_future(names._pending["member", 1])
+        answers.put(answer)
+        await pending
+
+    async def answered(answer: object) -> object:
+        answers.put(answer)
+        return await look_up("member", 1)
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(names, "SERVE_STALE_AFTER_S", 0)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await look_up("member", 1)
+    await answer_late(["first"])
+    assert await look_up("member", "1") == ["first"]
+    await answer_late(["second"])
+    monkeypatch.setattr(names, "RECENT_S", -1)
+    assert await answered(socket.EAI_AGAIN) == ["second"]
+    assert await answered(["third"]) == ["third"]
+    for error in socket.EAI_NONAME, socket.EAI_AGAIN:  # the name is gone
+        with pytest.raises(socket.gaierror):
+            await answered(error)

@@ -154,3 +154,11 @@ def test_errors_name_the_bad_file(files: Path, module: object) -> None:
         assert not isinstance(caught.value, ssl.SSLError)
     with pytest.raises(ValueError, match="has no certificates in PEM"):
         module.channel_credentials("client.key")  # type: ignore[attr-defined]
+
+
+async def test_a_client_presents_its_renewed_certificate(port: int) -> None:
+    credentials = ngrpc.channel_credentials("ca.crt", "client.crt", "client.key")
+    for kind, expected in ("crt", b"client"), ("key", b"server"):  # the old one, until both files are new
+        shutil.copy(f"server.{kind}", f"client.{kind}")
+        async with ngrpc.secure_channel(f"127.0.0.1:{port}", credentials) as channel:
+            assert await channel.unary_unary("/who")(b"", timeout=20) == expected

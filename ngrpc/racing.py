@@ -1,0 +1,45 @@
+"""Races attempts with staggered starts, as Happy Eyeballs does (RFC 8305)."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Final, TypeVar
+
+Result = TypeVar("Result")
+
+_VAGUENESS: Final = {
+    errno.ECONNREFUSED: 1,
+    errno.ENETUNREACH: 2,
+    errno.EADDRNOTAVAIL: 2,
+    errno.EAFNOSUPPORT: 2,
+}
+"""A name often has an IPv6 address that is not in use. Its error must not hide a refused certificate."""
+
+
+async def first_success(
+    attempts: Iterable[Callable[[], Coroutine[Any, Any, Result]]], delay_s: float
+) -> Result:
+    """Return the result of the first attempt that succeeds, and cancel the others. Each begins `delay_s`
+    after the previous one, or as soon as one fails. If all fail, raise the most specific error."""
+    waiting = deque(attempts)
+    running: list[asyncio.Task[Result]] = []
+    errors: list[BaseException] = []
+    try:
+        while waiting or running:
+            if waiting:
+                running.append(asyncio.create_task(waiting.popleft()()))
+            timeout_s = delay_s if waiting else None
+            await asyncio.wait(running, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            for task in [task for task in running if task.done()]:
+                running.remove(task)
+                if (error := task.exception()) is None:
+                    return task.result()
+                errors.append(error)
+        raise min(errors, key=lambda error: _VAGUENESS.get(getattr(error, "errno", 0), 0))
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
