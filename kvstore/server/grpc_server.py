@@ -46,6 +46,9 @@ HEALTH_NOT_SERVING = b"\x08\x02"
 CLOSE_GRACE_S = 0.2
 """The grace period for sending responses that are ready when the server closes."""
 
+_NEVER_MS: Final = 2**31 - 1
+"""What gRPC's channel arguments take for infinity."""
+
 _STATUS = {code.value[0]: code for code in ngrpc.StatusCode}
 _OVERLOADED: Final = TOO_MANY_REQUESTS.message, error_trailers(TOO_MANY_REQUESTS.error())
 
@@ -62,6 +65,7 @@ class GrpcServerSettings:
     """How often clients may ping without being disconnected (etcd's --grpc-keepalive-min-time)."""
     keepalive_interval_s: float = 7200.0
     keepalive_timeout_s: float = 20.0
+    """If either is 0, clients get no pings."""
     stalled_write_s: float = 60.0
     """A stream ends if its client reads nothing for this long, since it pins the data that it is sending."""
     spare_descriptors: int = 0
@@ -71,6 +75,7 @@ class GrpcServerSettings:
 
     def options(self) -> list[tuple[str, int]]:
         """Return grpcio's channel arguments."""
+        has_pings = self.keepalive_interval_s and self.keepalive_timeout_s
         return [
             ("grpc.max_receive_message_length", self.max_request_bytes + RECEIVE_SLACK_BYTES),
             ("grpc.max_send_message_length", -1),
@@ -83,10 +88,18 @@ class GrpcServerSettings:
             ("grpc.http2.min_ping_interval_without_data_ms", int(self.ping_interval_min_s * 1000)),
             ("grpc.http2.max_ping_strikes", 0),
             ("grpc.keepalive_permit_without_calls", 1),
-            ("grpc.keepalive_time_ms", int(self.keepalive_interval_s * 1000)),
-            ("grpc.keepalive_timeout_ms", int(self.keepalive_timeout_s * 1000)),
+            ("grpc.keepalive_time_ms", _keepalive_ms(self.keepalive_interval_s) if has_pings else _NEVER_MS),
+            (
+                "grpc.keepalive_timeout_ms",
+                _keepalive_ms(self.keepalive_timeout_s) if has_pings else _NEVER_MS,
+            ),
             ("ngrpc.spare_descriptors", self.spare_descriptors),
         ]
+
+
+def _keepalive_ms(seconds: float) -> int:
+    """At least a second: in etcd's YAML file, a plain 20 means nanoseconds."""
+    return min(int(max(seconds, 1.0) * 1000), _NEVER_MS)
 
 
 class GrpcCall:

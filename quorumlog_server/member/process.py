@@ -508,6 +508,8 @@ class Member:
         settings = GrpcServerSettings(
             max_request_bytes=config.max_request_bytes,
             max_concurrent_streams=config.max_concurrent_streams,
+            keepalive_interval_s=config.keepalive_interval_s,
+            keepalive_timeout_s=config.keepalive_timeout_s,
             spare_descriptors=reserved_descriptors(),
         )
         for url in config.listen_client_urls:

@@ -212,6 +212,19 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "COUNT",
         ),
         Option(
+            "grpc-keepalive-interval",
+            "2h",
+            "ping a client's connection after it has been silent for this long; 0 for never. TCP keepalive "
+            "is always on",
+            "DURATION",
+        ),
+        Option(
+            "grpc-keepalive-timeout",
+            "20s",
+            "close a client's connection if it does not answer a ping within this time; 0 for no pings",
+            "DURATION",
+        ),
+        Option(
             "auto-compaction-mode",
             "periodic",
             "unit of --auto-compaction-retention: time (periodic) or revisions (revision)",
@@ -440,6 +453,9 @@ class ServeConfig:
     max_request_bytes: int
     max_txn_ops: int
     max_concurrent_streams: int
+    keepalive_interval_s: float
+    keepalive_timeout_s: float
+    """If either is 0, clients get no pings."""
     auto_compaction: AutoCompaction | None
     """None if history is compacted only on request."""
     is_history_kept: bool
@@ -582,6 +598,8 @@ class Check:
             max_request_bytes=self._number("max-request-bytes", 1, REQUEST_BYTES_MAX),
             max_txn_ops=self._number("max-txn-ops", 1, 1 << 20),
             max_concurrent_streams=self._streams(),
+            keepalive_interval_s=self._keepalive("grpc-keepalive-interval"),
+            keepalive_timeout_s=self._keepalive("grpc-keepalive-timeout"),
             auto_compaction=auto_compaction,
             is_history_kept=bool(values["auto-compaction-retention"]) and auto_compaction is None,
             auth_token_ttl_s=self._time("auth-token-ttl", 1, AUTH_TOKEN_TTL_S_MAX, unit_s=1.0),
@@ -647,6 +665,10 @@ class Check:
 
     def _streams(self) -> int:
         return min(self._number("max-concurrent-streams", 0, 1 << 32) or STREAMS_MAX, STREAMS_MAX)
+
+    def _keepalive(self, name: str) -> float:
+        """As in etcd, a negative duration means 0."""
+        return 0.0 if self._values[name].startswith("-") else self._seconds(name) or 0.0
 
     def _progress_interval(self) -> float:
         """As in etcd, 0 means the default."""

@@ -12,6 +12,7 @@ from ssl import TLSVersion
 import pytest
 
 from kvstore import AutoCompaction
+from kvstore.server.grpc_server import GrpcServerSettings
 from ngrpc.restrictions import Restrictions
 from quorumlog_cli.main import build_parser
 from quorumlog_server.files.etcd_marker import MARKER_NAME
@@ -208,6 +209,18 @@ def test_values_as_go_and_etcd_take_them() -> None:
         assert settings(f"--experimental-watch-progress-notify-interval={text}").watch_progress_s == seconds
     for text, streams in {"7": 7, "0": 100_000, "4294967295": 100_000}.items():
         assert settings(f"--max-concurrent-streams={text}").max_concurrent_streams == streams
+
+
+@pytest.mark.parametrize(
+    ("interval", "timeout", "expected_ms"),
+    [("30s", "5s", [30_000, 5000]), ("1ns", "1ns", [1000, 1000]), ("0", "5s", None), ("30s", "-1s", None)],
+)
+def test_keepalive_flags(interval, timeout, expected_ms) -> None:
+    config = settings(f"--grpc-keepalive-interval={interval}", f"--grpc-keepalive-timeout={timeout}")
+    times = {name: getattr(config, name) for name in ("keepalive_interval_s", "keepalive_timeout_s")}
+    options = dict(GrpcServerSettings(**times).options())
+    found_ms = [options["grpc.keepalive_time_ms"], options["grpc.keepalive_timeout_ms"]]
+    assert found_ms == (expected_ms or [2**31 - 1] * 2)
 
 
 def test_members_use_mutual_tls_even_if_told_not_to() -> None:

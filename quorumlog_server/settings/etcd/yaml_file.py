@@ -32,7 +32,12 @@ _SECTIONS: Final = {
     },
 }
 """The flag for each key of each section."""
-_DURATIONS: Final = ("watch-progress-notify-interval", "corrupt-check-time")
+_DURATIONS: Final = (
+    "watch-progress-notify-interval",
+    "corrupt-check-time",
+    "grpc-keepalive-interval",
+    "grpc-keepalive-timeout",
+)
 """The file has these as a number of nanoseconds."""
 
 
