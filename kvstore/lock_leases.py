@@ -9,15 +9,15 @@ Members that run release c576c7b or c5f6273 treat it as an ordinary lease.
 
 from __future__ import annotations
 
-import random
+import secrets
 from typing import Final
 
 _RANDOM_BITS: Final = 40
 
 LOCK_LEASES: Final = range(0x716C6F << _RANDOM_BITS, 0x716C70 << _RANDOM_BITS)
-"""The ids of such leases. Servers choose smaller ones for all other leases."""
+"""The ids of such leases. All other leases get smaller ones."""
 
 
-def new_lock_lease() -> int:
-    """Return a new random lock lease id."""
-    return LOCK_LEASES.start + random.getrandbits(_RANDOM_BITS)
+def new_lease(*, is_for_lock: bool = False) -> int:
+    """Return a new lease id. A client recognizes its grant by it, so `random.seed` must not affect it."""
+    return secrets.choice(LOCK_LEASES if is_for_lock else range(1, LOCK_LEASES.start))

@@ -247,6 +247,12 @@ def ack_wait_s(replica: Replica) -> float:
     return wait_s and min(wait_s, ACK_WAIT_S_MAX)
 
 
+async def ack_barrier(replica: Replica, timeout_s: float) -> None:
+    """Wait until the ack policy is met for all that this member has applied. See raft.Node.ack_barrier."""
+    if barrier := getattr(replica, "ack_barrier", None):
+        await barrier(timeout_s=timeout_s)
+
+
 @cache
 def _knows_urgency(replica_class: type) -> bool:
     """A replica that was written for release 0.5.0 does not."""

@@ -18,6 +18,8 @@
     watch           changes, as they happen
     service         services that are registered, and found by name
     failover        which endpoint gets a request, and when it is retried
+    sessions        retries of writes that may have been applied
+    watchdog        notices that a member has failed while calls wait for it
     login           users, passwords and tokens
     renewal_streams renewals of a lease that outlast a change of the password
     connection      one endpoint

@@ -17,7 +17,7 @@ from kvstore.client import connection as wire
 from kvstore.client.arguments import StrOrBytes, build, to_bytes, to_urls
 from kvstore.client.connection import Method
 from kvstore.client.endpoints import TLS_PREFIX, check_endpoints
-from kvstore.client.errors import AppliedWithFault, ClientError
+from kvstore.client.errors import FUTURE_REVISION_TEXT, AppliedWithFault, ClientError, RequestRefused
 from kvstore.client.failover import Failover
 from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Lock, follow_leader
@@ -25,6 +25,7 @@ from kvstore.client.login import Login
 from kvstore.client.operations import Delete, Put, Range, SortOrder, SortTarget, Txn, prefix_range
 from kvstore.client.service import SERVICE_TTL_S, Registration, follow
 from kvstore.client.watch import WatchEvent, follow_prefix, watch
+from kvstore.lock_leases import new_lease
 from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2, session_pb2, storage_pb2
 from kvstore.registry import PREFIX as SERVICES
 from kvstore.registry import ServiceInstance, check_name, instances_from, prefix_of
@@ -52,7 +53,7 @@ class Client:
     several, separated by commas. `cacert`, `cert` and `key` are PEM files: the certificate authorities to
     trust (by default the system's), and this client's certificate and key. If any of them is given,
     "host:port" means TLS as well. Raises ValueError for a malformed endpoint or file, and OSError for a
-    missing file.
+    missing file. Files that change later are read again for the next connection.
 
     `user` and `password` are for a cluster with authentication. The client logs in at its first call, and
     again when its token expires (see kvstore.client.login). They do no harm while authentication is off.
@@ -66,7 +67,8 @@ class Client:
 
     A put, delete or txn is retried until its timeout, and takes effect exactly once (see
     kvstore.client.sessions). With `exactly_once=False`, or if the cluster has no sessions, a write that may
-    have been applied raises OutcomeUnknown at once.
+    have been applied raises OutcomeUnknown at once. Grants and revocations of leases, and compactions, are
+    retried even without sessions.
 
     Keys and values are bytes; a str is encoded as UTF-8.
     """
@@ -102,6 +104,7 @@ class Client:
             credentials=credentials,
             login=Login(user, password) if user or password else None,
             response_bytes_max=response_bytes_max,
+            retries_writes=exactly_once,
         )
 
     def elsewhere(self, endpoints: str | Iterable[str], *, response_bytes_max: int = 0) -> Client:
@@ -271,6 +274,7 @@ class Client:
         """
         if page_keys < 1:
             raise ValueError("page_keys must be at least 1")
+        has_begun = False
         while True:
             operation = Range(
                 key,
@@ -280,7 +284,14 @@ class Client:
                 serializable=serializable,
                 keys_only=keys_only,
             )
-            page = await self._range(operation, timeout_s)
+            try:
+                page = await self._range(operation, timeout_s)
+            except RequestRefused as error:
+                if not (serializable and has_begun and error.message == FUTURE_REVISION_TEXT):
+                    raise
+                serializable = False  # after a failover to a member that is behind
+                continue
+            has_begun = True
             yield page
             if not page.more or not page.kvs:
                 return
@@ -448,10 +459,12 @@ class Client:
         return self._calls.until_closed(follow_leader(self, name))
 
     async def lease_grant(self, ttl_s: int, *, lease_id: int = 0, timeout_s: float | None = None) -> int:
-        """Grant a lease and return its id. It is not renewed automatically. If `lease_id` is 0, the server
-        chooses the id."""
+        """Grant a lease and return its id. It is not renewed automatically. If `lease_id` is 0, the id is
+        random."""
         request = build(rpc_pb2.LeaseGrantRequest, TTL=ttl_s, ID=lease_id)
-        return (await self._write(wire.LEASE_GRANT, request, timeout_s)).ID
+        method = wire.LEASE_GRANT_GIVEN_ID if request.ID else wire.LEASE_GRANT
+        request.ID = request.ID or new_lease()
+        return (await self._write(method, request, timeout_s)).ID
 
     async def lease_revoke(self, lease_id: int, *, timeout_s: float | None = None) -> None:
         """Revoke a lease, which deletes its keys."""

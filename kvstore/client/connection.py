@@ -7,13 +7,15 @@ certainly not applied. `errors.classify` judges what fails in `call`.
 from __future__ import annotations
 
 import asyncio
+import enum
 import os
 import socket
 import ssl
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Generic, TypeVar
+from weakref import WeakSet
 
 from google.protobuf.message import Message
 
@@ -36,6 +38,8 @@ MESSAGE_BYTES_MAX = 2**31 - 1
 """As in etcd's Go client, by default the server alone decides how much a read may return, and which requests
 are too large. A limit here would only hide its message."""
 
+_UPLOAD_BYTES_MIN = 8192
+"""Requests of this total size may delay a probe on a thin link."""
 
 Response = TypeVar("Response", bound=Message)
 
@@ -56,6 +60,22 @@ class Deadline:
         return max(0.0, self._end_s - self._clock())
 
 
+class OnFailover(enum.Enum):
+    """What becomes of a call in flight when the watchdog finds that its connection does not serve."""
+
+    INTERRUPT = enum.auto()
+    """It fails, and is retried."""
+    HEDGE = enum.auto()
+    """It goes on while other endpoints are asked too. It fails only if its endpoint gets a new channel."""
+    WAIT = enum.auto()
+    """It goes on, since it cannot be retried."""
+    UNWATCHED = enum.auto()
+    """It goes on, and causes no probes: it is meant for this very member."""
+
+
+_INTERRUPT, _HEDGE, _WAIT, _UNWATCHED = OnFailover
+
+
 @dataclass(frozen=True, slots=True)
 class Method(Generic[Response]):
     """A method, called by its path. It needs no generated stub."""
@@ -63,46 +83,68 @@ class Method(Generic[Response]):
     path: str
     response_type: type[Response]
     is_write: bool
-    """A write is retried only if it certainly was not applied."""
+    on_failover: OnFailover = _WAIT
+    """A write with INTERRUPT is retried after an unknown outcome: it is idempotent, or in a session."""
+    marks_retries: bool = True
+    """Whether such a retry succeeds if it finds its work done."""
 
 
-RANGE: Final = Method("/etcdserverpb.KV/Range", rpc_pb2.RangeResponse, False)
+RANGE: Final = Method("/etcdserverpb.KV/Range", rpc_pb2.RangeResponse, False, _HEDGE)
 PUT: Final = Method("/etcdserverpb.KV/Put", rpc_pb2.PutResponse, True)
 DELETE_RANGE: Final = Method("/etcdserverpb.KV/DeleteRange", rpc_pb2.DeleteRangeResponse, True)
 TXN_WRITE: Final = Method("/etcdserverpb.KV/Txn", rpc_pb2.TxnResponse, True)
-TXN_READ: Final = Method("/etcdserverpb.KV/Txn", rpc_pb2.TxnResponse, False)
-COMPACT: Final = Method("/etcdserverpb.KV/Compact", rpc_pb2.CompactionResponse, True)
-MEMBER_LIST: Final = Method("/etcdserverpb.Cluster/MemberList", rpc_pb2.MemberListResponse, False)
+TXN_READ: Final = Method("/etcdserverpb.KV/Txn", rpc_pb2.TxnResponse, False, _HEDGE)
+COMPACT: Final = Method("/etcdserverpb.KV/Compact", rpc_pb2.CompactionResponse, True, _INTERRUPT)
+MEMBER_LIST: Final = Method("/etcdserverpb.Cluster/MemberList", rpc_pb2.MemberListResponse, False, _HEDGE)
 MEMBER_ADD: Final = Method("/etcdserverpb.Cluster/MemberAdd", rpc_pb2.MemberAddResponse, True)
 MEMBER_REMOVE: Final = Method("/etcdserverpb.Cluster/MemberRemove", rpc_pb2.MemberRemoveResponse, True)
 MEMBER_UPDATE: Final = Method("/etcdserverpb.Cluster/MemberUpdate", rpc_pb2.MemberUpdateResponse, True)
 MEMBER_PROMOTE: Final = Method("/etcdserverpb.Cluster/MemberPromote", rpc_pb2.MemberPromoteResponse, True)
 MEMBER_REPLACE: Final = Method("/quorumlogpb.Cluster/MemberReplace", cluster_pb2.MemberReplaceResponse, True)
-STORAGE_UPGRADE: Final = Method("/quorumlogpb.Storage/Upgrade", storage_pb2.StorageUpgradeResponse, True)
+STORAGE_UPGRADE: Final = Method(
+    "/quorumlogpb.Storage/Upgrade", storage_pb2.StorageUpgradeResponse, True, _INTERRUPT
+)
 ACK_SET: Final = Method("/quorumlogpb.Ack/Set", ack_pb2.AckSetResponse, True)
 ACK_SET_LABELS: Final = Method("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsResponse, True)
-ACK_GET: Final = Method("/quorumlogpb.Ack/Get", ack_pb2.AckGetResponse, False)
-CONFIRM_WRITE: Final = Method("/quorumlogpb.Ack/ConfirmWrite", ack_pb2.ConfirmWriteResponse, False)
+ACK_GET: Final = Method("/quorumlogpb.Ack/Get", ack_pb2.AckGetResponse, False, _UNWATCHED)
+CONFIRM_WRITE: Final = Method("/quorumlogpb.Ack/ConfirmWrite", ack_pb2.ConfirmWriteResponse, False, _HEDGE)
 # Not writes: these requests are safe to retry.
-MOVE_LEADER: Final = Method("/etcdserverpb.Maintenance/MoveLeader", rpc_pb2.MoveLeaderResponse, False)
-DEFRAGMENT: Final = Method("/etcdserverpb.Maintenance/Defragment", rpc_pb2.DefragmentResponse, False)
-STATUS: Final = Method("/etcdserverpb.Maintenance/Status", rpc_pb2.StatusResponse, False)
-HASH_KV: Final = Method("/etcdserverpb.Maintenance/HashKV", rpc_pb2.HashKVResponse, False)
-LEASE_GRANT: Final = Method("/etcdserverpb.Lease/LeaseGrant", rpc_pb2.LeaseGrantResponse, True)
-LEASE_REVOKE: Final = Method("/etcdserverpb.Lease/LeaseRevoke", rpc_pb2.LeaseRevokeResponse, True)
-LEASE_TIME_TO_LIVE: Final = Method(
-    "/etcdserverpb.Lease/LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveResponse, False
+MOVE_LEADER: Final = Method(
+    "/etcdserverpb.Maintenance/MoveLeader", rpc_pb2.MoveLeaderResponse, False, _UNWATCHED
 )
-LEASE_LEASES: Final = Method("/etcdserverpb.Lease/LeaseLeases", rpc_pb2.LeaseLeasesResponse, False)
+DEFRAGMENT: Final = Method(
+    "/etcdserverpb.Maintenance/Defragment", rpc_pb2.DefragmentResponse, False, _UNWATCHED
+)
+STATUS: Final = Method("/etcdserverpb.Maintenance/Status", rpc_pb2.StatusResponse, False, _UNWATCHED)
+HASH_KV: Final = Method("/etcdserverpb.Maintenance/HashKV", rpc_pb2.HashKVResponse, False, _UNWATCHED)
+LEASE_GRANT: Final = Method("/etcdserverpb.Lease/LeaseGrant", rpc_pb2.LeaseGrantResponse, True, _INTERRUPT)
+LEASE_REVOKE: Final = Method("/etcdserverpb.Lease/LeaseRevoke", rpc_pb2.LeaseRevokeResponse, True, _INTERRUPT)
+LEASE_TIME_TO_LIVE: Final = Method(
+    "/etcdserverpb.Lease/LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveResponse, False, _HEDGE
+)
+LEASE_LEASES: Final = Method("/etcdserverpb.Lease/LeaseLeases", rpc_pb2.LeaseLeasesResponse, False, _HEDGE)
 # A stream in each direction, which ends with the requests: one renewal works like a unary call.
-LEASE_KEEP_ALIVE: Final = Method("/etcdserverpb.Lease/LeaseKeepAlive", rpc_pb2.LeaseKeepAliveResponse, False)
-WATCH: Final = Method("/etcdserverpb.Watch/Watch", rpc_pb2.WatchResponse, False)
-AUTHENTICATE: Final = Method("/etcdserverpb.Auth/Authenticate", rpc_pb2.AuthenticateResponse, False)
-SNAPSHOT: Final = Method("/quorumlogpb.Maintenance/Snapshot", backup_pb2.SnapshotResponse, False)
-SESSIONS_OPEN: Final = Method("/quorumlogpb.Sessions/Open", session_pb2.SessionsOpenResponse, False)
-SESSIONS_ENABLE: Final = Method("/quorumlogpb.Sessions/Enable", session_pb2.SessionsEnableResponse, False)
+LEASE_KEEP_ALIVE: Final = Method(
+    "/etcdserverpb.Lease/LeaseKeepAlive", rpc_pb2.LeaseKeepAliveResponse, False, _INTERRUPT
+)
+LEASE_KEEP_ALIVE_STREAM: Final = replace(LEASE_KEEP_ALIVE, on_failover=_HEDGE)
+LEASE_GRANT_GIVEN_ID: Final = replace(LEASE_GRANT, marks_retries=False)
+"""If a retry finds a lease with an id that the caller has chosen, that may be somebody else's."""
+WATCH: Final = Method("/etcdserverpb.Watch/Watch", rpc_pb2.WatchResponse, False, _INTERRUPT)
+AUTHENTICATE: Final = Method(
+    "/etcdserverpb.Auth/Authenticate", rpc_pb2.AuthenticateResponse, False, _INTERRUPT
+)
+SNAPSHOT: Final = Method("/quorumlogpb.Maintenance/Snapshot", backup_pb2.SnapshotResponse, False, _INTERRUPT)
+SESSIONS_OPEN: Final = Method(
+    "/quorumlogpb.Sessions/Open", session_pb2.SessionsOpenResponse, False, _INTERRUPT
+)
+SESSIONS_ENABLE: Final = Method(
+    "/quorumlogpb.Sessions/Enable", session_pb2.SessionsEnableResponse, False, _HEDGE
+)
 IN_SESSION: Final[Mapping[str, Method[Any]]] = {
-    each.path: Method(each.path.replace("etcdserverpb.KV", "quorumlogpb.Sessions"), each.response_type, True)
+    each.path: Method(
+        each.path.replace("etcdserverpb.KV", "quorumlogpb.Sessions"), each.response_type, True, _INTERRUPT
+    )
     for each in (PUT, DELETE_RANGE, TXN_WRITE)
 }
 """By path: the same method for a write in a session."""
@@ -114,15 +156,53 @@ REQUIRE_LEADER: Final[Metadata] = (("hasleader", "true"),)
 it proposes anything, so the write certainly was not applied."""
 REPAIR: Final[Metadata] = (("x-repair", "true"),)
 """Allows a write to change reserved keys (kvstore.server.reserved)."""
+RETRY: Final[Metadata] = (("quorumlog-retry", "true"),)
+"""Says that an earlier attempt of an idempotent write may have been applied."""
 SPARED_TRAILER: Final = "quorumlog-spared"
 """Names the reserved prefix that a delete has left out."""
 SESSION_KEY: Final = "quorumlog-session"
 _STORED_TRAILER: Final = "quorumlog-stored"
 _SLOW_TRAILER: Final = "quorumlog-slow"
+_PROBE: Final = session_pb2.SessionsOpenRequest()
+_PROBE_METADATA: Final[Metadata] = (*REQUIRE_LEADER, ("quorumlog-probe", "true"))
 
 
 class NoConnection(Unavailable):
     """No connection was made to this endpoint, so nothing was sent."""
+
+    is_resolving = False
+    """Whether the name server has yet to answer, so that nothing is known about the member."""
+
+
+class _Call:
+    """A call in flight, which the watchdog can interrupt."""
+
+    __slots__ = ("_is_interrupted", "_waiting", "has_begun", "on_failover", "request")
+
+    def __init__(self, request: Message, on_failover: OnFailover) -> None:
+        self.request = request
+        self.on_failover = on_failover
+        self.has_begun = False
+        """Whether it is a stream that has had its first response."""
+        self._is_interrupted = False
+        self._waiting: asyncio.Timeout | None = None
+
+    async def wait(self, response: Awaitable[Any], timeout_s: float | None = None) -> Any:
+        """Wait for a response. Raises TimeoutError, or InterruptedError."""
+        try:
+            async with asyncio.timeout(0 if self._is_interrupted else timeout_s) as self._waiting:
+                return await response
+        except TimeoutError:
+            if self._is_interrupted:
+                raise InterruptedError from None
+            raise
+        finally:
+            self._waiting = None
+
+    def interrupt(self) -> None:
+        self._is_interrupted = True
+        if self._waiting is not None and not self._waiting.expired():
+            self._waiting.reschedule(0)
 
 
 class Connection:
@@ -134,35 +214,54 @@ class Connection:
         connect_timeout_s: float,
         credentials: Any = None,
         response_bytes_max: int = MESSAGE_BYTES_MAX,
+        address_rotation: int = 0,
     ) -> None:
-        """`credentials`: ngrpc.channel_credentials, for an endpoint with TLS."""
+        """`credentials`: ngrpc.channel_credentials, for an endpoint with TLS. `address_rotation`: with which
+        address of a name to begin (ngrpc.options)."""
         self.endpoint = endpoint
         self._connect_timeout_s = connect_timeout_s
+        self._credentials = credentials
+        self._response_bytes_max = response_bytes_max
+        self._address_rotation = address_rotation
         self.has_failed = False
-        """True if the last attempt to connect failed: worth trying after the others."""
+        """True if the last attempt to connect, or a probe, failed: worth trying after the others."""
         self.is_slow = False
         """True if the member's last response said that the others are much faster."""
+        self.is_suspect = False
+        """True if the connection should be probed even though no call waits on it."""
+        self.answers = 0
+        """How many responses have shown that the member serves."""
+        self.member_id = 0
+        """Who has sent the last of them."""
+        self.calls: dict[_Call, None] = {}
+        self.on_call: Callable[[], None] = lambda: None
+        """Starts the watchdog."""
+        self.probe_token: Callable[[], Metadata] = tuple
         self._multicallables: dict[str, Any] = {}
+        self._channel = self._new_channel()
+        self._retired: WeakSet[ngrpc.Channel] = WeakSet()
+        """Earlier channels. Each closes when its last call is gone."""
+
+    def _new_channel(self) -> ngrpc.Channel:
         options = (
+            ("ngrpc.address_rotation", self._address_rotation),
             # A web proxy cannot reach a cluster member. It would answer itself, and its 404 would look like
             # the member's answer.
             ("grpc.enable_http_proxy", 0),
             ("grpc.service_config_disable_resolution", 1),
             ("grpc.use_local_subchannel_pool", 1),
-            ("grpc.max_receive_message_length", response_bytes_max),
+            ("grpc.max_receive_message_length", self._response_bytes_max),
             ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
             ("grpc.initial_reconnect_backoff_ms", _RECONNECT_BACKOFF_MS_MAX // 5),
             ("grpc.max_reconnect_backoff_ms", _RECONNECT_BACKOFF_MS_MAX),
             # Despite its name, this is the timeout for one attempt.
-            ("grpc.min_reconnect_backoff_ms", max(1, round(connect_timeout_s * 1000))),
+            ("grpc.min_reconnect_backoff_ms", max(1, round(self._connect_timeout_s * 1000))),
             ("grpc.keepalive_time_ms", _KEEPALIVE_INTERVAL_MS),
             ("grpc.keepalive_timeout_ms", _KEEPALIVE_TIMEOUT_MS),
         )
-        if endpoint.startswith(TLS_PREFIX):
-            address = endpoint.removeprefix(TLS_PREFIX)
-            self._channel = ngrpc.secure_channel(address, credentials, options)
-        else:
-            self._channel = ngrpc.insecure_channel(endpoint, options)
+        if self.endpoint.startswith(TLS_PREFIX):
+            return ngrpc.secure_channel(self.endpoint.removeprefix(TLS_PREFIX), self._credentials, options)
+        return ngrpc.insecure_channel(self.endpoint, options)
 
     async def connect(self, deadline: Deadline) -> None:
         """Return when the channel can carry a request.
@@ -177,8 +276,7 @@ class Connection:
         if self._connect_timeout_s < left_s:
             deadline = Deadline(self._connect_timeout_s)
         try:
-            async with asyncio.timeout(deadline.left_s):
-                await self._channel.channel_ready()
+            await self._channel_ready(deadline)
         except TimeoutError:
             reason = _no_answer(deadline)
         except ssl.SSLCertVerificationError as error:
@@ -193,7 +291,18 @@ class Connection:
             self.has_failed = False
             return
         self.has_failed = True
-        raise self._no_connection(reason) from None
+        is_resolving = getattr(self._channel, "is_resolving", False)  # grpcio does not tell
+        failure = self._no_connection("the name server has not answered" if is_resolving else reason)
+        failure.is_resolving = is_resolving
+        raise failure from None
+
+    async def _channel_ready(self, deadline: Deadline) -> None:
+        watched = self._watch(_PROBE, _HEDGE, ())
+        try:
+            with suppress(InterruptedError):  # a channel that is ready has taken its place
+                await watched.wait(self._channel.channel_ready(), deadline.left_s)
+        finally:
+            del self.calls[watched]
 
     def _no_connection(self, reason: str) -> NoConnection:
         return NoConnection(reason, code="UNAVAILABLE", endpoint=self.endpoint)
@@ -226,10 +335,17 @@ class Connection:
         self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
     ) -> tuple[Response, dict[str, str]]:
         call: Any = self._begin(method, request, deadline.left_s, metadata)
+        watched = self._watch(request, method.on_failover, metadata)
         try:
-            response = await call
+            response = await watched.wait(call)
+        except InterruptedError:
+            raise self._interrupted(method) from None
         except ngrpc.AioRpcError as error:
             raise self._error_from(error, method.is_write, deadline) from None
+        finally:
+            self.calls.pop(watched, None)
+        if REQUIRE_LEADER[0] in metadata:
+            self.note_answer(response)
         trailers = _texts(await call.trailing_metadata())
         self.is_slow = _SLOW_TRAILER in trailers
         return response, trailers
@@ -247,10 +363,13 @@ class Connection:
             response_deserializer=method.response_type.FromString,
         )
         call: Any = multicallable(request, metadata=tuple(metadata))
+        watched = self._watch(request, method.on_failover, metadata)
         try:
-            while (response := await self._next(method, call, silence_s)) is not ngrpc.EOF:
+            while (response := await self._next(method, call, watched, silence_s)) is not ngrpc.EOF:
+                self.calls.pop(watched, None)  # no other member could continue it
                 yield response
         finally:
+            self.calls.pop(watched, None)
             call.cancel()
 
     async def subscribe(
@@ -275,6 +394,7 @@ class Connection:
         call: Any = multicallable(metadata=tuple(metadata))
         limit_s: float | None = first_s
         sending = None
+        watched = self._watch(request, method.on_failover, metadata)
 
         async def send(messages: AsyncIterator[Message]) -> None:
             with suppress(ngrpc.AioRpcError, asyncio.InvalidStateError):  # the read reports the cause
@@ -286,20 +406,25 @@ class Connection:
                 await call.write(request)
             if more is not None:
                 sending = asyncio.create_task(send(more))
-            while (response := await self._next(method, call, limit_s)) is not ngrpc.EOF:
+            while (response := await self._next(method, call, watched, limit_s)) is not ngrpc.EOF:
+                watched.has_begun = True
                 yield response
                 limit_s = None
             raise Unavailable("the server ended the stream", code="UNAVAILABLE", endpoint=self.endpoint)
         finally:
+            self.calls.pop(watched, None)
             call.cancel()
             if sending is not None:
                 sending.cancel()
 
-    async def _next(self, method: Method[Response], call: Any, silence_s: float | None) -> Any:
+    async def _next(
+        self, method: Method[Response], call: Any, watched: _Call, silence_s: float | None
+    ) -> Any:
         """Return the next response of a stream, or EOF. Raises ClientError."""
         try:
-            async with asyncio.timeout(silence_s):
-                return await call.read()
+            return await watched.wait(call.read(), silence_s)
+        except InterruptedError:
+            raise self._interrupted(method) from None
         except TimeoutError:
             raise Unavailable(
                 "nothing came within the timeout", code="DEADLINE_EXCEEDED", endpoint=self.endpoint
@@ -341,7 +466,93 @@ class Connection:
 
     async def close(self) -> None:
         """Close the connection, and cancel every call in flight."""
-        await self._channel.close(None)
+        for channel in [self._channel, *self._retired]:
+            await channel.close(None)
+
+    # For the watchdog
+
+    def _watch(self, request: Message, on_failover: OnFailover, metadata: Metadata) -> _Call:
+        """Add a call to `calls`, from which the caller removes it."""
+        if on_failover is _INTERRUPT and REQUIRE_LEADER[0] not in metadata:
+            on_failover = _HEDGE  # a member that fails the probe may well answer it
+        call = _Call(request, on_failover)
+        if on_failover is not _UNWATCHED:
+            self.calls[call] = None
+            self.on_call()
+        return call
+
+    def _interrupted(self, method: Method[Any]) -> ClientError:
+        text = "the member stopped answering, or lost its leader"
+        return classify("UNAVAILABLE", text, endpoint=self.endpoint, is_write=method.is_write)
+
+    def suspect(self) -> None:
+        """Have the connection probed, unless a response comes soon."""
+        self.is_suspect = True
+        self.on_call()
+
+    def note_answer(self, response: Any) -> None:
+        self.answers += 1
+        self.is_suspect = False
+        self.member_id = response.header.member_id
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a response is due."""
+        return self.is_suspect or not all(call.has_begun for call in self.calls)
+
+    @property
+    def received_bytes(self) -> int:
+        """Always 0 with grpcio, which does not count them."""
+        return getattr(self._channel, "received_bytes", 0)
+
+    @property
+    def may_be_congested(self) -> bool:
+        """Whether data may be under way that `received_bytes` does not show."""
+        sent_bytes = sum(call.request.ByteSize() for call in self.calls if not call.has_begun)
+        return sent_bytes >= _UPLOAD_BYTES_MIN or ngrpc.WHY_GRPCIO is not None
+
+    async def serves(self, timeout_s: float) -> bool:
+        """Probe the member. A refusal passes, since etcd does not know the request. So does overload."""
+        try:
+            response = await self._begin(
+                SESSIONS_OPEN, _PROBE, timeout_s, (*_PROBE_METADATA, *self.probe_token())
+            )
+        except ngrpc.AioRpcError as error:
+            failure = self._error_from(error, is_write=False)
+            return not isinstance(failure, Unavailable) or failure.code == "RESOURCE_EXHAUSTED"
+        self.member_id = response.header.member_id
+        return True
+
+    def redial(self) -> Connection:
+        """Return a new connection for probes of the same endpoint. It begins with the name's next address."""
+        self._address_rotation += 1
+        fresh = Connection(
+            self.endpoint,
+            self._connect_timeout_s,
+            self._credentials,
+            self._response_bytes_max,
+            self._address_rotation,
+        )
+        fresh.probe_token = self.probe_token
+        return fresh
+
+    def take_channel_of(self, fresh: Connection) -> None:
+        """Use the channel of `fresh` from now on, and interrupt the calls that can be retried on it."""
+        self._retired.add(self._channel)
+        self._channel, fresh._channel = fresh._channel, fresh._new_channel()
+        self._multicallables = {}
+        self.member_id = fresh.member_id
+        self._interrupt(_INTERRUPT, _HEDGE)
+
+    def abandon(self) -> None:
+        """Interrupt the calls that should be retried at another endpoint, and rank this one last."""
+        self.has_failed = True
+        self._interrupt(_INTERRUPT)
+
+    def _interrupt(self, *kinds: OnFailover) -> None:
+        for call in self.calls:
+            if call.on_failover in kinds:
+                call.interrupt()
 
 
 def _no_answer(deadline: Deadline | None) -> str:

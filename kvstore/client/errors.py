@@ -3,7 +3,7 @@
 Each error says whose fault it is (`fault`), whether retrying the request may help (`retryable`), and
 whether the write took effect (`applied`). "unknown" is never turned into "no". Retrying a write with an
 unknown outcome may apply it twice; a client library that does so silently breaks linearizability (Jepsen
-found this in jetcd in 2024). This client retries it only in a session, where that is safe.
+found this in jetcd in 2024). This client retries it only in a session, or if it is idempotent.
 
     class              fault     applied   what to do
     RequestRefused     request   no        change the request: a retry will fail again
@@ -33,6 +33,7 @@ APPLIED_TRAILER = "quorumlog-applied"
 those of `Applied`. etcd has no equivalent."""
 
 SESSION_EXPIRED_TEXT = "etcdserver: the session has expired"
+FUTURE_REVISION_TEXT = "etcdserver: mvcc: required revision is a future revision"
 
 _NO_USER_TEXT = "etcdserver: user name is empty"
 LOGIN_FAILED_TEXT = "etcdserver: authentication failed, invalid user ID or password"

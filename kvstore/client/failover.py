@@ -3,10 +3,11 @@
 A *read* moves on to the next endpoint when one fails, or is silent for `connect_timeout_s`. The client keeps
 waiting for the silent one as well, and takes the first answer (a hedged request). So a slow read is not cut
 short, and a paused member costs two seconds once. A *write* goes to one endpoint at a time. It moves on only
-if it certainly was not applied, or if it has a session that makes a retry safe (sessions.py). Anything else
-is OutcomeUnknown, and the caller decides. If servers answer that they cannot serve now, for example during an
-election, the client retries with exponential backoff until the timeout. If it cannot connect to any endpoint,
-the call fails at once, unless an attempt may have been applied. A member that says it is slow is tried last.
+if it certainly was not applied, or if a retry is safe: it has a session, or is idempotent (sessions.py).
+Anything else is OutcomeUnknown, and the caller decides. If servers answer that they cannot serve now, for
+example during an election, the client retries with exponential backoff until the timeout. If it cannot
+connect to any endpoint, the call fails at once, unless an attempt may have been applied. A member that says
+it is slow is tried last. Calls that wait at a failed member are interrupted (watchdog.py).
 
 A *subscription* ends only when its caller wants that: see `subscribe`.
 """
@@ -14,8 +15,9 @@ A *subscription* ends only when its caller wants that: see `subscribe`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from typing import Any, NoReturn, TypeVar
 
 from google.protobuf.message import Message
@@ -29,10 +31,12 @@ from kvstore.client.connection import (
     Metadata,
     Method,
     NoConnection,
+    OnFailover,
 )
 from kvstore.client.errors import ClientError, OutcomeUnknown, RequestRefused, Unavailable
 from kvstore.client.login import AuthenticatedConnection, Login
-from kvstore.client.sessions import Sessions, SessionWrite
+from kvstore.client.sessions import IdempotentWrite, Sessions, SessionWrite
+from kvstore.client.watchdog import Watchdog
 
 _BACKOFF_S_MIN = 0.05
 _BACKOFF_S_MAX = 0.5
@@ -42,6 +46,13 @@ seconds."""
 _ROUND_S_MIN = 0.5
 """No round begins with less time than this. A write that is sent just before the end would have no time for
 its answer, and turn the certain "not applied" of the previous round into "unknown"."""
+
+_REPEAT_S = 0.25
+"""How often a read asks the other endpoints again while one is silent."""
+
+_RECONNECT_S = 0.25
+"""How long a round waits to connect to an endpoint that has failed before, if another one may serve soon. The
+channel goes on dialling, for a later round."""
 
 _ATTEMPT_TIMEOUT_S = 1.0
 """The timeout of each attempt at a write that is retried until it succeeds. Its rounds stay close together
@@ -68,8 +79,10 @@ class Failover:
         credentials: Any,
         login: Login | None = None,
         response_bytes_max: int = MESSAGE_BYTES_MAX,
+        retries_writes: bool = True,
     ) -> None:
-        """`credentials`: ngrpc.channel_credentials, for endpoints with TLS."""
+        """`credentials`: ngrpc.channel_credentials, for endpoints with TLS. Without `retries_writes`, `write`
+        does not retry even an idempotent write after an unknown outcome."""
         check_seconds("timeout_s", timeout_s)
         check_seconds("connect_timeout_s", connect_timeout_s)
         self._endpoints = endpoints
@@ -78,6 +91,8 @@ class Failover:
         self._credentials = credentials
         self._login = login
         self._response_bytes_max = response_bytes_max
+        self._retries_writes = retries_writes
+        self._watchdogs: list[Watchdog] = []
         self._connections: dict[str, Connection] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._preferred = endpoints[0]
@@ -88,9 +103,11 @@ class Failover:
         self._loop = asyncio.get_running_loop()
         self._connections = {endpoint: self._new_connection(endpoint) for endpoint in self._endpoints}
         # Never those of an earlier opening: the process may have forked since.
-        self._sessions = Sessions(
-            self._connect_timeout_s, self._new_connection if len(self._endpoints) > 1 else None
-        )
+        self._sessions = Sessions()
+        self._watchdogs = [
+            Watchdog(each, self._connect_timeout_s, self._in_order, self._prefer)
+            for each in self._connections.values()
+        ]
 
     def _new_connection(self, endpoint: str) -> Connection:
         if self._login is None:
@@ -111,8 +128,8 @@ class Failover:
         connections, self._connections = self._connections, {}
         for task in self._soon:
             task.cancel()
-        if connections:
-            await self._sessions.close()
+        if checks := [task for watchdog in self._watchdogs for task in watchdog.cancel()]:
+            await asyncio.wait(checks)
         for connection in connections.values():
             await connection.close()
 
@@ -125,8 +142,14 @@ class Failover:
         if connection is None:
             raise ValueError(f"{endpoint!r} is not an endpoint of this client")
         deadline = self._deadline(timeout_s)
-        await connection.connect(deadline)
-        return await connection.call(method, request, deadline)
+        while True:
+            try:
+                await connection.connect(deadline)
+            except NoConnection as error:
+                if not (error.is_resolving and deadline.left_s):
+                    raise
+            else:
+                return await connection.call(method, request, deadline)
 
     async def write(
         self,
@@ -138,6 +161,12 @@ class Failover:
         """Return the response and the trailing metadata. The write is never applied twice."""
         metadata = (*REQUIRE_LEADER, *metadata)
         deadline = self._deadline(timeout_s)
+        if method.on_failover is OnFailover.INTERRUPT:
+            if self._retries_writes:
+                return await self._write_with_retries(
+                    IdempotentWrite(method, request, deadline, metadata), deadline
+                )
+            method = replace(method, on_failover=OnFailover.WAIT)
         return await self._write(
             lambda each: each.call_with_trailers(method, request, deadline, metadata), deadline
         )
@@ -150,34 +179,36 @@ class Failover:
         deadline = self._deadline(timeout_s)
         write = SessionWrite(self._sessions, method, request, deadline, (*REQUIRE_LEADER, *metadata))
         try:
+            return await self._write_with_retries(write, deadline)
+        finally:
+            write.end()
+
+    async def _write_with_retries(
+        self, write: SessionWrite[Response] | IdempotentWrite[Response], deadline: Deadline
+    ) -> tuple[Response, dict[str, str]]:
+        try:
             return await self._write(write.attempt, deadline, write)
         except Unavailable:
             if write.unknown is None:
                 raise
             raise write.unknown from None
-        finally:
-            write.end()
 
     async def _write(
         self,
         attempt: Callable[[Connection], Awaitable[Item]],
         deadline: Deadline,
-        write: SessionWrite[Any] | None = None,
+        write: SessionWrite[Any] | IdempotentWrite[Any] | None = None,
     ) -> Item:
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
-            for connection in self._in_order():
+            for connection in self._round(errors):
                 try:
-                    await connection.connect(deadline)
+                    await _connect(connection, deadline, errors)
                     answer = await attempt(connection)
                 except Unavailable as error:
                     errors.append(error)
-                    if (
-                        write is not None
-                        and write.unknown is not None
-                        and connection.endpoint == self._preferred
-                    ):
+                    if write is not None and write.unknown is not None:
                         self._avoid(connection.endpoint)
                 except OutcomeUnknown:
                     self._avoid(connection.endpoint)
@@ -252,10 +283,10 @@ class Failover:
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
-            for connection in self._in_order():
+            for connection in self._round(errors):
                 has_begun = False
                 try:
-                    await connection.connect(deadline)
+                    await _connect(connection, deadline, errors)
                     stream = connection.stream(method, request, silence_s, REQUIRE_LEADER)
                     async with aclosing(stream):
                         async for response in stream:
@@ -263,6 +294,7 @@ class Failover:
                             yield response
                     return
                 except Unavailable as error:
+                    self._avoid(connection.endpoint)
                     if has_begun:
                         raise
                     errors.append(error)
@@ -283,10 +315,12 @@ class Failover:
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
-            for connection in self._in_order():
+            for connection in self._round(errors):
                 is_heard = False
                 try:
-                    await connection.connect(Deadline(self._connect_timeout_s) if has_begun else deadline)
+                    await _connect(
+                        connection, Deadline(self._connect_timeout_s) if has_begun else deadline, errors
+                    )
                     stream = connection.subscribe(
                         method,
                         next_request(),
@@ -330,10 +364,11 @@ class Failover:
         errors: list[Unavailable],
         hedge_after_s: float | None,
     ) -> Response | None:
-        """Ask the endpoints in turn, each at most once, and return the first answer.
+        """Ask the endpoints in turn, and return the first answer.
 
-        The next one is asked when one fails, or when all that were asked are silent. Return None if all
-        failed; `errors` then has the reasons. Raises RequestRefused.
+        The next one is asked when one fails, or when all that were asked are silent. While one is silent,
+        those that have failed are asked again: they may be electing its successor. Return None if all failed;
+        `errors` then has the reasons. Raises RequestRefused.
         """
 
         async def attempt(connection: Connection) -> Response:
@@ -343,27 +378,53 @@ class Failover:
             return response
 
         waiting = self._in_order()
-        running: set[asyncio.Task[Response]] = set()
+        running: dict[asyncio.Task[Response], Connection] = {}
+        failed: dict[Connection, Unavailable] = {}
         try:
             while waiting or running:
                 if waiting:
-                    running.add(asyncio.create_task(attempt(waiting.pop(0))))
-                silence_s = (hedge_after_s or self._connect_timeout_s) if waiting else None
-                finished, running = await asyncio.wait(
+                    running[asyncio.create_task(attempt(waiting[0]))] = waiting[0]
+                    del waiting[0]
+                silence_s = (hedge_after_s or self._connect_timeout_s) if waiting else _REPEAT_S
+                finished, _ = await asyncio.wait(
                     running, timeout=silence_s, return_when=asyncio.FIRST_COMPLETED
                 )
-                # Retrieve all exceptions: asyncio reports the others on standard error.
-                failures = [task.exception() for task in finished]
-                for task, failure in zip(finished, failures, strict=True):
-                    if isinstance(failure, Unavailable):
-                        errors.append(failure)
-                    else:
+                for task in finished:
+                    connection, failure = running.pop(task), task.exception()
+                    if not isinstance(failure, Unavailable):
                         return task.result()
+                    failed[connection] = failure
+                if not (finished or waiting) and deadline.left_s > _ROUND_S_MIN:
+                    waiting = [
+                        each
+                        for each, error in failed.items()
+                        if each not in running.values() and not isinstance(error, NoConnection)
+                    ]
+            errors += failed.values()
+            self._look_for_other_members(errors)
             return None
         finally:
             for task in running:
                 task.cancel()
             await asyncio.gather(*running, return_exceptions=True)
+
+    def _round(self, errors: Sequence[Unavailable]) -> Iterator[Connection]:
+        """Yield each connection once, always the best of the rest. The caller collects its `errors`."""
+        tried: list[Connection] = []
+        while rest := [each for each in self._in_order() if each not in tried]:
+            tried.append(rest[0])
+            yield rest[0]
+        self._look_for_other_members(errors)
+
+    def _look_for_other_members(self, errors: Sequence[Unavailable]) -> None:
+        """If the only member that has answered cannot serve, its endpoint may also lead to one that can."""
+        answers = _answers(errors)
+        if len(answers) == 1 and answers[0].endpoint in self._connections:
+            self._connections[answers[0].endpoint].suspect()
+
+    def _prefer(self, connection: Connection) -> None:
+        connection.has_failed = False
+        self._preferred = connection.endpoint
 
     def _in_order(self) -> list[Connection]:
         """Return the connections. The one that answered last comes first, and those that are slow or could
@@ -382,14 +443,27 @@ class Failover:
 
     def _avoid(self, endpoint: str) -> None:
         """Prefer the endpoint after `endpoint`, whose member may be paused and not answer again."""
-        position = self._endpoints.index(endpoint) + 1
-        self._preferred = self._endpoints[position % len(self._endpoints)]
+        if endpoint == self._preferred:
+            position = self._endpoints.index(endpoint) + 1
+            self._preferred = self._endpoints[position % len(self._endpoints)]
 
     def _deadline(self, timeout_s: float | None) -> Deadline:
         if timeout_s is None:
             timeout_s = self._timeout_s
         check_seconds("timeout_s", timeout_s)
         return Deadline(timeout_s)
+
+
+def _answers(errors: Sequence[Unavailable]) -> list[Unavailable]:
+    """Return the errors of the endpoints that were reached."""
+    return [error for error in errors if not isinstance(error, NoConnection)]
+
+
+def _connect(connection: Connection, deadline: Deadline, errors: Sequence[Unavailable]) -> Awaitable[None]:
+    """Connect within a round that has had these errors so far."""
+    if connection.has_failed and _answers(errors) and deadline.left_s > _RECONNECT_S:
+        deadline = Deadline(_RECONNECT_S)
+    return connection.connect(deadline)
 
 
 async def _back_off_or_raise(
@@ -403,10 +477,12 @@ async def _back_off_or_raise(
     """Wait before the next round, and return the next backoff. Raise the errors of this round if another
     one is pointless.
 
-    A further round helps only if a server answered that it may serve later, or if a write `is_in_doubt`.
+    A further round helps only if a server answered that it may serve later, if a name server has yet to
+    answer, or if a write `is_in_doubt`.
     """
-    answers = [error for error in errors if not isinstance(error, NoConnection)]
-    if not (answers or is_in_doubt) or deadline.left_s < backoff_s + _ROUND_S_MIN:
+    answers = _answers(errors)
+    is_resolving = any(isinstance(error, NoConnection) and error.is_resolving for error in errors)
+    if not (answers or is_resolving or is_in_doubt) or deadline.left_s < backoff_s + _ROUND_S_MIN:
         _raise_summary(errors, answers, is_write)
     await asyncio.sleep(backoff_s)
     return min(2 * backoff_s, _BACKOFF_S_MAX)

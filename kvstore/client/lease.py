@@ -21,7 +21,7 @@ from kvstore.client.arguments import build, check_seconds
 from kvstore.client.errors import ClientError, Fault, RequestRefused
 from kvstore.client.failover import Failover
 from kvstore.client.renewal_streams import RenewalStreams
-from kvstore.lock_leases import new_lock_lease
+from kvstore.lock_leases import new_lease
 from kvstore.pb import rpc_pb2
 
 logger = logging.getLogger(__name__)
@@ -42,9 +42,9 @@ _BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 SLEEP_S_MIN: Final = 0.01
 """A smaller difference between the clocks is only the time between reading them, not a suspend."""
 
-REVOKE_S_MAX: Final = 2.0
-"""How long leaving the block waits for the lease to be revoked. After that the program continues, and the
-client keeps retrying in the background."""
+REVOKE_S_MAX: Final = 4.0
+"""How long leaving the block waits for the lease to be revoked: longer than a failover. After that the
+program continues, and the client keeps retrying in the background."""
 
 
 def slept_s() -> float:
@@ -108,16 +108,26 @@ class Lease:
 
     async def __aenter__(self) -> Lease:
         self._now_s = asyncio.get_running_loop().time
-        sent_s, self._slept_s = self._now_s(), slept_s()
-        lease_id = new_lock_lease() if self.is_revoked_if_lost else 0
-        request = build(rpc_pb2.LeaseGrantRequest, TTL=self.ttl_s, ID=lease_id)
-        response, _ = await self._calls.write(wire.LEASE_GRANT, request)
-        self.id, self.ttl_s = response.ID, response.TTL
-        self._cluster_id = response.header.cluster_id
+        sent_s = await self._grant()
+        if self._now_s() - sent_s > self.ttl_s / RENEWALS_PER_TTL:  # a failover has used up much of the TTL
+            sent_s, self._slept_s = self._now_s(), slept_s()
+            renewal = await self._calls.read(wire.LEASE_KEEP_ALIVE, rpc_pb2.LeaseKeepAliveRequest(ID=self.id))
+            if not renewal.TTL:
+                sent_s = await self._grant()
         self._expiry = asyncio.timeout_at(sent_s + self.ttl_s)
         await self._expiry.__aenter__()
         self._renewing = asyncio.create_task(self._renew())
         return self
+
+    async def _grant(self) -> float:
+        """Get a new lease, and return the time from which its TTL counts."""
+        sent_s, self._slept_s = self._now_s(), slept_s()
+        lease_id = new_lease(is_for_lock=self.is_revoked_if_lost)
+        request = build(rpc_pb2.LeaseGrantRequest, TTL=self.ttl_s, ID=lease_id)
+        response, _ = await self._calls.write(wire.LEASE_GRANT, request)
+        self.id, self.ttl_s = response.ID, response.TTL
+        self._cluster_id = response.header.cluster_id
+        return sent_s
 
     async def __aexit__(
         self,

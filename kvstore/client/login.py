@@ -84,6 +84,7 @@ class AuthenticatedConnection(Connection):
     ) -> None:
         super().__init__(endpoint, connect_timeout_s, credentials, response_bytes_max)
         self._login = login
+        self.probe_token = lambda: login.token or ()
         self._logins: dict[Metadata, asyncio.Task[Metadata | ClientError]] = {}
         """The latest login that requires a leader, and the latest that does not, by their metadata."""
         self._next_refresh = Deadline(0)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 
-from kvstore.client.connection import LEASE_KEEP_ALIVE, REQUIRE_LEADER, Connection, Deadline
+from kvstore.client.connection import LEASE_KEEP_ALIVE_STREAM, REQUIRE_LEADER, Connection, Deadline
 from kvstore.client.errors import AuthenticationFailed, ClientError, Unavailable
 from kvstore.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse
 
@@ -25,9 +25,12 @@ class RenewalStreams:
         """Renew the lease at one endpoint. Raises ClientError. Cancelling this leaves the stream open."""
         if connection not in self._streams:
             self._streams[connection] = _Stream(connection, self._request, deadline.left_s)
+        connection.suspect()  # the watchdog cannot tell that an open stream waits for a response
         try:
             async with asyncio.timeout(deadline.left_s):
-                return await self._streams[connection].renew()
+                response = await self._streams[connection].renew()
+            connection.note_answer(response)
+            return response
         except TimeoutError:
             message, code = f"no answer within {deadline.limit_s:g} s", "DEADLINE_EXCEEDED"
         except ClientError as error:
@@ -49,7 +52,7 @@ class _Stream:
         self._request = request
         self._is_due = asyncio.Event()
         self._responses = connection.subscribe(
-            LEASE_KEEP_ALIVE, request, first_s, REQUIRE_LEADER, self._later_requests()
+            LEASE_KEEP_ALIVE_STREAM, request, first_s, REQUIRE_LEADER, self._later_requests()
         )
         self._reading: asyncio.Future[LeaseKeepAliveResponse] | None = None
 

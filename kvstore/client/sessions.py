@@ -5,6 +5,9 @@ session of its own from a pool. The client names new sessions itself, with a bir
 told it. A write is sent without a session, and never retried blindly, if the server is etcd, runs an earlier
 release, or has sessions turned off.
 
+A write in a session that was evicted could not be retried. So a write uses only a session that has just been
+used, or one whose birth index a member has just confirmed to be above the floor of evictions.
+
 Once an attempt has had an unknown outcome, only the stored response settles the call. That a later attempt
 was refused says nothing about the earlier one.
 """
@@ -12,7 +15,6 @@ was refused says nothing about the earlier one.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass
 from secrets import token_hex
 from typing import Final, Generic
@@ -29,131 +31,103 @@ from kvstore.client.errors import (
     RequestRefused,
     Unavailable,
 )
-from kvstore.pb.session_pb2 import SessionsOpenRequest
+from kvstore.pb.session_pb2 import SessionsOpenRequest, SessionsOpenResponse
 
 DISABLED_RECHECK_S: Final = 1.0
 UNSUPPORTED_RECHECK_S: Final = 60.0
 """How long to wait before asking again a cluster whose sessions are off, and a server that has none."""
 
-SILENCE_S: Final = 0.5
-"""A member that has answered no write for this long is probed."""
+FRESH_S: Final = 2.0
+"""How long a session counts as present after it was used or confirmed. No cluster turns over its whole table
+of sessions in this time."""
 
 _OPEN_REQUEST: Final = SessionsOpenRequest()
 
 
 @dataclass(slots=True)
 class Session:
+    cluster_id: int
+    birth_index: int
     name: str
-    """The cluster id, the birth index and a random number, as in the metadata."""
+    """These two and a random number, as in the metadata."""
     sequence: int = 0
+    fresh: Deadline | None = None
+    """Runs from the start of its last successful write."""
 
 
 class Sessions:
     """The idle sessions of a client."""
 
-    def __init__(self, probe_timeout_s: float, connect: Callable[[str], Connection] | None) -> None:
-        """`connect` makes a new connection to an endpoint. It is None if there is only one endpoint, so that
-        there is no point in leaving a silent member."""
-        self._probe_timeout_s = probe_timeout_s
-        self._connect = connect
-        self._birth = ""
-        """How the names of new sessions begin; "" if a member must be asked first."""
-        self._idle: list[Session] = []
+    def __init__(self) -> None:
+        self._opened = SessionsOpenResponse()
+        """What a member has told last. Its birth index is 0 if there are no sessions."""
         self._recheck = Deadline(0)
-        self._watchdogs: dict[str, Watchdog] = {}
+        """When a member must be asked again."""
+        self._opening: dict[Connection, asyncio.Future[ClientError | None]] = {}
+        """The requests in flight, and how each has failed."""
+        self._idle: list[Session] = []
 
     async def take(self, connection: Connection, deadline: Deadline) -> Session | None:
         """Return a session for a new write; None if the cluster has none. Raises ClientError."""
-        if not self._birth and not self._recheck.left_s:
-            await self._open(connection, deadline)
-        if not self._birth:
-            return None
-        session = self._idle.pop() if self._idle else Session(self._birth + token_hex(8))
+        if self._idle and (fresh := self._idle[-1].fresh) and fresh.left_s:
+            session = self._idle.pop()
+        else:
+            await self._refresh(connection, deadline)
+            if not self._opened.birth_index:
+                return None
+            session = self._confirmed_session()
         session.sequence += 1
         return session
 
+    def _confirmed_session(self) -> Session:
+        """Return an idle session that cannot have been evicted, or else a new one."""
+        cluster_id, birth_index = self._opened.header.cluster_id, self._opened.birth_index
+        while self._idle:
+            session = self._idle.pop()
+            if session.cluster_id == cluster_id and session.birth_index > self._opened.floor:
+                return session
+        return Session(cluster_id, birth_index, f"{cluster_id:016x}{birth_index:016x}{token_hex(8)}")
+
+    async def _refresh(self, connection: Connection, deadline: Deadline) -> None:
+        """Ask the member if that is due. A burst of writes shares one request."""
+        while not self._recheck.left_s and (opening := self._opening.get(connection)):
+            await asyncio.wait([opening], timeout=deadline.left_s)
+            if not opening.done():
+                text = f"no answer within {deadline.limit_s:g} s"
+                raise Unavailable(text, code="DEADLINE_EXCEEDED", endpoint=connection.endpoint, is_write=True)
+            if failure := opening.result():
+                raise type(failure)(
+                    failure.message, code=failure.code, endpoint=failure.endpoint, is_write=True
+                )
+        if self._recheck.left_s:
+            return
+        self._opening[connection], failure = asyncio.get_running_loop().create_future(), None
+        try:
+            await self._open(connection, deadline)
+        except ClientError as error:
+            error.is_write, failure = True, error
+            raise
+        finally:
+            self._opening.pop(connection).set_result(failure)
+
     async def _open(self, connection: Connection, deadline: Deadline) -> None:
-        if self._connect is not None and self._probe_timeout_s < deadline.left_s:
-            deadline = Deadline(self._probe_timeout_s)
         try:
             opened = await connection.call(wire.SESSIONS_OPEN, _OPEN_REQUEST, deadline, wire.REQUIRE_LEADER)
         except RequestRefused as error:
             if error.message == LOGIN_FAILED_TEXT:  # the write would only try the password again
-                error.is_write = True
                 raise
+            self._opened = SessionsOpenResponse()
             self._recheck = Deadline(UNSUPPORTED_RECHECK_S if error.code == "UNIMPLEMENTED" else 0)
-        except Unavailable as error:
-            error.is_write = True
-            raise
         else:
-            self._recheck = Deadline(0 if opened.birth_index else DISABLED_RECHECK_S)
-            if opened.birth_index and not self._birth:
-                self._birth = f"{opened.header.cluster_id:016x}{opened.birth_index:016x}"
+            self._opened = opened
+            self._recheck = Deadline(FRESH_S if opened.birth_index else DISABLED_RECHECK_S)
 
     def give_back(self, session: Session) -> None:
-        if self._birth and session.name.startswith(self._birth):
-            self._idle.append(session)
+        self._idle.append(session)
 
-    def discard(self, session: Session) -> None:
-        """Forget a session that a server does not accept, and all others of its birth."""
-        if session.name.startswith(self._birth):
-            self._birth, self._idle = "", []
-
-    def watchdog(self, endpoint: str) -> Watchdog:
-        if endpoint not in self._watchdogs:
-            self._watchdogs[endpoint] = Watchdog(endpoint, self._connect, self._probe_timeout_s)
-        return self._watchdogs[endpoint]
-
-    async def close(self) -> None:
-        for watchdog in self._watchdogs.values():
-            await watchdog.stop()
-
-
-class Watchdog:
-    """Interrupts the writes that wait at a member which is paused, or cut off from the client or the leader.
-
-    Silence alone does not show that: a write may wait for a thin link or for the ack policy, and retrying it
-    elsewhere would only add load. So a silent member is probed, on a connection without a queue.
-    """
-
-    def __init__(self, endpoint: str, connect: Callable[[str], Connection] | None, timeout_s: float) -> None:
-        self._endpoint = endpoint
-        self._connect = connect
-        self._timeout_s = timeout_s
-        self.waiting: set[asyncio.Timeout] = set()
-        self.answers = 0
-        self._task: asyncio.Task[None] | None = None
-
-    def watch(self, interrupt: asyncio.Timeout) -> None:
-        """Let `interrupt` expire if the member fails. The caller removes it from `waiting`."""
-        self.waiting.add(interrupt)
-        if self._connect is not None and (self._task is None or self._task.done()):
-            self._task = asyncio.create_task(self._run(self._connect))
-
-    async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
-
-    async def _run(self, connect: Callable[[str], Connection]) -> None:
-        while self.waiting:
-            answers = self.answers
-            await asyncio.sleep(SILENCE_S)
-            is_silent = self.waiting and self.answers == answers
-            if is_silent and not await self._serves(connect(self._endpoint)) and self.answers == answers:
-                while self.waiting:
-                    self.waiting.pop().reschedule(0)
-
-    async def _serves(self, connection: Connection) -> bool:
-        deadline = Deadline(self._timeout_s)
-        try:
-            await connection.connect(deadline)
-            await connection.call(wire.SESSIONS_OPEN, _OPEN_REQUEST, deadline, wire.REQUIRE_LEADER)
-        except ClientError as error:
-            return not isinstance(error, Unavailable)
-        finally:
-            await connection.close()
-        return True
+    def discard_all(self) -> None:
+        """Start over, because a server does not accept a session."""
+        self._idle, self._opened, self._recheck = [], SessionsOpenResponse(), Deadline(0)
 
 
 class SessionWrite(Generic[Response]):
@@ -203,7 +177,7 @@ class SessionWrite(Generic[Response]):
                 break  # another member, or a later attempt, may get as far as the stored response
             if refusal.message != SESSION_EXPIRED_TEXT and refusal.code != "UNIMPLEMENTED":
                 raise refusal
-            self._sessions.discard(session)
+            self._sessions.discard_all()
             self._session = None
         raise _retry_after(refusal)
 
@@ -214,20 +188,40 @@ class SessionWrite(Generic[Response]):
 
     async def _send(self, connection: Connection, session: Session) -> tuple[Response, dict[str, str]]:
         metadata = (*self._metadata, (wire.SESSION_KEY, f"{session.name}{session.sequence:016x}"))
-        method, watchdog = wire.IN_SESSION[self._method.path], self._sessions.watchdog(connection.endpoint)
-        try:
-            async with asyncio.timeout(None) as interrupt:
-                watchdog.watch(interrupt)
-                answer = await connection.call_with_trailers(method, self._request, self._deadline, metadata)
-        except TimeoutError:
-            text = "the member stopped answering, or lost its leader"
-            raise OutcomeUnknown(
-                text, code="UNAVAILABLE", endpoint=connection.endpoint, is_write=True
-            ) from None
-        finally:
-            watchdog.waiting.discard(interrupt)
-        watchdog.answers += 1
+        method, fresh = wire.IN_SESSION[self._method.path], Deadline(FRESH_S)
+        answer = await connection.call_with_trailers(method, self._request, self._deadline, metadata)
+        if self.unknown is None:  # a stored response does not count as a use
+            session.fresh = fresh
         return answer
+
+
+class IdempotentWrite(Generic[Response]):
+    """The attempts of a write that needs no session, because a second one changes nothing."""
+
+    def __init__(
+        self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
+    ) -> None:
+        self._method = method
+        self._request = request
+        self._deadline = deadline
+        self._metadata = metadata
+        self.unknown: OutcomeUnknown | None = None
+        """The error of the last attempt that may have been applied."""
+
+    async def attempt(self, connection: Connection) -> tuple[Response, dict[str, str]]:
+        """Send the write once. Raises Unavailable if it may be sent again, and otherwise ClientError."""
+        metadata = (*self._metadata, *(wire.RETRY if self.unknown and self._method.marks_retries else ()))
+        try:
+            return await connection.call_with_trailers(self._method, self._request, self._deadline, metadata)
+        except OutcomeUnknown as error:
+            if error.code == "RESOURCE_EXHAUSTED":  # etcd is full
+                raise
+            self.unknown = error
+            raise _retry_after(error) from None
+        except RequestRefused as refusal:
+            if self.unknown is None:
+                raise
+            raise self.unknown from refusal
 
 
 def _retry_after(error: ClientError) -> Unavailable:

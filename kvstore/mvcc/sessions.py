@@ -102,6 +102,11 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._records)
 
+    @property
+    def floor(self) -> int:
+        """The highest birth index of an evicted session."""
+        return int.from_bytes(self._floor)
+
     def are_new(self, tags: Sequence[bytes], index: int) -> bool:
         """Whether all these writes, in the log entry `index`, are to be executed."""
         records, floor, present = self._records, self._floor, META_NUMBER.pack(index)

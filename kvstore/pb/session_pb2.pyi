@@ -11,12 +11,14 @@ class SessionsOpenRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class SessionsOpenResponse(_message.Message):
-    __slots__ = ("header", "birth_index")
+    __slots__ = ("header", "birth_index", "floor")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     BIRTH_INDEX_FIELD_NUMBER: _ClassVar[int]
+    FLOOR_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     birth_index: int
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., birth_index: _Optional[int] = ...) -> None: ...
+    floor: int
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., birth_index: _Optional[int] = ..., floor: _Optional[int] = ...) -> None: ...
 
 class SessionsEnableRequest(_message.Message):
     __slots__ = ()

@@ -128,11 +128,26 @@ class Access:
             await self.catch_up()
         return await self.check(call, required, may_have_expired=may_have_expired)
 
-    async def catch_up(self) -> None:
-        """Wait briefly for the latest users and roles, if there is a leader to get them from."""
+    async def authorize_unary(
+        self, call: Call, required: Required, *, may_have_expired: bool = False
+    ) -> None:
+        """Like `authorize`. But if the caller requires a leader, only a member that has the latest users and
+        roles refuses it. Any other is unavailable, so that the caller tries the next."""
+        if required.is_write or call.metadata("hasleader") != "true":
+            return await self.authorize(call, required, may_have_expired=may_have_expired)
+        with suppress(ApiError):
+            return await self.check(call, required, may_have_expired=may_have_expired)
+        await self._before_write(call)
+        return await self.check(call, required, may_have_expired=may_have_expired)
+
+    async def catch_up(self) -> bool:
+        """Wait briefly for the latest users and roles, if there is a leader to get them from. Return
+        whether this member has them now."""
         if self._replica.leader:
             with suppress(RaftError):
                 await self._replica.read_barrier(timeout_s=CATCH_UP_S)
+                return True
+        return False
 
     async def check(self, call: Call, required: Required, *, may_have_expired: bool = False) -> None:
         """Like `authorize`, by this member's state alone."""

@@ -94,20 +94,20 @@ class AuthService:
         context = self._context
         if context.replica.is_learner and not context.store.auth.is_enabled:
             raise LEARNER_UNSUPPORTED.error()
+        is_current = await context.access.catch_up()
         try:
             return await self._log_in(request, call)
         except ApiError as error:
             if error.retryable:
                 reason = error.message
-            elif call.metadata("hasleader") == "true" and not context.replica.leader:
-                reason = NO_LEADER.message  # this member's users may be outdated
+            elif call.metadata("hasleader") == "true" and not is_current:  # its users may be outdated
+                reason = "this member is behind" if context.replica.leader else NO_LEADER.message
             else:
                 raise
         raise ApiError(Code.UNAVAILABLE, f"{reason}; retry the login", retryable=True)
 
     async def _log_in(self, request: pb.AuthenticateRequest, call: Call) -> pb.AuthenticateResponse:
         context, store = self._context, self._context.store
-        await context.access.catch_up()
         if not store.auth.is_enabled:
             raise AUTH_NOT_ENABLED.error()
         user = store.auth.users.get(request.name, User())

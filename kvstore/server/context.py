@@ -23,6 +23,7 @@ from kvstore.errors import (
     REQUEST_TOO_LARGE,
     TIMEOUT,
     ApiError,
+    Fault,
     Trailers,
     applied_fault,
     from_raft,
@@ -31,7 +32,7 @@ from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
 from kvstore.mvcc.sessions import in_sessions
 from kvstore.pb.ack_pb2 import Recovery
 from kvstore.pb.rpc_pb2 import PutResponse, ResponseHeader
-from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_wait_s, is_slow
+from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_barrier, ack_wait_s, is_slow
 from kvstore.server import alarms, command_kinds
 from kvstore.server.access import Access
 from kvstore.server.ack_metadata import (
@@ -45,7 +46,7 @@ from kvstore.server.ack_metadata import (
     revision_of,
     trailers_of,
 )
-from kvstore.server.calls import SLOW_TRAILERS, Call, DirectCall
+from kvstore.server.calls import RETRY_KEY, SLOW_TRAILERS, Call, DirectCall
 from kvstore.server.reserved import SPARED_TRAILER, Narrowed, ReservedKeys
 from kvstore.server.room import Room
 from kvstore.server.write_batches import WriteBatches
@@ -242,6 +243,26 @@ class ApiContext:
         if trailers := trailers + self.hints():
             call.set_trailers(trailers)
         return result
+
+    async def propose_idempotent(
+        self, kind: CommandKind, call: Call, request: Message, already_done: Fault
+    ) -> int:
+        """Propose a write that the store refuses with `already_done` the second time, and return the
+        revision. For a client's retry, that refusal is a success, once the ack policy is met."""
+        try:
+            revision: int = await self.propose(kind, call, request, data=request.SerializeToString())
+            return revision
+        except ApiError as error:
+            if error.message != already_done.message or call.metadata(RETRY_KEY) is None:
+                raise
+        revision = self.store.revision
+        try:
+            await ack_barrier(self.replica, self.write_timeout_s(call))
+        except PolicyUnmet as error:
+            raise policy_unmet(error, revision) from error
+        except RaftError as error:
+            raise self.api_error(error) from error
+        return revision
 
     async def _propose_narrowed(self, narrowed: Narrowed, call: Call, tag: bytes) -> tuple[Any, Trailers]:
         """Propose a request without the reserved keys that it would delete."""

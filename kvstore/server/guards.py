@@ -66,7 +66,7 @@ class Guards:
                 await self._authenticate(method, call)
                 if isinstance(request, TxnRequest):  # its rule takes time for each operation
                     check_txn(request, self._max_txn_ops)
-                await access.authorize(call, rule(request), may_have_expired=True)
+                await access.authorize_unary(call, rule(request), may_have_expired=True)
             reply = await method.handler(request, call)
             if self._store.auth is not auth and not (required := rule(request)).is_write:
                 await access.check(call, required, may_have_expired=True)
@@ -132,8 +132,9 @@ class Guards:
 
     async def _authenticate(self, method: AnyMethod, call: Call, *, may_have_expired: bool = False) -> None:
         """Return if the caller is a user. Raises ApiError."""
+        authorize = self._access.authorize_unary if isinstance(method, Method) else self._access.authorize
         try:
-            await self._access.authorize(call, USER_READ, may_have_expired=may_have_expired)
+            await authorize(call, USER_READ, may_have_expired=may_have_expired)
         except ApiError:
             if not token_of(call):
                 self._log_hint(method.path)

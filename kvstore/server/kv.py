@@ -171,12 +171,11 @@ class KvService:
         context = self._context
         context.admit(call)
         try:
-            revision = await context.propose(CommandKind.COMPACT, call, request)
+            revision = await context.propose_idempotent(CommandKind.COMPACT, call, request, COMPACTED)
         except ApiError as error:
             if request.physical and error.message == COMPACTED.message:
                 await self._wait_removed(request, call)  # a client that retries the call waits for this
             raise
-        assert isinstance(revision, int)
         if request.physical:
             await self._wait_removed(request, call)
         return context.with_header(CompactionResponse(), revision)

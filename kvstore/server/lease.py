@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Final
 
 from kvstore.commands import CommandKind
-from kvstore.errors import LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE
+from kvstore.errors import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE
 from kvstore.lock_leases import LOCK_LEASES
 from kvstore.mvcc.leases import TTL_S_MAX
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
@@ -61,7 +61,7 @@ class LeaseService:
         lease_id = request.ID or random.randrange(1, LOCK_LEASES.start)
         ttl_s = max(request.TTL, self._ttl_s_min)
         command = LeaseCommand(grant=LeaseGrant(id=lease_id, ttl_s=ttl_s))
-        revision = await context.propose(CommandKind.LEASE, call, command, data=command.SerializeToString())
+        revision = await context.propose_idempotent(CommandKind.LEASE, call, command, LEASE_EXISTS)
         return context.with_header(LeaseGrantResponse(ID=lease_id, TTL=ttl_s), revision)
 
     async def revoke(self, request: LeaseRevokeRequest, call: Call) -> LeaseRevokeResponse:
@@ -70,7 +70,7 @@ class LeaseService:
         if not await self._are_there_leases(call):
             raise LEASE_NOT_FOUND.error()
         command = LeaseCommand(revoke=request.ID)
-        revision = await context.propose(CommandKind.LEASE, call, command, data=command.SerializeToString())
+        revision = await context.propose_idempotent(CommandKind.LEASE, call, command, LEASE_NOT_FOUND)
         return context.with_header(LeaseRevokeResponse(), revision)
 
     async def keep_alive(

@@ -18,7 +18,7 @@ from kvstore.pb.session_pb2 import (
     SessionsOpenRequest,
     SessionsOpenResponse,
 )
-from kvstore.server.calls import SESSION_KEY, Call, DirectCall, Method
+from kvstore.server.calls import PROBE_KEY, SESSION_KEY, Call, DirectCall, Method
 from kvstore.server.command_kinds import can_allow
 from kvstore.server.context import ApiContext
 
@@ -42,11 +42,15 @@ class SessionService:
     async def open(self, request: SessionsOpenRequest, call: Call) -> SessionsOpenResponse:
         context, replica = self._context, self._context.replica
         context.admit(call)
+        # A member that is behind may not know yet that sessions are enabled.
+        if call.metadata(PROBE_KEY) or CommandKind.SESSION not in replica.command_kinds:
+            await context.read_barrier(call)
         if CommandKind.SESSION not in replica.command_kinds and can_allow(context, CommandKind.SESSION):
             await context.allow(CommandKind.SESSION, call)  # a new cluster is about to do so anyway
         is_enabled = CommandKind.SESSION in replica.command_kinds
         birth_index = replica.status().commit_index if is_enabled else 0
-        return context.with_header(SessionsOpenResponse(birth_index=birth_index), context.store.revision)
+        response = SessionsOpenResponse(birth_index=birth_index, floor=context.store.sessions.floor)
+        return context.with_header(response, context.store.revision)
 
     async def enable(self, request: SessionsEnableRequest, call: Call) -> SessionsEnableResponse:
         context = self._context

@@ -282,6 +282,21 @@ def _print_saved(output: Output, path: str, summary: SnapshotSummary) -> None:
 
 
 async def _receive(client: Client, file: BinaryIO, *, old_format: bool) -> None:
+    """Write a backup to `file`. If its member fails midway, start over at the next endpoint."""
+    from kvstore.client import Unavailable
+
+    for _ in client.endpoints[1:]:
+        try:
+            return await _receive_once(client, file, old_format=old_format)
+        except Unavailable:
+            if not file.tell():  # the client has tried all endpoints
+                raise
+            file.seek(0)
+            file.truncate()
+    return await _receive_once(client, file, old_format=old_format)
+
+
+async def _receive_once(client: Client, file: BinaryIO, *, old_format: bool) -> None:
     """Write the stream to `file`, and show progress on a terminal."""
     began = time.monotonic()
     size = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import subprocess
@@ -9,10 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.client import Client
 from tests.cli.backups import snapshot_file
 from tests.cli.helpers import assert_one_line, quorumlog
 from tests.support.etcd import ETCDCTL
 from tests.support.kvstore.replicas import LocalServer
+from tests.support.relay import Relay
 
 
 def test_etcd_refuses_and_the_reason_is_told(etcd: str, tmp_path: Path) -> None:
@@ -36,6 +39,29 @@ def test_what_etcdctl_saves_is_verified_and_restored(tmp_path: Path) -> None:
     file.write_bytes(file.read_bytes()[:-32] + bytes(32))
     outcome = quorumlog("snapshot", "restore", str(file), "--data-dir", str(tmp_path / "other"))
     assert_one_line(outcome, 2, "not a usable snapshot", "footer")
+
+
+@pytest.mark.slow
+async def test_a_backup_starts_over_if_its_member_fails_midway(tmp_path: Path) -> None:
+    class Breaking(Relay):
+        passed_bytes = 0
+
+        async def hold(self, splice, data, *, is_outward):
+            self.passed_bytes += len(data)
+            if self.passed_bytes > 4_000_000:
+                splice.tear()
+
+    server = LocalServer(str(tmp_path / "state"))
+    try:
+        async with Breaking(server.port) as link, Client(f"127.0.0.1:{server.port}", timeout_s=60) as client:
+            for number in range(12):
+                await client.put(str(number), os.urandom(500_000))
+            words = "snapshot", "save", str(tmp_path / "backup"), "--timeout=60s"
+            endpoints = f"127.0.0.1:{link.port},127.0.0.1:{server.port}"
+            outcome = await asyncio.to_thread(quorumlog, *words, endpoints=endpoints)
+        assert outcome.status == 0 and link.passed_bytes > 4_000_000
+    finally:
+        server.stop()
 
 
 def test_a_volume_can_be_restored_into(tmp_path: Path) -> None:

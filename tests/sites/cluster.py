@@ -22,6 +22,7 @@ from kvstore import (
     LeaseExpiry,
     allow_put_batches,
     build_methods,
+    lock_leases,
     publish_member,
     slices,
 )
@@ -260,6 +261,7 @@ def run_sites(root, policy, work, *, has_users=False, seed=0):
         stack.callback(random.setstate, random.getstate())
         random.seed(seed)
         stack.enter_context(connecting_to(sites.server_at))
+        stack.enter_context(mock.patch.object(lock_leases, "secrets", random))
         for module, clock in (slices, "perf_counter"), (sweeper, "perf_counter"), (lease, "slept_s"):
             stack.enter_context(mock.patch.object(module, clock, lambda: 0.0))
         run_virtually(run())

@@ -10,7 +10,8 @@ from itertools import pairwise
 import pytest
 
 import ngrpc
-from kvstore.client import AckSettings, AckWish, ClientError, HistoryCompacted, LeaseLost, PolicyUnmet
+from kvstore import CommandKind
+from kvstore.client import AckSettings, AckWish, Client, ClientError, HistoryCompacted, LeaseLost, PolicyUnmet
 from kvstore.client.connection import Method
 from kvstore.pb import lock_pb2, rpc_pb2
 from quorumlog_cli.doctor.acks import diagnose_acks
@@ -21,6 +22,8 @@ from tests.sites.cluster import peer_urls, run_sites
 from tests.sites.features import LOCK, ROLE_ADD
 from tests.sites.policies import DEGRADE, FAIL, POLICIES
 from tests.support import ROOT
+from tests.support.kvstore.auth import PASSWORD, user
+from tests.support.kvstore.replicas import LocalCall
 
 ALARM = Method("/etcdserverpb.Maintenance/Alarm", rpc_pb2.AlarmResponse, True)
 
@@ -284,3 +287,41 @@ async def test_a_member_without_a_majority_refuses_a_prefix_read_before_the_dead
         sites.is_cut = True
         with pytest.raises(ClientError, match="request timed out"):
             await reader.get_prefix("a", timeout_s=0.6)
+
+
+@under(FAIL)
+async def test_a_retried_revocation_waits_for_the_policy_like_the_first(sites, client):
+    lease_id = await client.lease_grant(600)
+    sites.is_cut = True
+    revoking = asyncio.create_task(client.lease_revoke(lease_id))
+    await asyncio.sleep(0.2)
+    sites.running["n1"].server.kill()
+    with pytest.raises(PolicyUnmet):
+        await revoking
+
+
+def test_a_member_with_outdated_users_does_not_refuse_a_new_one(tmp_path):
+    async def work(sites):
+        sites.is_cut = True
+        for command in user("new"):
+            await sites.leader.context.propose(
+                CommandKind.AUTH, LocalCall(command.SerializeToString()), command
+            )
+        async with Client("n3:2379,n1:2379", timeout_s=30, user="new", password=PASSWORD) as client:
+            await client.member_list()
+            await asyncio.sleep(5)
+            client._calls._prefer(client._calls._connections["n3:2379"])
+            await client.member_list()
+
+    run_sites(tmp_path, AckPolicy(), work, has_users=True)
+
+
+@under(AckPolicy())
+async def test_serializable_pages_go_on_at_a_member_that_is_behind(sites, client):
+    sites.one_way_s = 0.3
+    await asyncio.gather(client.put("a"), client.put("b"))
+    async with sites.client(["n1", "n3"]) as reader:
+        pages = reader.range_pages("a", "c", page_keys=1, serializable=True)
+        await anext(pages)
+        await sites.kill("n1")
+        assert [kv.key async for page in pages for kv in page] == [b"b"]

@@ -391,3 +391,25 @@ def test_closing_a_client_frees_no_lock_at_once(endpoint: str, key: str, is_lost
             leader = other.leader(key)
             assert leader and leader.key == lock.key
         other.lease_revoke(leader.lease)
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_a_grant_may_take_longer_than_the_time_to_live(has_expired: bool) -> None:
+    class Calls:
+        has_password, writes = False, 0
+
+        async def write(self, *arguments: object) -> object:
+            self.writes += 1
+            await asyncio.sleep(4 if self.writes == 1 else 0)
+            return rpc_pb2.LeaseGrantResponse(ID=self.writes, TTL=3), {}
+
+        async def read(self, method: object, request, *arguments: object, **options: object) -> object:
+            return rpc_pb2.LeaseKeepAliveResponse(TTL=0 if has_expired and request.ID == 1 else 3)
+
+    @virtually
+    async def hold() -> None:
+        async with Lease(Calls(), 3) as lease:
+            await asyncio.sleep(10)
+            assert lease.is_held and lease.id == 1 + has_expired
+
+    hold()

@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from kvstore.client import Client, Compare, OutcomeUnknown, Put, RequestRefused, Txn, sessions
+from kvstore.client import Client, Compare, OutcomeUnknown, Put, RequestRefused, Txn, sessions, watchdog
+from kvstore.client.connection import Connection
 from kvstore.commands import CommandKind
 from kvstore.errors import NO_SPACE
 from kvstore.mvcc import sessions as stored
@@ -119,7 +120,7 @@ async def test_a_session_that_expires_matters_only_between_two_attempts(server, 
 
 
 async def test_a_write_leaves_a_member_that_falls_silent(server, monkeypatch) -> None:
-    monkeypatch.setattr(sessions, "SILENCE_S", 0.01)
+    monkeypatch.setattr(watchdog, "SILENCE_S", 0.01)
     async with Lossy(server) as link:
         endpoints = [link.endpoint, f"127.0.0.1:{server.port}"]
         async with Client(endpoints, timeout_s=60, connect_timeout_s=0.5) as client:
@@ -130,11 +131,11 @@ async def test_a_write_leaves_a_member_that_falls_silent(server, monkeypatch) ->
 
 
 async def test_a_write_waits_at_a_member_that_is_only_busy(server, monkeypatch) -> None:
-    monkeypatch.setattr(sessions, "SILENCE_S", 0.01)
-    propose, serves, probes = server.replica.propose, sessions.Watchdog._serves, []
+    monkeypatch.setattr(watchdog, "SILENCE_S", 0.01)
+    propose, serves, probes = server.replica.propose, Connection.serves, []
 
-    async def count(watchdog, connection):
-        probes.append(await serves(watchdog, connection))
+    async def count(connection, timeout_s):
+        probes.append(await serves(connection, timeout_s))
         return probes[-1]
 
     async def slowly(command, *, timeout_s):
@@ -142,7 +143,7 @@ async def test_a_write_waits_at_a_member_that_is_only_busy(server, monkeypatch) 
             await asyncio.sleep(0.01)
         return await propose(command, timeout_s=timeout_s)
 
-    monkeypatch.setattr(sessions.Watchdog, "_serves", count)
+    monkeypatch.setattr(Connection, "serves", count)
     server.replica.propose = slowly
     async with (
         Lossy(server) as link,
@@ -166,3 +167,43 @@ async def test_the_client_leaves_a_slow_member(server, call) -> None:
         server.replica.is_slow, first.is_frozen = False, True
         await getattr(client, call)("a")
         assert second.splices
+
+
+async def test_an_old_client_retries_safely_after_its_sessions_were_evicted(server, monkeypatch) -> None:
+    monkeypatch.setattr(stored, "SESSIONS_MAX", 8)
+    monkeypatch.setattr(sessions, "FRESH_S", 0)
+    async with Lossy(server) as link, Client(link.endpoint, timeout_s=60) as client:
+        for _ in range(2):
+            await client.put("a")
+        assert len(server.store.sessions) == 1, "an idle session is reused"
+        for _ in range(10):
+            async with Client(link.endpoint, timeout_s=60) as other:
+                await other.put("b")
+        link.lose()
+        await asyncio.gather(*(client.put("counter") for _ in range(4)))
+        assert (await client.get("counter")).version == 4
+
+
+async def test_leases_and_compactions_are_retried_without_a_session(server) -> None:
+    server.replica.command_kinds = (CommandKind.LEASE,)
+    async with Lossy(server) as link, Client(link.endpoint, timeout_s=60) as client:
+        link.lose()
+        granted = await client.lease_grant(60)
+        assert await client.lease_list() == (granted,)
+        await client.put("a", lease=granted)
+        link.lose()
+        await client.lease_revoke(granted)
+        link.lose()
+        assert (await client.compact(3)).revision == 3
+        for repeated in client.lease_revoke(granted), client.compact(3):
+            with pytest.raises(RequestRefused):
+                await repeated
+
+
+async def test_a_retry_does_not_claim_the_lease_of_somebody_else(server) -> None:
+    server.replica.command_kinds = (CommandKind.LEASE,)
+    async with Lossy(server) as link, Client(link.endpoint, timeout_s=60) as client:
+        await client.lease_grant(60, lease_id=7)
+        link.lose()
+        with pytest.raises(OutcomeUnknown):
+            await client.lease_grant(5, lease_id=7)

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 from unittest import mock
 
-from kvstore import slices
+from kvstore import lock_leases, slices
 from kvstore.client import AckSettings, Client, ClientError, Put, Txn, prefix_range, sessions
 from kvstore.storage import sweeper
 from raft.core.types import Entry
@@ -282,6 +282,7 @@ def _virtual(world: StoreSimulation) -> Iterator[None]:
             for module in (slices, sweeper):
                 stack.enter_context(mock.patch.object(module, "perf_counter", lambda: 0.0))
             stack.enter_context(connecting_to(server_at))
+            stack.enter_context(mock.patch.object(lock_leases, "secrets", random))
             stack.enter_context(
                 mock.patch.object(sessions, "token_hex", lambda size: random.randbytes(size).hex())
             )

@@ -1,0 +1,113 @@
+"""Calls leave a connection that does not serve, and only such a one."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import aclosing
+
+import pytest
+
+from kvstore.client import Client, connection, watchdog
+from ngrpc import names
+from tests.support.endpoints import ScriptedServer, empty, failing, never
+from tests.support.relay import Relay
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch):
+    for name in "SILENCE_S", "IDLE_S", "PROBE_INTERVAL_S":
+        monkeypatch.setattr(watchdog, name, 0.01)
+    monkeypatch.setattr(connection, "_KEEPALIVE_INTERVAL_MS", 600_000)
+
+
+class Gateway(Relay):
+    """After `stall`, holds back the data of its present connections. New ones work."""
+
+    def __init__(self, endpoint):
+        super().__init__(int(endpoint.rpartition(":")[2]))
+        self.stalled, self.resumed = set(), asyncio.Event()
+
+    def stall(self):
+        self.stalled = set(self.splices)
+
+    async def hold(self, splice, data, *, is_outward):
+        if splice in self.stalled:
+            await self.resumed.wait()
+
+    def client(self, **options):
+        return Client(f"127.0.0.1:{self.port}", timeout_s=60, **options)
+
+
+@pytest.mark.slow
+async def test_calls_and_watches_leave_a_dead_connection_to_the_only_endpoint(endpoint, key):
+    async with Gateway(endpoint) as gateway, gateway.client() as client, Client(endpoint) as other:
+        revision = (await client.put(key, "1")).header.revision
+        gateway.stall()
+        assert all(await asyncio.gather(client.get(key), client.lease_grant(60)))
+        async with asyncio.timeout(60), aclosing(client.watch(key, start_revision=revision)) as events:
+            await anext(events)
+            gateway.stall()
+            await other.put(key, "2")
+            assert (await anext(events)).kv.value == b"2"
+
+
+@pytest.mark.slow
+async def test_a_write_without_a_session_stays_on_its_connection(ours, key):
+    async with Gateway(ours) as gateway, gateway.client(exactly_once=False) as client:
+        await client.get(key)
+        gateway.stall()
+        writing = asyncio.create_task(client.put(key))
+        assert await client.get(key) is None
+        gateway.resumed.set()
+        await writing
+
+
+@pytest.mark.slow
+async def test_an_upload_on_a_thin_link_is_not_interrupted(ours, key, monkeypatch):
+    is_behind_upload, verdicts = watchdog.Watchdog._is_behind_upload, []
+
+    async def record(*arguments):
+        verdicts.append(await is_behind_upload(*arguments))
+        gateway.resumed.set()
+        return verdicts[-1]
+
+    async with Gateway(ours) as gateway, gateway.client(connect_timeout_s=5, exactly_once=False) as client:
+        await client.get(key)
+        monkeypatch.setattr(watchdog.Watchdog, "_is_behind_upload", record)
+        gateway.stall()
+        await client.put(key, bytes(100_000))
+    assert verdicts[0]
+
+
+async def test_a_read_asks_the_others_again_while_one_member_is_silent():
+    scripts = [empty, failing("UNAVAILABLE", "etcdserver: no leader")]
+    async with (
+        ScriptedServer(lambda *call: scripts.pop()(*call)) as electing,
+        ScriptedServer(never) as hung,
+        Client([electing.endpoint, hung.endpoint], timeout_s=60) as client,
+    ):
+        await client.get("key")
+        assert electing.calls == ["Range", "Range"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["put", "get", "status"])
+async def test_a_lookup_may_take_longer_than_the_connect_timeout(ours, call, monkeypatch):
+    connect, has_timed_out = connection.Connection.connect, asyncio.Event()
+
+    async def look_up(host, port):
+        await has_timed_out.wait()
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port))]
+
+    async def connect_once_in_a_hurry(self, deadline):
+        try:
+            await connect(self, deadline if has_timed_out.is_set() else connection.Deadline(0.5))
+        finally:
+            has_timed_out.set()
+
+    monkeypatch.setattr(names, "look_up", look_up)
+    monkeypatch.setattr(connection.Connection, "connect", connect_once_in_a_hurry)
+    endpoint = ours.replace("127.0.0.1", "slow.test")
+    async with Client(endpoint, timeout_s=60, connect_timeout_s=60) as client:
+        await getattr(client, call)(endpoint)

@@ -1,0 +1,1 @@
+"""Every kind of client call, against every fault of a single node."""
