@@ -38,8 +38,6 @@ MESSAGE_BYTES_MAX = 2**31 - 1
 """As in etcd's Go client, by default the server alone decides how much a read may return, and which requests
 are too large. A limit here would only hide its message."""
 
-_UPLOAD_BYTES_MIN = 8192
-"""Requests of this total size may delay a probe on a thin link."""
 
 Response = TypeVar("Response", bound=Message)
 
@@ -506,10 +504,9 @@ class Connection:
         return getattr(self._channel, "received_bytes", 0)
 
     @property
-    def may_be_congested(self) -> bool:
-        """Whether data may be under way that `received_bytes` does not show."""
-        sent_bytes = sum(call.request.ByteSize() for call in self.calls if not call.has_begun)
-        return sent_bytes >= _UPLOAD_BYTES_MIN or ngrpc.WHY_GRPCIO is not None
+    def request_bytes(self) -> int:
+        """The size of the requests that have had no response."""
+        return sum(call.request.ByteSize() for call in self.calls if not call.has_begun)
 
     async def serves(self, timeout_s: float) -> bool:
         """Probe the member. A refusal passes, since etcd does not know the request. So does overload."""

@@ -18,6 +18,7 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Final
 
+import ngrpc
 from kvstore.client.connection import Connection
 from ngrpc.racing import first_success
 
@@ -31,6 +32,10 @@ REDIALS: Final = 4
 """How many new connections a check tries if there is no other endpoint. Otherwise it tries one."""
 DOWNLOAD_BYTES_MIN: Final = 2048
 """More than the responses to the probes of one check. A connection that receives so much is only busy."""
+UPLOAD_BYTES_MIN: Final = 4096
+"""Requests of this total size may delay a probe on a thin link."""
+UPLOAD_BYTES_PER_S_MIN: Final = 32 * 1024
+"""A slower upload is taken for a dead connection, once."""
 
 
 class Watchdog:
@@ -50,7 +55,8 @@ class Watchdog:
         self._ranked = ranked
         self._prefer = prefer
         self._task: asyncio.Task[None] | None = None
-        self._answers_at_replacement = -1
+        self._silent_since_s = 0.0
+        self._answers_at_failover = -1
         connection.on_call = self._start
 
     def _start(self) -> None:
@@ -64,10 +70,14 @@ class Watchdog:
 
     async def _run(self) -> None:
         connection, silent_s = self._connection, 0.0
+        now_s = asyncio.get_running_loop().time
+        self._silent_since_s = now_s()
         while connection.calls or connection.is_suspect:
             answers = connection.answers
             await asyncio.sleep(SILENCE_S)
             silent_s = silent_s + SILENCE_S if connection.answers == answers else 0.0
+            if not (silent_s and connection.is_awaited):
+                self._silent_since_s = now_s()
             if silent_s and (connection.is_awaited or (connection.calls and silent_s >= IDLE_S)):
                 silent_s = 0.0
                 async with AsyncExitStack() as dialled:
@@ -91,8 +101,8 @@ class Watchdog:
             return
         if is_working() or await self._is_behind_upload(dialled) or is_working():
             return
+        self._answers_at_failover = answers
         if found.endpoint == connection.endpoint:
-            self._answers_at_replacement = answers
             connection.take_channel_of(found)
         else:
             self._prefer(found)
@@ -118,13 +128,16 @@ class Watchdog:
     async def _is_behind_upload(self, dialled: AsyncExitStack) -> bool:
         """Whether the probes may only be queued behind large requests. A new connection has no queue."""
         connection = self._connection
-        if not connection.may_be_congested:
-            return False
+        if connection.request_bytes < UPLOAD_BYTES_MIN and ngrpc.WHY_GRPCIO is None:
+            return False  # with grpcio, they may also be behind a download
         fresh = self._redial(dialled)
         if not await fresh.serves(self._timeout_s):
             return False
-        # The answer of another member proves nothing. Then the upload starts over, but only once.
-        return fresh.member_id == connection.member_id or connection.answers == self._answers_at_replacement
+        if connection.answers == self._answers_at_failover:
+            return True  # an upload that always started over would never end
+        silent_s = asyncio.get_running_loop().time() - self._silent_since_s
+        is_overdue = silent_s > connection.request_bytes / UPLOAD_BYTES_PER_S_MIN
+        return fresh.member_id == connection.member_id and not is_overdue
 
     def _redial(self, dialled: AsyncExitStack) -> Connection:
         fresh = self._connection.redial()

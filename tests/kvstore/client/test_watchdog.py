@@ -76,7 +76,7 @@ async def test_an_upload_on_a_thin_link_is_not_interrupted(ours, key, monkeypatc
         await client.get(key)
         monkeypatch.setattr(watchdog.Watchdog, "_is_behind_upload", record)
         gateway.stall()
-        await client.put(key, bytes(100_000))
+        await client.put(key, bytes(1_000_000))
     assert verdicts[0]
 
 
