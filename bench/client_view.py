@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measure what a client notices when the leader is killed or its disk turns slow, and what sessions cost.
+"""Measure what a client notices when a node fails or its disk turns slow, and what sessions cost.
 
     python bench/client_view.py --rounds 3
 
@@ -10,6 +10,8 @@ kill       SIGKILL, while 16 writers put one key after another.
 slow disk  From then on, each sync of the leader takes 300 ms longer. This needs strace, which also slows down
            the leader's other system calls a little.
 sessions   No fault: the rate of puts with sessions and without, in turns, on one cluster of quorumlog.
+services   Sagas and workflows with default settings, while the node whose URL comes first is killed, hung
+           (SIGSTOP) or cut off from its peers. It is the leader or a follower. Only for quorumlog.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from typing import NamedTuple
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from bench import service_view
 from bench.reports import columns
 from kvstore.client import Client, ClientError
 from quorumlog_cli.bench.conditions import Conditions, sentence
@@ -64,7 +67,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", choices=(*FAULTS, "sessions"), help="measure only this")
+    parser.add_argument("--only", choices=(*FAULTS, "sessions", "services"), help="measure only this")
     parser.add_argument(
         "--directory",
         type=lambda text: Path(text).resolve(),
@@ -81,6 +84,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(asyncio.run(_faults(faults, arguments.rounds, arguments.directory)), end="\n\n")
     if arguments.only in (None, "sessions"):
         print(asyncio.run(_cost(arguments.rounds, arguments.directory)), end="\n\n")
+    if arguments.only in (None, "services"):
+        print(asyncio.run(service_view.measure(arguments.rounds, arguments.directory)), end="\n\n")
     print(sentence(conditions.report()))
     return 0
 
