@@ -165,7 +165,7 @@ class Channel:
     def __del__(self) -> None:
         """Close the connections of a channel that is garbage-collected. It has no calls, because they refer
         to it."""
-        for link in self._links:
+        for link in list(self._links):
             if not link.loop.is_closed():
                 # The garbage collector may run in another thread.
                 link.loop.call_soon_threadsafe(link.end, "the channel was garbage-collected")
