@@ -13,12 +13,12 @@ import pytest
 
 from kvstore.client import connection
 from quorumlog_cli.testing import LocalCluster
-from tests.process.minority import store_calls
+from tests.process.minority import service_calls, store_calls
 from tests.process.minority.case import Case
 
 pytestmark = pytest.mark.slow
 
-TABLES = [store_calls]
+TABLES = [store_calls, service_calls]
 PROCESSES_MAX = 6
 SNAPSHOT_BYTES_PER_S = 65536
 
