@@ -24,6 +24,7 @@ import aiohappyeyeballs
 import httptools
 
 from coordinator.participants.target import Address, Origin
+from ngrpc.tcp_keepalive import enable_keepalive
 
 CONNECTIONS_MAX: Final = 512
 """The most connections to all participants together, including idle ones: half of the usual limit on open
@@ -308,6 +309,8 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        if not transport.is_closing() and (connected := transport.get_extra_info("socket")):
+            enable_keepalive(connected)  # a call may take longer than a NAT remembers a quiet connection
 
     def data_received(self, data: bytes) -> None:
         answered = self._answered

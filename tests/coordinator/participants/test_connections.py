@@ -88,6 +88,12 @@ async def test_an_interim_answer_is_not_the_answer(pool, serve, status):
     assert (reply.status, reply.headers, reply.body) == (200, {b"content-length": b"2"}, b"ok")
 
 
+async def test_connections_have_tcp_keepalive(pool, serve):
+    await pool.exchange(await serve(answering(OK, OK)), LOOPBACK, REQUEST)
+    [connection] = pool._open
+    assert connection._transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+
+
 async def test_data_after_an_answer_is_not_the_next_answer(pool, serve):
     begun = b"HTTP/1.1 409 Conflict\r\nContent-Encoding: gzip\r\nContent-Length: 7\r\n\r\n"
     handle = answering(OK + begun, OK)
