@@ -400,8 +400,9 @@ class Connection:
                     await call.write(message)
 
         try:
-            with suppress(ngrpc.AioRpcError, asyncio.InvalidStateError):
-                await call.write(request)
+            # With a timeout, because grpcio's write can outlast a channel that closes at this moment.
+            with suppress(ngrpc.AioRpcError, asyncio.InvalidStateError, TimeoutError, InterruptedError):
+                await watched.wait(call.write(request), first_s)
             if more is not None:
                 sending = asyncio.create_task(send(more))
             while (response := await self._next(method, call, watched, limit_s)) is not ngrpc.EOF:

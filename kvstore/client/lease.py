@@ -109,7 +109,7 @@ class Lease:
     async def __aenter__(self) -> Lease:
         self._now_s = asyncio.get_running_loop().time
         sent_s = await self._grant()
-        if self._now_s() - sent_s > self.ttl_s / RENEWALS_PER_TTL:  # a failover has used up much of the TTL
+        if self._now_s() - sent_s > self.ttl_s / 2:  # a failover has used up most of the TTL
             sent_s, self._slept_s = self._now_s(), slept_s()
             renewal = await self._calls.read(wire.LEASE_KEEP_ALIVE, rpc_pb2.LeaseKeepAliveRequest(ID=self.id))
             if not renewal.TTL:
