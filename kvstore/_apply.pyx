@@ -11,7 +11,7 @@ from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeASCII
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy, memset
 
-VERSION = 11  # raise it when a function here takes or does something else (kvstore.extensions)
+VERSION = 12  # raise it when a function here takes or does something else (kvstore.extensions)
 
 cdef enum:
     REVISION_BYTES = 16
@@ -24,6 +24,9 @@ cdef enum:
     PUT_COMMAND = 1  # kvstore.commands.CommandKind
     DELETE_COMMAND = 2
     TXN_COMMAND = 3
+    PUTS_COMMAND = 6
+    TXNS_COMMAND = 8
+    WRITES_COMMAND = 13
     NOTHING_THERE = 2  # kvstore.mvcc.txn
     READ_BYTES_MAX = 262144  # keys and values in one response
 
@@ -463,6 +466,39 @@ def txns(overlay, bytes command not None, type outcome):
 cdef inline bint _next_request(Text* rest, Field* field) noexcept:
     """Take a request from the beginning of a batch."""
     return rest.size > 0 and _field(rest, field) and field.kind == BYTES and field.number == 1
+
+
+def keys_of(bytes command not None):
+    """Return the keys of the puts, deletes and txns in a command, as far as they are understood here. Of a txn,
+    only the branch for success counts."""
+    cdef list keys = []
+    cdef Field field
+    if not command:
+        return keys
+    cdef uint8_t kind = command[0]
+    cdef Text rest = _text(command, 1)
+    if kind == WRITES_COMMAND:
+        while _next_request(&rest, &field) and field.text.size:
+            _add_keys(keys, field.text.data[0], Text(field.text.data + 1, field.text.size - 1))
+    elif kind == PUTS_COMMAND or kind == TXNS_COMMAND:
+        while _next_request(&rest, &field):
+            _add_keys(keys, PUT_COMMAND if kind == PUTS_COMMAND else TXN_COMMAND, field.text)
+    else:
+        _add_keys(keys, kind, rest)
+    return keys
+
+
+cdef int _add_keys(list keys, uint8_t kind, Text request) except -1:
+    cdef Txn txn
+    cdef Op* ops = txn.success.ops
+    cdef int i, count = 0
+    if kind == TXN_COMMAND and _read_txn(request, &txn):
+        count = txn.success.count
+    elif PUT_COMMAND <= kind <= DELETE_COMMAND and _read_request(PUT if kind == PUT_COMMAND else DELETE, request, ops):
+        count = 1
+    for i in range(count):
+        keys.append(PyBytes_FromStringAndSize(<const char*>ops[i].key.data, ops[i].key.size))
+    return 0
 
 
 def check_write(uint8_t kind, bytes request not None, int ops_max, bytes reserved not None):

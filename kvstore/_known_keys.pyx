@@ -5,9 +5,10 @@ The index is a sorted array of blocks, and each block a sorted array of up to `E
 
     entry    the size of the head (one byte), the head, the record
 
-The head is the beginning of the record's value. No block is empty. The array of blocks has a copy of the
-beginning of each block's first record, so that a search seldom reads more than one block: at a million keys, nearly
-every block that it reads is a cache miss.
+The head is the beginning of the record's value, or its whole stub, which is longer (kvstore.mvcc.stubs).
+
+No block is empty. The array of blocks has a copy of the beginning of each block's first record, so that a search
+seldom reads more than one block: at a million keys, nearly every block that it reads is a cache miss.
 """
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.dict cimport PyDict_GetItem
@@ -16,10 +17,12 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, realloc
 from libc.string cimport memcmp, memcpy, memmove
 
-VERSION = 1  # raise it when a method here takes or does something else (kvstore.extensions)
+VERSION = 2  # raise it when a method here takes or does something else (kvstore.extensions)
 
 cdef enum:
     HEAD_BYTES_MAX = 32  # kvstore.mvcc.keys.HEADER_BYTES
+    STUB_BYTES = 56  # a header and a pointer
+    STUB_BIT = 0x80
     ENTRIES_MAX = 128
     FIRST_BYTES_MAX = 47  # so that a Block has the size of a cache line
     SPLIT_BYTES = 16384  # a larger block is split, so that an insertion moves little
@@ -111,10 +114,11 @@ cdef class KnownKeys:
         cdef PyObject* cached = PyDict_GetItem(self.cache, record)
         if cached is not NULL:
             return <object>cached
-        if self.is_complete:
-            head = self.head(record)
-            if head is None or PyBytes_GET_SIZE(head) < HEAD_BYTES_MAX:
-                return head
+        cdef bytes head = self._head_or_stub(record)
+        if head is not None and PyBytes_GET_SIZE(head) == STUB_BYTES:
+            return db.files.read(head)
+        if self.is_complete and (head is None or PyBytes_GET_SIZE(head) < HEAD_BYTES_MAX):
+            return head
         stored = db.get(record, verify_checksums=True)
         self._cache(record, stored)
         return stored
@@ -128,6 +132,7 @@ cdef class KnownKeys:
         place = self._find(record)
         if place.is_found:
             self._remove(place)
+            self.changes += 1
         return place.is_found or not self.is_complete
 
     cdef int _cache(self, bytes record, bytes stored) except -1:
@@ -141,8 +146,19 @@ cdef class KnownKeys:
 
     # Reading the index --------------------------------------------------------------------------------------
 
-    cpdef bytes head(self, bytes record):
-        cdef Place place = self._find(<bytes?>record)
+    def head(self, bytes record not None):
+        cdef bytes head = self._head_or_stub(record)
+        if head is not None and PyBytes_GET_SIZE(head) == STUB_BYTES:
+            head = head[:HEAD_BYTES_MAX]
+            (<uint8_t*>PyBytes_AS_STRING(head))[0] ^= STUB_BIT
+        return head
+
+    def stub(self, bytes record not None):
+        cdef bytes head = self._head_or_stub(record)
+        return head if head is not None and PyBytes_GET_SIZE(head) == STUB_BYTES else None
+
+    cdef bytes _head_or_stub(self, bytes record):
+        cdef Place place = self._find(record)
         if not place.is_found:
             return None
         cdef uint8_t* at = _entry(self.blocks + place.block, place.entry)
@@ -206,10 +222,18 @@ cdef class KnownKeys:
     # Changing the index -------------------------------------------------------------------------------------
 
     cpdef learn(self, bytes record, bytes stored):
-        cdef Py_ssize_t head_bytes = min(len(stored), <Py_ssize_t>HEAD_BYTES_MAX)
+        self._set(<bytes?>record, stored, min(len(stored), <Py_ssize_t>HEAD_BYTES_MAX))
+
+    def learn_stub(self, bytes record not None, bytes stub not None):
+        if len(stub) != STUB_BYTES:
+            raise ValueError(f"a stub of {len(stub)} bytes")
+        self._set(record, stub, STUB_BYTES)
+
+    cdef int _set(self, bytes record, bytes stored, Py_ssize_t head_bytes) except -1:
         if self.has_overflowed:
-            return
-        cdef Place place = self._find(<bytes?>record)
+            return 0
+        cdef Place place = self._find(record)
+        self.changes += not place.is_found
         if place.is_found and _entry(self.blocks + place.block, place.entry)[0] != head_bytes:
             self._remove(place)
             place = self._find(record)
@@ -225,6 +249,7 @@ cdef class KnownKeys:
             self._clear()
             self.has_overflowed, self.is_complete = True, False
             self.on_overflow()
+        return 0
 
     def finish_learning(self):
         self.is_complete = not self.has_overflowed
@@ -249,7 +274,6 @@ cdef class KnownKeys:
         for entry in range(block.count, place.entry - 1, -1):
             starts[entry + 1] = starts[entry] + size
         block.count += 1
-        self.changes += 1
         return place
 
     cdef int _remove(self, Place place) except -1:
@@ -261,7 +285,6 @@ cdef class KnownKeys:
         for entry in range(place.entry, block.count):
             starts[entry] = starts[entry + 1] - size
         block.count -= 1
-        self.changes += 1
         if block.count and not place.entry:
             _copy_first(block)
         if not block.count:

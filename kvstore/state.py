@@ -172,7 +172,11 @@ class State(ABC):
         record = LATEST + key
         delayed = {} if self._delayed is None else self._delayed.pending
         try:
-            stored = delayed[record] if record in delayed else self._db.raw.get(record, verify_checksums=True)
+            if record in delayed:
+                stored = delayed[record]
+            else:
+                known = self._database.known_keys if self._db.files.sizes else None
+                stored = (known and known.stub(record)) or self._db.raw.get(record, verify_checksums=True)
             if stored is not None and stored >= STUB_MIN:
                 stored = self._db.whole(record, stored)
         except plyvel.Error as error:
@@ -181,6 +185,23 @@ class State(ABC):
             if is_deleted(self._range_tombstones, record, stored):
                 return None
         return stored
+
+    def prefetch(self, key: bytes, range_end: bytes = b"", limit: int = 0) -> None:
+        """Begin to load the large values of a key, or of the first keys of a range, from the disk.
+
+        Reads block the loop. A request that must wait for other members anyway calls this first, so that the
+        disk works meanwhile, and for many requests at once.
+        """
+        known, files = self._database.known_keys, self._db.files
+        if known is None or not files.sizes or self._closed:
+            return
+        records = [LATEST + key]
+        if range_end:
+            count = limit if 0 < limit < SMALL_RANGE_KEYS else SMALL_RANGE_KEYS
+            records = known.records(*request_span(key, range_end).latest(), count)
+        for record in records:
+            if stub := known.stub(record):
+                files.prefetch(stub)
 
     def looks_small(self, request: RangeRequest) -> bool:
         """Whether `range_nowait` will probably answer `request`."""

@@ -5,7 +5,8 @@ compact their table. A scan steps over all of them. So without an index, a lock 
 with each use. And a count, or the header that a put needs of the previous version, would have to read values.
 
 The index has the `c` records and those of leases (`keys.INDEXED`), each with its *head*: the first 32 bytes
-of its value, which for a key are its header. An entry takes about 45 bytes besides the key.
+of its value, which for a key are its header. An entry takes about 45 bytes besides the key. If the value is
+in a value file, 24 more bytes hold its pointer, so that it can be prefetched and read without LevelDB.
 
     loading       after a start or a snapshot, in the background (`learn_slice`). Writes are noted meanwhile
     complete      it equals LevelDB, and is used
@@ -15,7 +16,8 @@ Unless it is complete, LevelDB is read instead, with the same results. The cache
 last read or written: up to 4,096 of at most 2 KiB, then it is cleared.
 
 A wrong entry would make the members' states diverge. So any code that changes an indexed record in LevelDB
-must call `note_write`. Changes that are still in a delayed batch are not reflected here.
+must call `note_write`. The engine then reports the stubs that it has written. Changes that are still in a
+delayed batch are not reflected here.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ import logging
 from typing import Final
 
 from kvstore.extensions import load_known_keys
+from kvstore.mvcc.stubs import is_stub
 from kvstore.mvcc.view import KnownKeys, SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES
 
@@ -49,8 +52,9 @@ def learn_slice(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes)
     """Add the first few records in [start, stop) to the index, and return where to continue. `view` must show
     what LevelDB holds right now."""
     worked = 0
-    for record, stored in view.without_values().items(start, stop):
-        known.learn(record, stored)
+    for record, stored in view.keeping_stubs(is_stub).items(start, stop):
+        learn = known.learn_stub if is_stub(record, stored) else known.learn
+        learn(record, stored)
         worked += len(stored) + RECORD_COST_BYTES
         if worked >= SLICE_BYTES:
             return record + b"\x00"

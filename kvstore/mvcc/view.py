@@ -132,6 +132,10 @@ class KnownKeys(Protocol):
         """Return the first 32 bytes of a record's value; None if there is no such record."""
         ...
 
+    def stub(self, record: bytes) -> bytes | None:
+        """Return the stub that LevelDB has for a `c` record; None if there is none, or it is not loaded."""
+        ...
+
     def count(self, start: bytes, stop: bytes) -> int: ...
 
     def records(self, start: bytes, stop: bytes, limit: int, backwards: bool = False) -> list[bytes]:
@@ -149,6 +153,10 @@ class KnownKeys(Protocol):
 
     def learn(self, record: bytes, stored: bytes) -> None:
         """Add a record that LevelDB has."""
+        ...
+
+    def learn_stub(self, record: bytes, stub: bytes) -> None:
+        """Add a `c` record for which LevelDB has `stub`, or note that its value has moved."""
         ...
 
     def finish_learning(self) -> None: ...

@@ -7,7 +7,7 @@ becomes durable before its value (ADR 0039).
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from threading import Lock
 from time import monotonic
@@ -41,6 +41,8 @@ class Engine:
         self.name: str = raw.name
         self.get_property = raw.get_property
         self.approximate_size = raw.approximate_size
+        self.on_stub: Callable[[bytes, bytes], None] | None = None
+        """Called with each `c` record for which `write` has stored a stub, and with that stub."""
         self._memtable_bytes_max = memtable_bytes_max
         self._write_lock = Lock()
         self._closed_log: int | None = None
@@ -118,10 +120,14 @@ class Engine:
             is_closed = bool(large) and self._is_memtable_closed()
             if is_closed and not may_inline:
                 return False
-            if large:
-                for record, value in large.items() if is_closed else self._separate(large):
-                    batch.put(record, value)
+            written = list(large.items() if is_closed else self._separate(large)) if large else []
+            for record, value in written:
+                batch.put(record, value)
             batch.write()
+        if self.on_stub is not None and not is_closed:
+            for record, stub in written:
+                if record[:1] == LATEST:
+                    self.on_stub(record, stub)
         return not is_closed
 
     def load(self, batch: SeparatingBatch) -> None:

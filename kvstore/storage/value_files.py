@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from stat import S_ISLNK
@@ -90,6 +91,17 @@ class ValueFiles:
         if len(stored) != length or crc32(stored) != checksum:
             raise self.damaged(number, f"has a checksum mismatch at offset {offset}")
         return stored
+
+    def prefetch(self, stub: bytes) -> None:
+        """Let the kernel begin to read what `stub` points to, so that `read` need not wait for the disk."""
+        if sys.platform == "linux":
+            number, offset, length, _ = POINTER.unpack_from(stub, -POINTER_BYTES)
+            try:
+                with self._lock:
+                    descriptor = self._readers[number] if number in self._readers else self._open(number)
+                    os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_WILLNEED)
+            except OSError:
+                return  # `read` reports what matters
 
     def damaged(self, number: int, how: str) -> Exception:
         """Return the exception to raise for a damaged file."""

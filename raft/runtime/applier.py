@@ -95,6 +95,7 @@ class Applier:
         self._slice: _Slice | None = None
         """The slice in progress, if the machine yielded in the middle of it."""
         self._apply_sliced = getattr(machine, "apply_sliced", None)
+        self._prefetch_commands = getattr(machine, "prefetch_commands", None)
         self._queued_index: LogIndex = queued_index
         self._begun_index: LogIndex = queued_index
         """The last index of the most recently started slice."""
@@ -118,6 +119,15 @@ class Applier:
     def is_idle(self) -> bool:
         """Whether the state machine has nothing to do, here or in another thread."""
         return not self.is_busy and not self._flushing
+
+    def prefetch(self, entries: Sequence[Entry]) -> None:
+        """Show the machine entries that will probably be committed soon. Raises StateMachineError."""
+        if self._prefetch_commands is not None:
+            commands = (entry.data[ORIGIN_BYTES:] for entry in entries if entry.kind == EntryKind.COMMAND)
+            try:
+                self._prefetch_commands(commands)
+            except Exception as error:
+                raise _fatal("prefetch_commands", error) from error
 
     def submit(self, entries: Sequence[Entry]) -> None:
         """Queue entries that follow the last ones without a gap."""

@@ -612,6 +612,7 @@ class Driver:
                 self._finish(ready.append, outgoing)
             elif ready.append.snapshot is not None and self.snapshots is not None:
                 self.snapshots.append_held_back()
+            self.applier.prefetch(ready.append.entries)
         if ready.owes_commits:
             self._deferred.commit_deferred()
         if ready.has_partial_round:

@@ -79,6 +79,12 @@ class StateMachine(Protocol):
     #
     # def finish_write(self) -> None
     #     Called on the loop before each `flush`, to write those changes out.
+    #
+    # Optional, for machines whose `apply` reads from a disk:
+    #
+    # def prefetch_commands(self, commands: Iterable[bytes]) -> None
+    #     Called on the loop with commands that are being appended to the log, so that those reads can begin
+    #     early. The commands may never be committed: it must neither change the state nor block.
 
     def flush_wanted(self) -> bool:
         """Return True when so much was applied since the last flush that a restart would be slow."""

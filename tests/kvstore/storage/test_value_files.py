@@ -9,10 +9,11 @@ from contextlib import closing
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
+from kvstore.commands import CommandKind
 from kvstore.mvcc import deletes
 from kvstore.mvcc.keys import (
     EVENT,
@@ -23,7 +24,8 @@ from kvstore.mvcc.keys import (
     pack_header,
     put_event,
 )
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
+from kvstore.mvcc.txn import encode_batch
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.storage import collector, engine, leveldb, plyvel, slots
 from kvstore.storage import value_files as files_module
 from kvstore.storage.errors import StateCorrupt, StateFailed
@@ -34,6 +36,7 @@ from tests.support.kvstore.helpers import (
     DELETE_ALL,
     DELETE_ALL_IN_TXN,
     begin,
+    command_of,
     compact_request,
     everything,
     fill,
@@ -159,6 +162,65 @@ async def test_a_watch_that_catches_up_reads_only_its_own_values(store):
 def test_both_layouts_defer_the_same_deletes(store, monkeypatch):
     monkeypatch.setattr(deletes, "SEARCHED_BYTES_MAX", 10 * STORED_BYTES - 1)
     assert fill(store, DELETE_ALL) == [deletes.DeferredDelete(12)]
+
+
+async def test_large_values_are_found_without_leveldb_after_a_write_a_move_and_a_start(store, crash):
+    def check(store):
+        with patch.object(store._db, "raw", None):
+            assert has(store, large(9))
+            assert large(8).value in store.range_nowait(RangeRequest(key=large(8).key).SerializeToString())
+
+    check(store)
+    before = value_files(store)
+    discard(store, 8)
+    await collect(store)
+    assert not set(before) & set(value_files(store))
+    check(store)
+    restarted = crash()
+    await restarted.learn_keys()
+    check(restarted)
+
+
+def test_an_update_does_not_count_as_a_change_of_the_keys(store):
+    changes = store._database.known_keys.changes
+    for request in large(0, version=1), PutRequest(key=large(0).key, value=b"small"), large(0):
+        fill(store, request)
+        assert has(store, request)
+    assert store._database.known_keys.changes == changes
+
+
+@pytest.fixture
+def prefetched(monkeypatch):
+    """The numbers of the values that the kernel is asked to load."""
+    numbers = []
+    monkeypatch.setattr(os, "posix_fadvise", lambda _, offset, length, __: numbers.append(offset / length))
+    return numbers
+
+
+def test_a_read_prefetches_only_the_values_that_it_returns(store, prefetched):
+    store.prefetch(b"missing")
+    store.prefetch(b"k001")
+    store.prefetch(b"k003", b"k005")
+    store.prefetch(b"k007", b"\x00", limit=2)
+    assert prefetched == [1, 3, 4, 7, 8]
+
+
+def test_replaced_values_are_prefetched_only_for_a_watch_that_wants_them(store, prefetched):
+    def txn(number):
+        return TxnRequest(success=[RequestOp(request_put=large(number))])
+
+    commands = [
+        *map(command_of, [large(0), DeleteRangeRequest(key=large(1).key), txn(2), compact_request(1)]),
+        encode_batch(CommandKind.PUTS, [large(3).SerializeToString(), large(4).SerializeToString()]),
+        encode_batch(CommandKind.TXNS, [txn(5).SerializeToString()]),
+        encode_batch(CommandKind.WRITES, [command_of(txn(6)), command_of(large(7)), b""]),
+    ]
+    store.prefetch_commands(commands)
+    store.feed.previous_wanted += 1
+    store.prefetch_commands(command[:size] for command in commands for size in range(6))
+    assert not prefetched
+    store.prefetch_commands(commands)
+    assert prefetched == list(range(8))
 
 
 def test_descriptors_are_limited(store, monkeypatch):

@@ -24,6 +24,8 @@ class Pausing:
         self.applied_index = 0
         self.seen: list[bytes] = []
         self.rest_s: float | None = None
+        self.prefetched: list[bytes] = []
+        self.prefetch_commands = self.prefetched.extend
 
     def apply(self, commands: Sequence[Command], applied_index: int) -> Sequence[object]:
         raise AssertionError("not where there is apply_sliced")
@@ -227,3 +229,10 @@ def test_a_gap_in_the_queue_is_never_applied(parts: tuple[Applier, Pausing, Wait
     with pytest.raises(InvariantViolation, match="entry 2 is to be applied after 0"):
         applier.run()
     assert not machine.seen
+
+
+def test_only_commands_are_prefetched_and_nothing_is_applied(parts):
+    applier, machine, _ = parts
+    applier.prefetch([entry(1, b"\x00a"), Entry(2, 1, EntryKind.NOOP, b""), entry(3, b"\x00b")])
+    assert machine.prefetched == [b"\x00a", b"\x00b"]
+    assert not applier.is_busy
