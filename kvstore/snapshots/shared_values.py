@@ -2,8 +2,8 @@
 
 A live key has its value in two records: its latest version (`c`), and the event of its last put (`r`). For a
 large value the sender leaves out the first, and marks the second as EVENT_LATEST. The receiver makes both
-from that event. So neither side remembers anything, a transfer can resume anywhere, and values are read in
-the order in which they were written.
+from that event. So neither side must remember anything, a transfer can resume anywhere, and values are read
+in the order in which they were written.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from kvstore.mvcc.keys import (
     EVENT_HEAD_BYTES,
     EVENT_PUT,
     HEADER_BYTES,
+    INDEX,
     LATEST,
     REVISION_BYTES,
     index_prefix,
@@ -42,6 +43,25 @@ EVENT_LATEST: Final = b"\x02"
 
 _PUT: Final = bytes([EVENT_PUT])
 
+FILTER_SLOTS: Final = 1024 * 1024
+
+
+class _Superseded:
+    """A Bloom filter of the events that are not the last of their key. It is filled from the `k` records,
+    which precede all events in a scan, and saves a seek for each other event."""
+
+    def __init__(self) -> None:
+        self._slots = bytearray(FILTER_SLOTS)
+        self._previous = b""
+
+    def note_index_record(self, name: bytes) -> None:
+        previous, self._previous = self._previous, name
+        if previous[:-REVISION_BYTES] == name[:-REVISION_BYTES]:
+            self._slots[hash(previous[-REVISION_BYTES:]) % FILTER_SLOTS] = True
+
+    def may_include(self, event_name: bytes) -> bool:
+        return bool(self._slots[hash(event_name[-REVISION_BYTES:]) % FILTER_SLOTS])
+
 
 def share_values(
     view: SnapshotView, scan: Callable[[SnapshotView], Iterable[Record | None]], *, is_complete: bool = True
@@ -59,9 +79,19 @@ def share_values(
             and not is_deleted(view.range_tombstones, name, value)
         )
 
+    def is_last_event(name: bytes, event: bytes) -> bool:
+        if is_complete and not superseded.may_include(name):
+            return True
+        prefix = index_prefix(key_of_event(event))
+        last = view.last(prefix, prefix + pack_revision(view.revision + 1, 0))
+        return last is not None and last[0].endswith(name[len(EVENT) :])
+
+    superseded = _Superseded()
     unmatched = skipped_bytes = 0
     for record in scan(view.keeping_stubs(is_left_out)):
         if record is None or (len(record[1]) < SHARED_BYTES_MIN and record[1] < STUB_MIN):
+            if record is not None and record[0][:1] == INDEX:
+                superseded.note_index_record(record[0])
             yield record
             continue
         name, value = record
@@ -71,7 +101,7 @@ def share_values(
             if skipped_bytes >= SKIPPED_BYTES_MAX:
                 skipped_bytes = 0
                 yield None
-        elif name.startswith(EVENT) and (latest := _latest_head(view, name, value)):
+        elif name.startswith(EVENT) and (latest := _large_head(view, value)) and is_last_event(name, value):
             unmatched -= hash(latest)
             yield name, EVENT_LATEST + memoryview(value)[1:]
         else:
@@ -84,17 +114,14 @@ def share_values(
         )
 
 
-def _latest_head(view: SnapshotView, name: bytes, event: bytes) -> Record | None:
-    """If `event` has put the large value that its key has now, return that `c` record without the value."""
+def _large_head(view: SnapshotView, event: bytes) -> Record | None:
+    """If `event` has put a large value that no range tombstone covers, return its `c` record's head."""
     key = key_of_event(event)
     header_at = EVENT_HEAD_BYTES + len(key)
     if len(event) - header_at < SHARED_BYTES_MIN:
         return None
     head = LATEST + key, event[header_at : header_at + HEADER_BYTES]
-    prefix = index_prefix(key)
-    last = view.last(prefix, prefix + pack_revision(view.revision + 1, 0))
-    is_last = last is not None and last[0].endswith(name[len(EVENT) :])
-    return head if is_last and not is_deleted(view.range_tombstones, *head) else None
+    return None if is_deleted(view.range_tombstones, *head) else head
 
 
 def unshare_values(records: list[Record]) -> list[Record]:
