@@ -97,6 +97,7 @@ cdef extern from "nghttp2/nghttp2.h":
         uint32_t value
 
     int nghttp2_option_new(nghttp2_option**)
+    void nghttp2_option_set_no_auto_ping_ack(nghttp2_option*, int)
     void nghttp2_option_set_no_auto_window_update(nghttp2_option*, int)
     void nghttp2_option_set_no_closed_streams(nghttp2_option*, int)
     void nghttp2_option_set_no_http_messaging(nghttp2_option*, int)
@@ -255,6 +256,8 @@ cdef nghttp2_nv _STATUS_OK[1]
 cdef nghttp2_nv _NOT_GRPC[1]
 cdef const uint8_t* _LEAVING = b"leaving."
 """The content of a ping. Its answer shows that the other side knows that we are leaving."""
+cdef const uint8_t* _BDP_PING = b"\x02\x04\x10\x10\x09\x0e\x07\x07"
+"""The content of the pings with which grpc-go estimates the bandwidth-delay product."""
 
 
 cdef nghttp2_nv _constant(const char* name, size_t name_bytes, const char* value, size_t value_bytes) noexcept:
@@ -731,6 +734,9 @@ cdef class Connection:
     """Called when there is something to send for the first time since the last call of `output`. May be None."""
     cdef public bint is_output_due
     """Whether `on_output` was called, or need not be."""
+    cdef public object on_bdp_ping
+    """Called when grpc-go's BDP ping arrives, which then waits for `ack_bdp_ping`. May be None."""
+    cdef bint owes_bdp_ack
     cdef list news
     cdef object error
     cdef bint is_busy  # nghttp2 is running, and must not be called by a callback
@@ -876,6 +882,8 @@ cdef class Connection:
         self.is_busy = False
         if code >= 0 and self.error is None:
             return 0
+        if isinstance(self.error, ConnectionFault):
+            raise self.error
         if self.error is not None:
             raise ConnectionFault("an error on this side") from self.error
         if code == NGHTTP2_ERR_BAD_CLIENT_MAGIC:
@@ -947,6 +955,21 @@ cdef class Connection:
         """Send a ping. Any received data counts as an answer."""
         if self.session is not NULL:
             nghttp2_submit_ping(self.session, NGHTTP2_FLAG_NONE, NULL)
+            self._note_output()
+
+    cdef int _take_ping(self, const uint8_t* content) except -1:
+        if self.on_bdp_ping is not None and not self.owes_bdp_ack and memcmp(content, _BDP_PING, 8) == 0:
+            self.owes_bdp_ack = True
+            self.on_bdp_ping()
+        elif nghttp2_submit_ping(self.session, NGHTTP2_FLAG_ACK, content) < 0:
+            raise ConnectionFault("the other side sends pings, and does not read the answers")
+        return 0
+
+    def ack_bdp_ping(self):
+        """Answer the ping that `on_bdp_ping` has reported."""
+        if self.owes_bdp_ack and self.session is not NULL:
+            self.owes_bdp_ack = False
+            nghttp2_submit_ping(self.session, NGHTTP2_FLAG_ACK, _BDP_PING)
             self._note_output()
 
     def leave(self):
@@ -1235,7 +1258,9 @@ cdef int _on_frame(nghttp2_session* session, const nghttp2_frame* frame, void* u
             if not frame.hd.flags & NGHTTP2_FLAG_ACK:
                 connection.is_ready = True
         elif frame.hd.type == NGHTTP2_PING:
-            if frame.hd.flags & NGHTTP2_FLAG_ACK and memcmp(frame.ping.opaque_data, _LEAVING, 8) == 0:
+            if not frame.hd.flags & NGHTTP2_FLAG_ACK:
+                connection._take_ping(frame.ping.opaque_data)
+            elif memcmp(frame.ping.opaque_data, _LEAVING, 8) == 0:
                 connection.leave()
         elif frame.hd.type == NGHTTP2_GOAWAY:
             connection.is_leaving = True
@@ -1379,6 +1404,7 @@ cdef nghttp2_option* _new_options() except NULL:
     if nghttp2_option_new(&options):
         raise MemoryError
     nghttp2_option_set_no_auto_window_update(options, 1)
+    nghttp2_option_set_no_auto_ping_ack(options, 1)
     nghttp2_option_set_no_closed_streams(options, 1)
     nghttp2_option_set_max_send_header_block_length(options, SENT_HEADER_BYTES_MAX)
     if &nghttp2_option_set_stream_reset_rate_limit is not NULL:

@@ -12,7 +12,7 @@ import itertools
 import logging
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, cast
 
 from ngrpc import _http2
@@ -42,6 +42,14 @@ _IDLE_CHECKS_MAX: Final = 16
 
 _IDLE_S: Final = 5.0
 """After this time without data a connection is idle. This leaves time for what a client has just sent."""
+
+BDP_ACK_DELAY_S: Final = 0.1
+"""How long the answer to grpc-go's BDP ping is delayed. Other pings are answered at once.
+
+grpc-go sizes its flow-control window by what it receives during such a ping, and enlarges it only at a new
+peak of bandwidth. Quick answers from an idle server would settle the window at a few hundred KiB. But a busy
+server sends only one window in each iteration of its event loop, so its throughput would fall as its load
+rises. The delay also saves a ping and its answer for almost every response."""
 
 
 class Traffic(NamedTuple):
@@ -273,6 +281,7 @@ class ServerLink(Link):
         self.server = server
         self._plain_headers: list[tuple[bytes, bytes]] | None = None
         self._backlog: Backlog | None = None
+        self.http2.on_bdp_ping = partial(self.loop.call_later, BDP_ACK_DELAY_S, self.http2.ack_bdp_ping)
         self.closed: asyncio.Future[None] = self.loop.create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -283,6 +292,7 @@ class ServerLink(Link):
                 self.http2.announce_leave()
 
     def ended(self) -> None:
+        self.http2.on_bdp_ping = None
         self.server.forget_link(self)
         self.closed.set_result(None)
 

@@ -341,8 +341,8 @@ def test_closing_returns_all_open_and_changed_streams() -> None:
     opened, _ = wire.call()
     wire.client.take_news()
     theirs.finish()
-    flood = (b"\0\0\x08\x06" + bytes(13)) * 1001  # more pings than anybody answers
-    with pytest.raises(ConnectionFault):
+    flood = ping(bytes(8)) * 1001  # more than anybody answers
+    with pytest.raises(ConnectionFault, match="the other side sends pings"):
         wire.client.receive(wire.server.output() + flood)
     assert answered.is_closed
     assert set(wire.client.close()) == {answered, opened}
@@ -595,3 +595,21 @@ def test_a_malformed_request_is_reset(headers: list[tuple[bytes, bytes]]) -> Non
         stream.finish()
     wire.pass_on()
     assert (malformed.error_code, correct.is_closed) == (_http2.PROTOCOL_ERROR, False)
+
+
+def ping(content, *, is_ack=False):
+    return b"\0\0\x08\x06" + bytes([is_ack]) + bytes(4) + content
+
+
+def test_only_one_bdp_ping_at_a_time_waits_for_its_answer():
+    wire, reported, bdp = Wire(), [], bytes([2, 4, 16, 16, 9, 14, 7, 7])
+    wire.call()
+    server = wire.server
+    server.on_bdp_ping = lambda: reported.append(bdp)
+    for count in 1, 2:
+        server.receive(ping(bdp) + ping(b"anything") + ping(bdp))
+        assert server.output() == ping(b"anything", is_ack=True) + ping(bdp, is_ack=True)
+        assert len(reported) == count
+        server.ack_bdp_ping()
+        server.ack_bdp_ping()
+        assert server.output() == ping(bdp, is_ack=True)

@@ -388,3 +388,13 @@ async def test_a_connection_that_falls_silent(serve: Serve, service: Service) ->
         await until(lambda: not serve.server.links)
         assert link.cause == "keepalive timeout"
         await until(lambda: not service.waiting)
+
+
+async def test_a_bdp_ping_is_answered_after_a_later_ping(serve: Serve, service: Service) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", await serve(service.handlers()))
+    bdp = bytes([2, 4, 16, 16, 9, 14, 7, 7])
+    writer.write(PREFACE + SETTINGS + frame(6, 0, 0, bdp) + frame(6, 0, 0, b"anything"))
+    async with asyncio.timeout(60):
+        assert frame(6, 1, 0, b"anything") in await reader.readuntil(frame(6, 1, 0, bdp))
+    writer.close()
+    await writer.wait_closed()
