@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from .acks import Ack
     from .barrier import Barrier, create_table, forget
     from .errors import (
+        AlreadyCommitted,
         NeedsAttention,
         NotVerified,
         OutcomeUnknown,
@@ -75,6 +76,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Ack",
+    "AlreadyCommitted",
     "Barrier",
     "Coordinator",
     "Found",

@@ -6,6 +6,7 @@ transaction gets a `TransactionError`:
     TransactionError      will the work be done?   what to do
       Rejected            no                       correct the request: a retry is rejected again
         WorkflowNotFound  no                       check the id, or wait if its start is still in an outbox
+        AlreadyCommitted  yes, by an earlier call  treat it as success
       Unavailable         no                       retry later
       RolledBack          no, all is compensated   tell your customer; `reason` says why
         RollingBack       no                       the same, but some compensations are still running
@@ -79,6 +80,14 @@ class WorkflowNotFound(Rejected):
     """The service has no workflow with this id: it has not been started yet, or the cluster has forgotten it.
 
     After `start_in_transaction`, that is so until a relay has delivered the start.
+    """
+
+
+class AlreadyCommitted(Rejected):
+    """An earlier attempt with this id has committed the transaction, and the coordinator completes it.
+
+    Despite the base class, this means success: only the repetition is rejected. Do not begin the work again
+    under another id. To tell it from other rejections, catch it first.
     """
 
 

@@ -19,8 +19,9 @@ from ._protocol.headers import check_headers, given_headers
 from ._protocol.signing import Secrets, configured_keys
 from .acks import Ack, read_ack
 from .barrier import Barrier, Json
-from .databases import Source, Work
+from .databases import Source, Work, use
 from .errors import (
+    AlreadyCommitted,
     OutcomeUnknown,
     PolicyUnmet,
     Refused,
@@ -36,6 +37,7 @@ from .nodes import Nodes, ack_field_of, content_of, message_of
 from .tls import ClientTls, File, TlsFiles
 from .transactions import Message, Saga, Tcc, Transaction, Xa
 from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries
+from .values import result_type
 
 Phase = TypeVar("Phase", bound=FirstPhase)
 
@@ -46,7 +48,7 @@ DEFAULT_URLS: Final = "http://127.0.0.1:36789,http://127.0.0.1:36799,http://127.
 TIMEOUT_S: Final = 30.0
 
 _DECISION: Final = re.compile(r"current status '(\w+)'(?: \((.*)\))?, transaction \S+ cannot be", re.S)
-"""How older nodes respond to a request for a transaction that has been rolled back. Newer ones also send the
+"""How older nodes respond to a request for a transaction that has been decided. Newer ones also send the
 fields `status` and `rollback_reason`."""
 _BASE_URL: Final = re.compile(r"https?://(\[[^\]/@]+\]|[^\s\[\]/:@?#]+)(:\d*)?", re.I)
 _GOES_BACK: Final = {"aborting": RollingBack, "failed": RolledBack}
@@ -182,6 +184,7 @@ class Coordinator:
         Raises:
             RolledBack: A try did not succeed, or the transaction timed out. Usually the subclass
                 `RollingBack`.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
@@ -208,6 +211,7 @@ class Coordinator:
         Raises:
             RolledBack: A branch was not prepared, or the transaction timed out. Usually the subclass
                 `RollingBack`.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
@@ -220,17 +224,33 @@ class Coordinator:
     @asynccontextmanager
     async def _decided(self, transaction: Tcc | Xa, phase: Phase) -> AsyncIterator[Phase]:
         """Begin a two-phase transaction. Submit it if all branches vote yes in the block, or abort it."""
-        await self._prepare("prepare", transaction.to_wire())
+        async with self._checking_earlier_commit(transaction):
+            await self._prepare("prepare", transaction.to_wire())
         try:
             yield phase
             if phase.pending:  # the block did not await a call, or swallowed its error
                 raise RollingBack(transaction.gid, ", ".join(one.reason for one in phase.pending.values()))
         except BaseException as error:
-            await self._abort(
-                transaction, error, ", ".join(one.for_operators for one in phase.pending.values())
-            )
+            async with self._checking_earlier_commit(transaction):
+                await self._abort(
+                    transaction, error, ", ".join(one.for_operators for one in phase.pending.values())
+                )
             raise
         phase.ack = await self._post("submit", transaction.to_wire())
+
+    @asynccontextmanager
+    async def _checking_earlier_commit(self, transaction: Tcc | Xa) -> AsyncIterator[None]:
+        """Let AlreadyCommitted pass only if the decision meets the ack policy, as any success must."""
+        try:
+            yield
+        except AlreadyCommitted:
+            try:
+                await self._post("submit", transaction.to_wire())  # a duplicate, which only waits
+            except (Unavailable, Rejected) as error:  # either would say that the work is not done
+                raise OutcomeUnknown(
+                    transaction.gid, "it has committed, but the ack policy could not be checked"
+                ) from error
+            raise
 
     async def register(self, branch: Mapping[str, str]) -> None:
         """Register a branch of a TCC or XA transaction. The library normally does this for you.
@@ -257,15 +277,19 @@ class Coordinator:
                 commit nor roll back. It takes effect at most once for each message id.
 
         Returns:
-            The result of `work`.
+            The result of `work`. A retry with the same id returns the recorded result.
 
         Raises:
+            AlreadyCommitted: An earlier attempt with this id has succeeded, but its result cannot be read.
             TransactionError: The coordinator did not accept the message. Usually `work` has not run.
             Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
                 delivered. Only if the database stops responding, or the caller is interrupted, is the outcome
                 open until the coordinator checks back.
         """
-        await self._prepare("prepare", message.to_wire())
+        try:
+            await self._prepare("prepare", message.to_wire())
+        except AlreadyCommitted:
+            return await self._earlier_result(message, connect, work)
 
         def commit() -> Json:
             return Barrier(message.gid, message.KIND, "00", "msg").call(connect, work)
@@ -288,6 +312,23 @@ class Coordinator:
         except (Unavailable, OutcomeUnknown):
             logger.warning("message %s: delivered only after the coordinator has checked back", message.gid)
         return answer
+
+    async def _earlier_result(self, message: Message, connect: Source, work: Work) -> Json:
+        """Return what `work` returned when the message was committed. Never runs it."""
+        barrier = Barrier(message.gid, message.KIND, "00", "msg")
+
+        def missing(handle: Any) -> None:
+            raise LookupError("the table dtm_barrier has no row for this message")
+
+        def read() -> Any:
+            return use(connect, lambda database: barrier.call_on(database, missing, result_type(work)))
+
+        try:
+            return await self._use(connect, read)
+        except Exception as error:
+            raise AlreadyCommitted(
+                message.gid, "it has already committed, but its result cannot be read from this database"
+            ) from error
 
     async def _use(self, connect: Source, function: Callable[[], Any]) -> Any:
         """Return the result of a function that uses the database `connect`. It blocks no event loop."""
@@ -344,13 +385,15 @@ class Coordinator:
                 status, reason = "failed" if "wait_result" in body else "", text
             if isinstance(content, dict) and content.get("stopped"):
                 raise Stopped(body["gid"], reason or "by an operator")
+            if status in ("submitted", "succeed"):
+                raise AlreadyCommitted(body["gid"], f"it has already committed (current status '{status}')")
             if status in _GOES_BACK:
                 raise _GOES_BACK[status](body["gid"], reason or f"its status was {status}")
         raise Rejected(body["gid"], f"{reply.status}: {text}")
 
     async def _abort(self, transaction: Transaction, error: BaseException, refusals: str = "") -> None:
         """Roll a prepared transaction back because of `error`, which the caller then raises. Raises Stopped
-        if `error` promises a rollback that an operator has prevented."""
+        or AlreadyCommitted if `error` promises a rollback that an operator or another attempt prevented."""
         reason = type(error).__name__  # the message may contain sensitive values
         if isinstance(error, RolledBack):
             reason = refusals or error.reason
@@ -363,6 +406,10 @@ class Coordinator:
             if isinstance(error, RolledBack):
                 raise stopped from error
             error.add_note("An operator has stopped the transaction, so it is not rolled back.")
+        except AlreadyCommitted as committed:
+            if isinstance(error, TransactionError | Refused):
+                raise committed from error
+            error.add_note("Another attempt has committed the transaction, so it is not rolled back.")
         except TransactionError as problem:
             error.add_note(
                 f"The coordinator rolls back after its timeout. The abort request failed: {problem}"
@@ -476,6 +523,7 @@ class SyncCoordinator:
         Raises:
             RolledBack: A try did not succeed, or the transaction timed out. Usually the subclass
                 `RollingBack`.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
@@ -500,6 +548,7 @@ class SyncCoordinator:
         Raises:
             RolledBack: A branch was not prepared, or the transaction timed out. Usually the subclass
                 `RollingBack`.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
@@ -520,9 +569,10 @@ class SyncCoordinator:
                 commit nor roll back. It takes effect at most once for each message id.
 
         Returns:
-            The result of `work`.
+            The result of `work`. A retry with the same id returns the recorded result.
 
         Raises:
+            AlreadyCommitted: An earlier attempt with this id has succeeded, but its result cannot be read.
             TransactionError: The coordinator did not accept the message. Usually `work` has not run.
             Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
                 delivered. Only if the database stops responding, or the caller is interrupted, is the outcome
