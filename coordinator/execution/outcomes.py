@@ -16,7 +16,7 @@ from typing import Final
 
 from coordinator.models import Model
 from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Options, Result, Transaction
-from quorumlog._protocol.answers import CONFLICT
+from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
 from quorumlog._protocol.hints import tx_command
 
 BACKOFF_MS_MAX: Final = 300_000
@@ -119,8 +119,11 @@ def record(
         if result not in (Result.ONGOING, Result.LOST):  # neither is a failure of the participant
             call.failures += 1
         call.retry_at = retry_at(call, transaction.options, now, random)
-        if result is Result.REFUSED and transaction.model in TWO_PHASE and CONFLICT in detail:
-            transaction.last_error = _describe_conflict(transaction, key)
+        if result is Result.REFUSED and transaction.model in TWO_PHASE:
+            if CONFLICT in detail:
+                transaction.last_error = _describe_conflict(transaction, key)
+            elif LOST_BRANCH in detail:
+                transaction.last_error = _describe_loss(transaction, key)
 
 
 def _describe_conflict(transaction: Transaction, key: CallKey) -> str:
@@ -134,9 +137,19 @@ def _describe_conflict(transaction: Transaction, key: CallKey) -> str:
     )
 
 
+def _describe_loss(transaction: Transaction, key: CallKey) -> str:
+    """Tell an operator that a participant's database lacks the first phase of a branch, and what to do."""
+    what = "try" if transaction.model == "tcc" else "prepared transaction"
+    done = tx_command("done", "ID", str(key), options="--reason TEXT")
+    return (
+        f"{key}: {LOST_BRANCH}: the participant's database does not have the {what}, as can happen after a"
+        f" failover or restore of that database. Apply the branch's work by hand and run `{done}`"
+    )
+
+
 def end_conflict(transaction: Transaction, key: CallKey) -> None:
-    """Withdraw the report of a conflict if it concerns `key`, which is done now. Other refused calls are
-    retried at once, so that they report theirs."""
+    """Withdraw the report of a conflict or a lost branch if it concerns `key`, which is done now. Other
+    refused calls are retried at once, so that they report theirs."""
     if transaction.last_error.startswith(f"{key}: "):
         transaction.last_error = ""
         for call in transaction.calls.values():

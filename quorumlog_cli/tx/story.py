@@ -11,7 +11,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.printable import printable
-from quorumlog._protocol.answers import CONFLICT
+from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
 from quorumlog_cli.console.format import ago, clock, columns, duration, parse_time, short, until
 from quorumlog_cli.tx import workflow_story
 from quorumlog_cli.tx.client import Json
@@ -218,6 +218,8 @@ def who_acts(transaction: Json, cluster: Json | None) -> str:
         return "nobody: the service continues by itself"
     if CONFLICT in transaction["attention"]:
         return "an operator: no retry can resolve the conflict"
+    if LOST_BRANCH in transaction["attention"]:
+        return "whoever runs the participant's database: no retry can bring the branch back"
     if transaction["attention"]:
         host = short(_host(_failing_url(transaction)))
         if any(call["last_result"] == "forbidden" for call in _failing_calls(transaction)):

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import sqlite3
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlencode
 
 import pytest
 from multidict import MultiDict
 
-from quorumlog import Barrier, Refused, answer_check_back, forget, outcomes
+from quorumlog import Barrier, Refused, answer_check_back, create_table, forget, outcomes
 from quorumlog.barrier import ANSWER_BYTES_MAX
 from tests.library.bank import START, Bank
 
@@ -58,8 +60,10 @@ def test_table_of_cases(bank: Bank, case: str, kind: str) -> None:
 
 
 @pytest.mark.parametrize("is_old_release", [False, True])
-@pytest.mark.parametrize("tried", ["try", ""])
-@pytest.mark.parametrize(("first", "second"), [("confirm", "cancel"), ("cancel", "confirm")])
+@pytest.mark.parametrize(
+    ("tried", "first", "second"),
+    [("try", "confirm", "cancel"), ("try", "cancel", "confirm"), ("", "cancel", "confirm")],
+)
 def test_a_decision_excludes_the_opposite_one(
     bank: Bank, tried: str, first: str, second: str, is_old_release: bool
 ) -> None:
@@ -84,11 +88,31 @@ def test_a_check_back_does_not_report_a_compensated_action_as_done(bank: Bank) -
 
 @pytest.mark.parametrize(("kind", "op"), [("tcc", "confirm"), ("msg", "action")])
 def test_calls_that_cannot_be_refused_are_retried_until_they_succeed(bank: Bank, kind: str, op: str) -> None:
-    before = bank.balance()
+    if kind == "tcc":
+        Barrier("g", kind, "01", "try").call(bank.connect, lambda cursor: None)
+    before, rows = bank.balance(), bank.rows()
     ends = run(bank, f"{op} refuses, {op} fails", kind=kind)
-    assert (ends, bank.balance(), bank.rows()) == (["no: 1", "fails"], before, set())
+    assert (ends, bank.balance(), bank.rows()) == (["no: 1", "fails"], before, rows)
     assert run(bank, f"{op}, {op}", kind=kind) == ["answers 3", "answers 3"]
-    assert bank.rows() == {op}
+    assert bank.rows() == rows | {op}
+
+
+def test_a_confirm_runs_only_after_its_try(bank: Bank) -> None:
+    assert bank.call("confirm", kind="tcc").startswith("no: lost branch")
+    assert (bank.runs, bank.rows()) == (0, set())
+    assert run(bank, "try, confirm", kind="tcc") == ["answers 1", "answers 2"]
+
+
+@pytest.mark.parametrize(("tried", "confirmed"), [("a", "aa"), ("a", "ab"), ("ab", "b")])
+def test_a_confirm_may_use_its_barrier_otherwise_than_the_try(
+    tmp_path: Path, tried: str, confirmed: str
+) -> None:
+    for op, databases in (("try", tried), ("confirm", confirmed)):
+        barrier = Barrier("g", "tcc", "01", op)
+        for name in databases:
+            with closing(sqlite3.connect(tmp_path / name)) as connection:
+                create_table(connection)
+                assert barrier.call(connection, lambda cursor: "done") == "done"
 
 
 @pytest.mark.parametrize(

@@ -68,11 +68,17 @@ def run(shelf: Shelf, calls: str) -> list[str]:
         ("reserve expire return try confirm", DONE, 6, 0),
         ("reserve try cancel", DONE, 10, 0),
         ("reserve action", DONE, 6, 0),
-        ("confirm", "no: the reservation is missing in the table quorumlog_reservations", 10, 0),
     ],
 )
 def test_calls_in_any_order(shelf: Shelf, calls: str, last: str, free: int, reserved: int) -> None:
     assert (run(shelf, calls)[-1], shelf.free(), shelf.reserved()) == (last, free, reserved)
+
+
+def test_a_confirm_needs_its_reservation(shelf: Shelf) -> None:
+    assert shelf.call("confirm").startswith("no: lost branch")
+    shelf.call("try")
+    shelf.change("DELETE FROM quorumlog_reservations")
+    assert shelf.call("confirm") == "no: the reservation is missing in the table quorumlog_reservations"
 
 
 def test_nothing_is_lost_or_doubled(shelf: Shelf) -> None:

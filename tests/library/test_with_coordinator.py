@@ -5,22 +5,30 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator
+from contextlib import closing
+from datetime import date
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from coordinator.api import dtm
 from quorumlog import (
+    AlreadyCommitted,
     Found,
     Message,
+    PolicyUnmet,
     Refused,
+    Rejected,
     RolledBack,
     RollingBack,
     Stopped,
     Tcc,
+    Xa,
 )
 from tests.library.bank import START, Bank
 from tests.library.town import Town
+from tests.support.coordinator.acks import MET, UNMET
 
 
 @pytest.fixture
@@ -117,3 +125,76 @@ async def test_a_message_is_sent_exactly_if_its_local_transaction_commits(town: 
         await asyncio.to_thread(town.client.send, message("b"), town.bank.connect, refuse)
     await town.wait_for_balance(START - 50)
     assert await asyncio.to_thread(town.client.find, "b") == Found("failed", "not enough money")
+
+
+def lose_barrier_rows(town: Town) -> None:
+    with closing(town.bank.connect()) as connection:
+        connection.cursor().execute("DELETE FROM dtm_barrier")
+        connection.commit()
+
+
+@pytest.mark.parametrize("kind", [Tcc, Xa])
+async def test_a_committed_block_says_so_once_the_ack_policy_is_met(town: Town, kind: Any) -> None:
+    runs = []
+
+    def book() -> None:
+        with getattr(town.client, kind.KIND)(kind(gid="g")):
+            runs.append("block")
+            town.ack = UNMET
+
+    for _ in range(2):
+        with pytest.raises(PolicyUnmet):
+            await asyncio.to_thread(book)
+    town.ack = MET
+    with pytest.raises(Rejected, match="already committed") as caught:
+        await asyncio.to_thread(book)
+    assert (type(caught.value), runs) == (AlreadyCommitted, ["block"])
+
+
+@pytest.mark.parametrize(
+    ("error", "raised"), [(RollingBack("g", "too late"), AlreadyCommitted), (KeyError(), KeyError)]
+)
+async def test_another_attempt_commits_during_the_block(town: Town, error: Exception, raised: Any) -> None:
+    def book() -> None:
+        with town.client.tcc(Tcc(gid="g")):
+            with town.client.tcc(Tcc(gid="g")):
+                pass
+            raise error
+
+    with pytest.raises(raised, match="committed"):
+        await asyncio.to_thread(book)
+
+
+async def test_a_retried_message_returns_its_result_and_never_runs_its_work_again(town: Town) -> None:
+    runs = []
+
+    def work(cursor: sqlite3.Cursor) -> date:
+        runs.append("work")
+        return date(2020, 1, len(runs))
+
+    async def send(amount: int = 20) -> date:
+        message = Message(gid="g", check_back=f"{town.url}/check").step(f"{town.url}/take", payload=amount)
+        return await asyncio.to_thread(town.client.send, message, town.bank.connect, work)
+
+    assert await send() == await send() == date(2020, 1, 1)
+    await town.coordinator.wait("g", 60)
+    with pytest.raises(Rejected, match="another transaction"):
+        await send(21)
+    lose_barrier_rows(town)
+    with pytest.raises(AlreadyCommitted, match="its result cannot be read"):
+        await send()
+    assert (runs, town.bank.balance()) == (["work"], START - 20)
+
+
+async def test_a_lost_try_needs_attention_at_once(town: Town) -> None:
+    def book() -> None:
+        with town.client.tcc(Tcc(gid="g")) as tries:
+            tries.call(f"{town.url}/keep", f"{town.url}/take", payload=30)
+            lose_barrier_rows(town)
+
+    await asyncio.to_thread(book)
+    async with asyncio.timeout(60):
+        while not (why := (await town.coordinator.get("g")).attention()):  # noqa: ASYNC110 - no event tells
+            await asyncio.sleep(0.01)
+    assert "database does not have the try" in why and "tx done ID 01/confirm" in why
+    assert town.bank.balance() == START

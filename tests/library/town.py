@@ -12,6 +12,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from coordinator.acks import Ack
 from kvstore import Store
 from quorumlog import (
     Refused,
@@ -31,6 +32,8 @@ class Town:
     def __init__(self, bank: Bank) -> None:
         self.bank = bank
         self.is_closed = False
+        self.ack: Ack | None = None
+        """What the ack policy says of every request."""
         self.moved = asyncio.Condition()
         self.client: SyncCoordinator
         self.url = ""
@@ -39,7 +42,7 @@ class Town:
     async def running(self, path: Path) -> AsyncIterator[None]:
         store = Store(str(path))
         async with (
-            coordinator_on(store) as self.coordinator,
+            coordinator_on(store, lambda: asyncio.sleep(0, self.ack)) as self.coordinator,
             ApiServer(self.coordinator, SETTINGS) as api,
             TestServer(self.app()) as service,
         ):

@@ -19,9 +19,10 @@ commit, or neither does.
                         no action                   succeeds without the work       done; action blocked
                         done                        returns the recorded result
                         the work refuses or fails   rolls back, fails               nothing: retry
-    confirm, and the    nothing                     runs the work                   done, with its result
+    confirm, and the    not done                    runs the work                   done, with its result
     steps of a message  done                        returns the recorded result
                         the work refuses or fails   rolls back, fails               nothing: retry
+    confirm             no try                      refuses: the branch is lost     nothing
     confirm, cancel     the other one done          refuses: a conflict             nothing
     local transaction   as for an action            as for an action                as for an action
     of a message
@@ -36,6 +37,10 @@ A crash before the commit leaves nothing, so the retry counts as the first call.
 the response. Of two concurrent calls, one waits for the other's row or for SQLite's write lock. If that times
 out, the driver raises an error, nothing has changed, and the call is retried. After a deadlock or
 serialization failure, the work is retried at once in a new transaction.
+
+A row that can be read may still be lost in a failover: its commit may have stopped waiting for a synchronous
+standby, after a cancellation or a restart. So a call that answers from a row first writes it again. That
+commit waits for the standby, which gets the log in order, and it fails on a server that has been demoted.
 """
 
 from __future__ import annotations
@@ -45,7 +50,7 @@ import time
 from collections.abc import Awaitable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
-from ._protocol.answers import CONFLICT
+from ._protocol.answers import CONFLICT, LOST_BRANCH
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
 from .databases.errors import RowExists
@@ -95,6 +100,7 @@ class Barrier:
     * A compensation whose action never ran succeeds, and does not run its work.
     * An action that arrives after its compensation is refused.
     * A cancel after a confirm is refused, and so is a confirm after a cancel.
+    * A confirm is refused if the database has no record of its try.
 
     The records are rows of the table `dtm_barrier` in your own database, which `create_table` creates.
     Decorators such as `flask_participant` use a barrier for you. To use one directly:
@@ -170,7 +176,7 @@ class Barrier:
 
         Raises:
             Refused: `work` refused, now or the first time, or the compensation or the opposite decision
-                arrived first. Respond with 409, and the message in the body.
+                arrived first, or a confirm lacks its try. Respond with 409, and the message in the body.
             Exception: Anything else that `work` or the database raises. Respond with 500: the coordinator
                 retries, and nothing takes effect twice.
         """
@@ -213,6 +219,8 @@ class Barrier:
             row = (await message._rows(database)).get("msg")
             if row is None:
                 await message._insert(database, "msg", _Row("rollback"))
+            else:
+                await message.rewrite(database)
             return row is not None and row.reason == "msg"
 
         return await transact(database, look)
@@ -259,7 +267,21 @@ class Barrier:
 
     async def outcome(self, database: Database) -> _Row | None:
         """Internal: return what a duplicate of this call would find; None if it would run. Raises Refused."""
-        return self._recorded(await self._rows(database))
+        if row := self._recorded(await self._rows(database)):
+            await self.rewrite(database)
+        return row
+
+    async def rewrite(self, database: Database) -> None:
+        """Internal: write the row of this operation again, unchanged, so that the commit is replicated."""
+        if database.is_sqlite:
+            return
+        await database.limit_lock_waits()
+        for change in (1, -1):  # MySQL does not log an update that changes nothing
+            await database.execute(
+                "UPDATE dtm_barrier SET created_unix_s = created_unix_s + ?"
+                " WHERE gid = ? AND branch_id = ? AND op = ? AND barrier_id = ?",
+                *(change, *self._key(self._op)),
+            )
 
     def _recorded(self, rows: Mapping[str, _Row]) -> _Row | None:
         opposite = _EXCLUDES.get(self._op, "")
@@ -274,6 +296,7 @@ class Barrier:
         self.has_worked = False
         rows = await self._rows(database)
         if row := self._recorded(rows):
+            await self.rewrite(database)
             return row
         await database.restart()  # if one of these rows appears meanwhile, it cannot be inserted
         await database.limit_lock_waits()
@@ -289,10 +312,22 @@ class Barrier:
             await self._insert(database, self._op, _Row(self._op))
             return _Row(self._op)
         await self.begin(database)
+        if (self._trans_type, self._op) == ("tcc", "confirm") and "try" not in rows and not self._calls:
+            await self._require_try(database)  # after the insert, which a replica that only lags rejects
         self.has_worked, self.action_result = True, rows[action].answer if action else "null"
         row = await self._run(database, work, returns)
         await self.end(database, row)
         return row
+
+    async def _require_try(self, database: Database) -> None:
+        """Raise Refused unless the try has used this database, in any of its uses of the barrier."""
+        if not await database.select(
+            "SELECT 1 FROM dtm_barrier WHERE gid = ? AND branch_id = ? AND op = 'try'",
+            *(self._gid, self._branch_id),
+        ):
+            raise Refused(
+                f"{LOST_BRANCH}: this database has lost the try, or the try ran without a barrier in it"
+            )
 
     async def _run(self, database: Database, work: Work, returns: Any) -> _Row:
         await database.set_savepoint()

@@ -16,7 +16,7 @@ from ._protocol.answers import NEVER_CAME
 from ._protocol.signing import Secrets, needs_verification, reject, verify_call
 from .barrier import Barrier, Json, parameter
 from .databases import AsyncSource, Database, Source, UnstorableText, Work, transact, use
-from .databases.prepared import Unsupported
+from .databases.prepared import ReadOnly, Unsupported
 from .errors import NotVerified, Refused
 from .io import run
 from .outcomes import state
@@ -120,7 +120,7 @@ def answer_call(
     Returns:
         The response to send: 200 with the result of `work`; 409 if the call is refused or the body is not
         JSON; 400 if the query is invalid, or if the database does not support XA; 401 if the signature is
-        missing or wrong.
+        missing or wrong; 503 if an XA call has reached a read-only server.
 
     Raises:
         Exception: Anything else that `work` or the database raises. Respond with 500, as frameworks do by
@@ -273,6 +273,8 @@ async def _answer(
         return _respond(400, {"message": str(error)})
     try:
         result = await call.call_on(database, work)
+    except ReadOnly as error:
+        return _respond(503, {"message": str(error)})
     except (Unsupported, UnstorableText) as error:
         return _respond(400, {"message": str(error)})
     except Refused as refusal:

@@ -9,14 +9,19 @@
     commit    it is prepared                commits it                               done
               not prepared, but its row     nothing: it was committed before         done
               it was rolled back            nothing                                  no: a conflict
-              none of these                 nothing                                  an error, for an operator
+              none of these                 nothing                                  no: the branch is lost
     rollback  it is prepared                rolls it back, then as below             done
               it was committed              nothing                                  no: a conflict
               neither                       writes a row that blocks a late action   done
+    any       a read-only server            nothing                                  an error: retry
 
 The barrier's row is part of the prepared transaction. So it proves a commit even if the response was lost. A
 rollback that arrives while the work is still running waits for this row, and its retry finds the prepared
 branch.
+
+Every decision ends with an ordinary write to the barrier's table, whose commit proves that the primary and
+its synchronous standby have the decision. The decision's own statement does not: PostgreSQL's succeeds when
+`statement_timeout` ends its wait for the standby, and MySQL's on a server that has just been demoted.
 
 Each branch is registered before it begins. So the coordinator knows of everything that a database may have
 prepared, and resolves it.
@@ -30,9 +35,10 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, asyn
 from types import TracebackType
 from typing import Any, Final
 
+from ._protocol.answers import LOST_BRANCH
 from .barrier import Barrier, Json, conflict, parameter
-from .databases import Database, Source, Work, open_database
-from .databases.prepared import NotPrepared, Prepared, prepared
+from .databases import Database, Source, Work, open_database, transact
+from .databases.prepared import Prepared, prepared
 from .errors import Refused, RolledBack
 from .initiator import BlockingCoordinator, Coordinator
 from .io import run_outside_loop
@@ -98,6 +104,7 @@ class Branch:
         try:
             work = prepared(database, self._name)
             database.check_preparable()
+            await work.check_writable()
             self._avoids_reads = await work.tracks_reads()
             is_new = self._avoids_reads and await self._barrier.can_begin(database)
             if not is_new and (row := await self._barrier.find(database, "action")):
@@ -114,11 +121,13 @@ class Branch:
             raise
 
     async def _decide(self, database: Database) -> None:
-        """Commit or roll back the branch. Raises Refused after the opposite decision, and NotPrepared if
-        there is nothing to commit."""
+        """Commit or roll back the branch. Raises Refused after the opposite decision or if there is
+        nothing to commit, and ReadOnly."""
         await database.begin()
         try:
             work = prepared(database, self._name)
+            await work.check_writable()
+            self._avoids_reads = await work.tracks_reads()
             found = await work.find()
             # At SERIALIZABLE, MySQL would wait for the lock that the prepared branch has on this row.
             row = None if found else await self._barrier.find(database, "action")
@@ -132,10 +141,17 @@ class Branch:
         elif not found and row is not None and row.reason == "rollback":
             raise conflict("commit", "rollback")
         elif not found and (row is None or row.reason != "action"):
-            raise NotPrepared(
-                f"{self._name} is to be committed, but this database has not prepared it, or somebody has"
-                " rolled it back by hand"
-            )
+            raise Refused(f"{LOST_BRANCH}: this database has neither prepared nor committed {self._name}")
+        else:
+            await transact(database, self._rewrite_action)
+
+    async def _rewrite_action(self, database: Database) -> None:
+        action = Barrier(self._ids["gid"], "xa", self._ids["branch_id"], "action")
+        if self._avoids_reads:
+            await database.limit_lock_waits()
+            await action.end_without_reading(database)
+        else:
+            await action.rewrite(database)
 
     def _already_committed(self, handle: Any) -> None:
         raise conflict("rollback", "commit")

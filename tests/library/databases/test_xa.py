@@ -61,8 +61,7 @@ async def test_what_was_prepared_is_committed_once(shop: Shop, coordinator: Fake
 
 @with_each_source
 async def test_what_was_prepared_is_rolled_back(shop: Shop) -> None:
-    with pytest.raises(NotPrepared, match="is to be committed, but this database has not prepared it"):
-        await shop.call("commit")
+    assert (await shop.call("commit"), "lost branch" in shop.body) == (409, True)
     assert await shop.call("action") == 200
     for _ in range(2):
         assert await shop.call("rollback") == 200

@@ -14,7 +14,7 @@ import sqlalchemy
 from django.utils.connection import ConnectionProxy
 
 from quorumlog import Refused, answer_call, create_table, xa_branch
-from quorumlog.databases.prepared import NotPrepared, Unsupported
+from quorumlog.databases.prepared import Unsupported
 from tests.library.databases.shop import (
     GID,
     MYSQL_SOURCES,
@@ -153,8 +153,7 @@ async def test_two_databases_have_branches_of_one_name(shop: Shop, prefix: str) 
         shop.source = first
         assert await shop.call("action") == 200
         shop.source = second
-        with pytest.raises(NotPrepared):
-            await shop.call("commit")
+        assert await shop.call("commit") == 409
         assert await shop.call("action") == 200
         assert await shop.call("rollback") == 200
         shop.source = first

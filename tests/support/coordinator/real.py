@@ -15,6 +15,7 @@ import requests
 from aiohttp import web
 from dtmcli import tcc, utils
 
+from coordinator.acks import AckBarrier, no_policy
 from coordinator.clock import Clock
 from coordinator.coordinator import Coordinator
 from coordinator.participants import Admission, AllowList, Participants
@@ -72,23 +73,23 @@ class AlwaysLeads:
 
 
 @asynccontextmanager
-async def coordinator_on(store: Store) -> AsyncIterator[Coordinator]:
+async def coordinator_on(store: Store, ack_barrier: AckBarrier = no_policy) -> AsyncIterator[Coordinator]:
     """Run a coordinator that calls participants on loopback. With QUORUMLOG_TEST_KIND=etcd, its records are
     in an etcd of its own instead of `store`."""
     if os.environ.get("QUORUMLOG_TEST_KIND") == "etcd":
         async with (
             private_etcd() as etcd,
             etcd_kv(Client(etcd.endpoints)) as kv,
-            _coordinator_on(kv) as coordinator,
+            _coordinator_on(kv, ack_barrier) as coordinator,
         ):
             yield coordinator
     else:
-        async with _coordinator_on(StoreKV(store, LocalReplica(store))) as coordinator:
+        async with _coordinator_on(StoreKV(store, LocalReplica(store)), ack_barrier) as coordinator:
             yield coordinator
 
 
 @asynccontextmanager
-async def _coordinator_on(kv: KV) -> AsyncIterator[Coordinator]:
+async def _coordinator_on(kv: KV, ack_barrier: AckBarrier) -> AsyncIterator[Coordinator]:
     participants = Participants(AllowList(["127.0.0.1"]))
     await participants.start()
     tools = Tools(
@@ -99,6 +100,7 @@ async def _coordinator_on(kv: KV) -> AsyncIterator[Coordinator]:
         random=random.Random(1),
         unix_ms=lambda: time.time_ns() // 1_000_000,
         node="n1",
+        ack_barrier=ack_barrier,
     )
     try:
         coordinator = Coordinator(tools, cluster="1", leadership=AlwaysLeads())

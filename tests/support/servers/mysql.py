@@ -73,9 +73,10 @@ class Mariadb(_MysqlFamily):
 
 
 def _find_mysql() -> str | None:
-    """MariaDB also installs a `mysqld`, as a link to `mariadbd`."""
+    """MariaDB also installs a `mysqld`, as a link to `mariadbd`. MySQL's finds its plugins only if it is
+    started by its real path."""
     program = find("mysqld")
-    return program if program and Path(program).resolve().name == "mysqld" else None
+    return str(path) if program and (path := Path(program).resolve()).name == "mysqld" else None
 
 
 class Mysql(_MysqlFamily):

@@ -24,6 +24,9 @@ NEVER_CAME: Final = "never came"
 CONFLICT: Final = "conflicting decision"
 """How the message of a 409 begins if the branch was already confirmed or committed and is now to be cancelled
 or rolled back, or the reverse. Retries cannot change that, so the transaction needs attention at once."""
+LOST_BRANCH: Final = "lost branch"
+"""How the message of a 409 begins if the branch is to be confirmed or committed, but the participant's
+database lacks its try or its prepared transaction. That also needs attention at once."""
 
 _FIELD: Final = re.compile(r'"dtm_result"\s*:\s*"?(\w*)')
 """Matches at any depth, but not inside a string, where the quotes would be escaped."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
 from . import text
@@ -124,11 +124,11 @@ class Database(ABC):
     async def _select(self, sql: str, values: Values) -> list[tuple[Any, ...]]: ...
 
     @abstractmethod
-    async def command(self, sql: str) -> None:
-        """Run a statement outside any transaction."""
+    def outside_transaction(self) -> AbstractAsyncContextManager[None]:
+        """Run the statements of a block on one connection, outside any transaction."""
 
     async def session_role(self) -> str:
-        """Return the PostgreSQL role in which `command` runs. The transaction must only have read."""
+        """Return the PostgreSQL role outside transactions. The transaction must only have read."""
         [(role,)] = await self.select("SELECT current_user")
         return str(role)
 

@@ -9,7 +9,8 @@ the source, which makes its settings again.
 from __future__ import annotations
 
 from abc import abstractmethod
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
 from .base import Database
@@ -45,12 +46,13 @@ class Borrowed(Database):
             raise WrongUse("a statement has failed and its error was ignored, so nothing can be committed")
         await self._commit()
 
-    async def command(self, sql: str) -> None:
+    @asynccontextmanager
+    async def outside_transaction(self) -> AsyncIterator[None]:
         await self.rollback()
         await self.begin()
         try:
             async with self._autocommit():
-                await self.execute(sql)
+                yield
         finally:
             await self.rollback()
             self.close()

@@ -7,8 +7,8 @@ The transaction and its savepoint are `atomic` blocks, so Django knows what is r
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -138,9 +138,9 @@ class Django(Database):
         with self._executed(sql, values) as cursor:
             return list(cursor.fetchall())
 
-    async def command(self, sql: str) -> None:
-        with self._connection.cursor() as cursor:  # outside of `atomic`, Django commits each statement
-            cursor.execute(sql)
+    @asynccontextmanager
+    async def outside_transaction(self) -> AsyncIterator[None]:
+        yield  # outside of `atomic`, Django commits each statement
 
     def driver_error(self, error: BaseException) -> BaseException | None:
         return error.__cause__ if isinstance(error, db.Error) else None

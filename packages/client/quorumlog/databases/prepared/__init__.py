@@ -11,11 +11,11 @@ is checked before it is prepared.
 from __future__ import annotations
 
 from ..base import Database
-from .base import InDoubt, NotPrepared, Prepared, Unsupported
+from .base import InDoubt, NotPrepared, Prepared, ReadOnly, Unsupported
 from .mysql import OnMysql
 from .postgres import OnPostgres
 
-__all__ = ["InDoubt", "NotPrepared", "Prepared", "Unsupported", "list_prepared", "prepared"]
+__all__ = ["InDoubt", "NotPrepared", "Prepared", "ReadOnly", "Unsupported", "list_prepared", "prepared"]
 
 
 def prepared(database: Database, name: str) -> Prepared:

@@ -9,7 +9,11 @@ from ..base import Database
 
 
 class NotPrepared(Exception):
-    """The database has not prepared the transaction, or no longer knows it."""
+    """The database has not prepared the transaction."""
+
+
+class ReadOnly(Exception):
+    """The connection leads to a read-only server, such as a former primary. Another one may succeed."""
 
 
 class Unsupported(ValueError):
@@ -35,6 +39,8 @@ class Prepared(ABC):
     """
 
     name_bytes_max: ClassVar[int]
+    _read_only_query: ClassVar[str]
+    """Returns 0 or "off" if the server accepts writes."""
 
     def __init__(self, database: Database, name: str) -> None:
         """`database` must be in a transaction that has changed nothing. Raises Unsupported."""
@@ -46,6 +52,15 @@ class Prepared(ABC):
             )
         self._database = database
         self._name = name
+
+    async def check_writable(self) -> None:
+        """Raise ReadOnly unless the server accepts writes. A replica lists prepared transactions too."""
+        [[setting]] = await self._database.select(self._read_only_query)
+        if str(setting).lower() not in ("0", "off"):
+            raise ReadOnly(
+                "the database server is read-only, so nothing was changed. After a failover, the service"
+                " must reconnect to the new primary"
+            )
 
     async def tracks_reads(self) -> bool:
         """Return whether what the transaction reads can keep it, or another one, from being prepared."""

@@ -60,6 +60,7 @@ class OnMysql(Prepared):
     """An XA transaction in MySQL or MariaDB."""
 
     name_bytes_max = 64
+    _read_only_query = "SELECT @@GLOBAL.read_only"
 
     async def check_setup(self) -> None:
         await _recover(self._database)  # the decision will need it
@@ -120,7 +121,11 @@ class OnMysql(Prepared):
         io = LoopIo() if self._database.is_asynchronous else BlockingIo()
         for number in range(END_ATTEMPTS_MAX):
             try:
-                return await self._database.command(f"XA {op.upper()} {found}")
+                async with self._database.outside_transaction():
+                    # MySQL ends a branch despite super_read_only, and a pool may have changed the connection.
+                    await self.check_writable()
+                    await self._database.execute(f"XA {op.upper()} {found}")
+                return
             except Exception as error:
                 if _UNKNOWN not in self._database.error_codes(error) or number == END_ATTEMPTS_MAX - 1:
                     raise

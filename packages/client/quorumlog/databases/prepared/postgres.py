@@ -14,6 +14,7 @@ class OnPostgres(Prepared):
     """A prepared transaction in PostgreSQL."""
 
     name_bytes_max = 199
+    _read_only_query = "SHOW transaction_read_only"
 
     async def tracks_reads(self) -> bool:
         return await self._database.select("SHOW transaction_isolation") == [("serializable",)]
@@ -68,7 +69,8 @@ class OnPostgres(Prepared):
         return self._id if found else ""
 
     async def end(self, op: str, found: str) -> None:
-        await self._database.command(f"{op.upper()} PREPARED {found}")
+        async with self._database.outside_transaction():
+            await self._database.execute(f"{op.upper()} PREPARED {found}")
 
     @staticmethod
     async def list(database: Database) -> list[InDoubt]:
