@@ -1,5 +1,16 @@
-# Prometheus alerts for the ack policy and distributed transactions. etcd's alerts cover the members
+# Prometheus alerts for backups, certificates, the ack policy and transactions. etcd's alerts cover the rest
 groups:
+  - name: backups and certificates
+    rules:
+      - alert: BackupOverdue
+        # For daily backups. The range covers members that have restarted since, and report 0.
+        expr: time() - max by (job) (max_over_time(quorumlog_last_backup_timestamp_seconds[26h])) > 26 * 3600
+        annotations: {summary: "No member has sent a backup for 26 hours. Check the job that runs quorumlog snapshot save"}
+      - alert: CertificateExpires
+        expr: >-
+          quorumlog_server_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          or quorumlog_peer_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        annotations: {summary: "A certificate of {{ $labels.instance }} expires within two weeks. See quorumlog doctor"}
   - name: ack policy
     rules:
       - alert: AckPolicyUnmet

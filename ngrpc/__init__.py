@@ -32,6 +32,7 @@ From top to bottom:
     http_server                 an HTTP/1.1 server, with http_connection and http_messages
     plain_request               an HTTP/2 request that is not gRPC
     restrictions, revocation    TLS versions, cipher suites, allowed names; certificate revocation lists
+    der                         the encoding of certificates
     status, metadata, compression, addresses   conversions
     grpcio, relay               the fallback, without the compiled extension
     local_sockets               what connects these two

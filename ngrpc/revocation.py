@@ -12,12 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from ngrpc.der import GENERALIZED_TIME, INTEGER, SEQUENCE, UTC_TIME, elements
+
 _PEM: Final = re.compile(rb"-----BEGIN X509 CRL-----([^-]*)-----END X509 CRL-----")
-_INTEGER: Final = 0x02
-_SEQUENCE: Final = 0x30
-_TIMES: Final = (0x17, 0x18)
-"""UTCTime and GeneralizedTime."""
-_LONG_FORM: Final = 0x80
 
 
 def revoked_serials(path: str) -> frozenset[int]:
@@ -37,28 +34,13 @@ def revoked_serials(path: str) -> frozenset[int]:
 
 
 def _serials(encoded: bytes) -> Iterator[int]:
-    [(_, certificate_list)] = _elements(encoded)
-    (_, signed), _algorithm, _signature = _elements(certificate_list)
+    [(_, certificate_list)] = elements(encoded)
+    (_, signed), _algorithm, _signature = elements(certificate_list)
     # The version is optional. A certificate has its two times inside a sequence, so it fails this check.
-    _algorithm, _issuer, (tag, _this_update), *rest = (one for one in _elements(signed) if one[0] != _INTEGER)
-    if tag not in _TIMES:
+    _algorithm, _issuer, (tag, _this_update), *rest = (one for one in elements(signed) if one[0] != INTEGER)
+    if tag not in (UTC_TIME, GENERALIZED_TIME):
         raise ValueError("the time of the update is missing")
-    for entries in (content for tag, content in rest if tag == _SEQUENCE):
-        for _, entry in _elements(entries):
-            (_, serial), *_ = _elements(entry)
+    for entries in (content for tag, content in rest if tag == SEQUENCE):
+        for _, entry in elements(entries):
+            (_, serial), *_ = elements(entry)
             yield int.from_bytes(serial, signed=True)
-
-
-def _elements(encoded: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield the tag and the content of each of the consecutive DER elements."""
-    end = 0
-    while end < len(encoded):
-        tag, length = encoded[end : end + 2]
-        start = end + 2
-        if length & _LONG_FORM:
-            start += length - _LONG_FORM
-            length = int.from_bytes(encoded[end + 2 : start])
-        end = start + length
-        if end > len(encoded):
-            raise ValueError("an element is cut off")
-        yield tag, encoded[start:end]

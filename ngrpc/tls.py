@@ -6,12 +6,16 @@ Every certificate in a file of CAs is trusted, as in Go, even an intermediate CA
 
 from __future__ import annotations
 
+import base64
 import logging
 import os
 import ssl
 from collections.abc import Iterable
+from datetime import datetime
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from ngrpc.der import SEQUENCE, UTC_TIME, elements
 from ngrpc.restrictions import UNRESTRICTED, Restrictions
 
 logger = logging.getLogger(__name__)
@@ -50,6 +54,22 @@ def channel_credentials(
     return context
 
 
+def certificate_expiry_s(credentials: ssl.SSLContext) -> float:
+    """Return the Unix time at which the certificate expires that a context from `server_credentials` presents
+    to new connections; 0 if it cannot be parsed."""
+    assert isinstance(credentials, _ServerContext)
+    first = credentials.current_pem().partition(b"CERTIFICATE-----")[2].partition(b"-----")[0]
+    try:
+        (_, certificate), *_ = elements(base64.b64decode(first))
+        (_, signed), *_ = elements(certificate)
+        _algorithm, _issuer, validity, *_ = (content for tag, content in elements(signed) if tag == SEQUENCE)
+        _not_before, (tag, not_after) = elements(validity)
+        year = "%y" if tag == UTC_TIME else "%Y"
+        return datetime.strptime(not_after.decode(), f"{year}%m%d%H%M%S%z").timestamp()
+    except ValueError:
+        return 0
+
+
 class _Files(NamedTuple):
     certificate: str
     key: str
@@ -62,7 +82,8 @@ class _Files(NamedTuple):
         found = [os.stat(path) for path in paths if path]
         return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in found)
 
-    def load_into(self, context: ssl.SSLContext) -> None:
+    def load_into(self, context: ssl.SSLContext) -> bytes:
+        """Load the files, and return the content of the certificate's."""
         _load_certificate(context, self.certificate, self.key)
         if self.client_authorities:
             _load_authorities(context, self.client_authorities)
@@ -72,6 +93,7 @@ class _Files(NamedTuple):
             context.options |= ssl.OP_NO_TICKET
             context.num_tickets = 0
         self.restrictions.apply(context)
+        return Path(self.certificate).read_bytes()
 
 
 class _ServerContext(ssl.SSLContext):
@@ -83,6 +105,7 @@ class _ServerContext(ssl.SSLContext):
 
     _files: _Files
     _stamp: tuple[object, ...]
+    _pem: bytes
     _protocols: tuple[str, ...] = ()
     _newest: ssl.SSLContext | None = None
     """The context that has taken over, if the files have changed."""
@@ -91,7 +114,7 @@ class _ServerContext(ssl.SSLContext):
     def of(cls, files: _Files) -> _ServerContext:
         stamp = files.stamp()
         context = cls(ssl.PROTOCOL_TLS_SERVER)
-        files.load_into(context)
+        context._pem = files.load_into(context)
         context._files, context._stamp = files, stamp
         return context
 
@@ -110,6 +133,11 @@ class _ServerContext(ssl.SSLContext):
         begin = super().wrap_socket if self._newest is None else self._newest.wrap_socket
         return begin(*arguments, **options)
 
+    def current_pem(self) -> bytes:
+        """Return the certificate in use. It differs from the file while that cannot be loaded."""
+        self._renew()
+        return self._pem
+
     def _renew(self) -> None:
         """Read the files if they have changed."""
         try:
@@ -118,7 +146,7 @@ class _ServerContext(ssl.SSLContext):
                 return
             self._stamp = stamp
             fresh = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            self._files.load_into(fresh)
+            self._pem = self._files.load_into(fresh)
             fresh.set_alpn_protocols(self._protocols)
             self._newest = fresh
             logger.info("the certificate in %s is new, and used from now on", self._files.certificate)

@@ -86,6 +86,7 @@ class BackupService:
             async with aclosing(backup), aclosing(paced(backup, lambda: self._running)) as pieces:
                 async for piece in pieces:
                     yield piece
+            context.last_backup_unix_s = max(context.last_backup_unix_s, now_ms / 1000)
         finally:
             self._running -= 1
 

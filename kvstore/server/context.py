@@ -150,6 +150,8 @@ class ApiContext:
         """Members whose state may be wrong (kvstore.tasks.state_comparison)."""
         self.recovery: Recovery | None = None
         """How this member's cluster was recovered from another one (kvstore.server.ack_status)."""
+        self.last_backup_unix_s = 0.0
+        """When the newest backup began that this process has sent to its end; 0 if there is none."""
         self.room = Room(store, lambda: len(replica.members))
         self.reserved = ReservedKeys(self.settings.reserved_prefix)
         tokens = Tokens(self.settings.auth_token_ttl_s)

@@ -462,6 +462,8 @@ class Member:
         context.recovery = read_recovery(self._config.data_dir)
         methods = build_methods(context)
         monitor = Monitor(context, node)
+        if (tls := self._config.client_tls) is not None:
+            monitor.credentials = server_credentials(*tls)
         probes.answer = monitor.answer
 
         def end_monitor() -> None:

@@ -8,6 +8,7 @@ acks.py and transactions.py have further metrics, and monitor.py puts all togeth
 
 from __future__ import annotations
 
+import ssl
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
@@ -21,6 +22,7 @@ from kvstore import ApiContext, GrpcServer, Store
 from kvstore.errors import Code
 from kvstore.mvcc.leases import TTL_EXPONENT_MAX, LeaseCounts
 from kvstore.server.version import etcd_version
+from ngrpc.tls import certificate_expiry_s
 from quorumlog_server.compiled import MISSING_METRIC, missing_modules
 from raft import BOUNDS_S, Durations, Node, PeerTls
 
@@ -64,6 +66,11 @@ class Metrics:
             gauge("etcd_server_health_failures", "Number of failed /health checks.", self._health.failures),
             *_health_checks(self._health, checked),
             gauge(MISSING_METRIC, "Compiled modules that this member runs without.", len(missing_modules())),
+            gauge(
+                "quorumlog_last_backup_timestamp_seconds",
+                "Unix time of the newest complete backup that this member has sent since it started, or 0.",
+                self._context.last_backup_unix_s,
+            ),
             *self._process.collect(),
         ]
 
@@ -213,6 +220,15 @@ def peer_certificate(tls: PeerTls) -> Metric:
         "quorumlog_peer_certificate_expiry_timestamp_seconds",
         "Unix time at which the peer certificate expires; 0 if peers reject it.",
         tls.examine().expires_s,
+    )
+
+
+def server_certificate(credentials: ssl.SSLContext) -> Metric:
+    """Return the expiry time of the client port's certificate."""
+    return gauge(
+        "quorumlog_server_certificate_expiry_timestamp_seconds",
+        "Unix time at which the certificate of the client port expires.",
+        certificate_expiry_s(credentials),
     )
 
 

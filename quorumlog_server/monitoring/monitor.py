@@ -46,6 +46,8 @@ class Monitor:
         self.health = Health(context)
         self.servers: list[GrpcServer] = []
         """Filled by `serve` as it starts them."""
+        self.credentials: ssl.SSLContext | None = None
+        """Follows the same certificate files as the client port. Set by `serve` if that has TLS."""
         self.coordinator: Coordinator | None = None
         """Set by `serve` if this member takes part in distributed transactions."""
         self._metrics: Metrics | None = None
@@ -103,12 +105,15 @@ class Monitor:
             Metrics,
             as_text,
             peer_certificate,
+            server_certificate,
         )
 
         self._metrics = self._metrics or Metrics(self._node, self.context, self.health, self.servers)
         read = [*self._metrics.read(await self.health.results()), *ack_metrics(self.context)]
         if (tls := self._node.config.transport.tls) is not None:
             read.append(await in_thread(peer_certificate, tls))
+        if self.credentials is not None:
+            read.append(server_certificate(self.credentials))
         if self.coordinator is not None:
             from quorumlog_server.monitoring.transactions import transaction_metrics
 

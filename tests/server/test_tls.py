@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import ssl
 import sys
+import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 
 import ngrpc
 from kvstore.client import Client, Unavailable
+from ngrpc.tls import certificate_expiry_s
 from quorumlog_server.member.process import Member
 from quorumlog_server.settings.flags import ServeConfig
 from raft import ConfigError
@@ -125,3 +127,29 @@ async def test_a_member_does_not_start_without_its_files(config: ServeConfig, fi
         with pytest.raises(ConfigError, match=text):
             await Member(wrong).run()
         assert not Path(config.data_dir).exists()
+
+
+def days_until(unix_s: float) -> int:
+    return round((unix_s - time.time()) / 86400)
+
+
+async def test_metrics_have_the_certificates_expiry_and_the_last_backup(url: str) -> None:
+    async def timestamp(name: str) -> float:
+        tls = ngrpc.channel_credentials("ca.crt", "client.crt", "client.key")
+        async with aiohttp.ClientSession() as session, session.get(f"{url}/metrics", ssl=tls) as answer:
+            return float((await answer.text()).split(f"\nquorumlog_{name}_timestamp_seconds ")[1].split()[0])
+
+    assert days_until(await timestamp("server_certificate_expiry")) == 30
+    assert await timestamp("last_backup") == 0
+    async with Client(url, cacert="ca.crt", cert="client.crt", key="client.key") as client:
+        assert [piece async for piece in client.snapshot()]
+    assert days_until(await timestamp("last_backup")) == 0
+
+
+def test_the_expiry_is_that_of_the_certificate_in_use(files: Path) -> None:
+    make_certificate(files, "old")
+    make_certificate(files, "new", days=20_000)  # years from 2050 on have another encoding
+    credentials = ngrpc.server_credentials(str(files / "old.crt"), str(files / "old.key"))
+    for suffix, days in (("crt", 30), ("key", 20_000)):
+        (files / f"new.{suffix}").replace(files / f"old.{suffix}")
+        assert days_until(certificate_expiry_s(credentials)) == days

@@ -1,4 +1,4 @@
-"""The alerts for the ack policy fire when they should, according to Prometheus' own promtool."""
+"""The alerts fire when they should, according to Prometheus' own promtool."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ pytestmark = [
 MET, LEADER = "quorumlog_ack_policy_met{", "etcd_server_has_leader{"
 SYNC, MISSED = 'quorumlog_ack_policy_state{state="sync",', "quorumlog_ack_no_tx_total{"
 SUSPENDED = "quorumlog_ack_policy_suspended{"
+BACKUP = "quorumlog_last_backup_timestamp_seconds{"
+EXPIRY = "quorumlog_server_certificate_expiry_timestamp_seconds{"
 HEALTHY = {MET: "1x20", LEADER: "1x20", SYNC: "1x20", MISSED: "0x20", SUSPENDED: "0x20"}
 """A sample for each minute."""
 
@@ -35,6 +37,9 @@ HEALTHY = {MET: "1x20", LEADER: "1x20", SYNC: "1x20", MISSED: "0x20", SUSPENDED:
         ({MISSED: "0+1x20"}, ["AckPolicyMissed"]),
         ({MISSED: "0x17 9x2"}, []),
         ({SUSPENDED: "0x19 1"}, ["AckPolicySuspended"]),
+        ({BACKUP: "-100000x20"}, ["BackupOverdue"]),  # promtool's clock begins at 0
+        ({BACKUP: "60x5 -100000x14", EXPIRY: "2000000x20"}, []),
+        ({EXPIRY: "1000000x20"}, ["CertificateExpires"]),
     ],
 )
 def test_what_fires_after_twenty_minutes(tmp_path, series, firing):
