@@ -101,7 +101,7 @@ class Addresses:
         authorities = values["coordinator-trusted-ca-file"] or values["trusted-ca-file"]
         restrictions = self._for_clients
         if authorities != values["trusted-ca-file"]:  # these are other clients than those of the store
-            restrictions = restrictions._replace(hosts=())
+            restrictions = restrictions._replace(hosts=(), common_names=())
         if authorities == "none":
             authorities, restrictions = "", restrictions._replace(crl="")
         files = TlsFiles(values["cert-file"], values["key-file"], authorities, restrictions)

@@ -23,6 +23,12 @@ CLIENT_OPTIONS: Final = (
         "accept only client certificates that are valid for one of these host names or IP addresses",
         "HOSTS",
     ),
+    Option(
+        "client-cert-allowed-cn",
+        "",
+        "accept only client certificates with one of these common names",
+        "NAMES",
+    ),
 )
 PEER_OPTIONS: Final = (
     Option("peer-crl-file", "", "like --client-crl-file, for peers", "PATH", is_verbatim=True),
@@ -75,7 +81,9 @@ def parse_restrictions(values: Mapping[str, str], faults: list[str]) -> tuple[Re
     """Return the restrictions for clients, and those for peers."""
     common = _of_protocol(values, faults)
     clients = common._replace(
-        crl=values["client-crl-file"], hosts=_names(values, "client-cert-allowed-hostname", faults)
+        crl=values["client-crl-file"],
+        hosts=_names(values, "client-cert-allowed-hostname", faults),
+        common_names=_names(values, "client-cert-allowed-cn", faults),
     )
     peers = common._replace(
         crl=values["peer-crl-file"],

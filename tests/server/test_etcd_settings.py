@@ -153,12 +153,15 @@ def test_the_variables_of_debian() -> None:
 def test_the_yaml_file(name: str) -> None:
     tls = "".join(f"  {key}: {value}\n" for key, value in TLS.items()) + "  auto-tls: false\n"
     text = "# A member\n\n" + "".join(f"{key}: {value}\n" for key, value in COMMON.items())
-    text += f"client-transport-security:\n{tls}peer-transport-security:\n{tls}  allowed-cn: [a, b c]\n"
+    tls += "  skip-client-san-verification: true\n"
+    text += f"client-transport-security:\n{tls}  allowed-cn: [d]\n"
+    text += f"peer-transport-security:\n{tls}  allowed-cn: [a, b c]\n"
     text += "wal-dir:\ndiscovery: ''\nproxy: off\nlog-outputs: [stderr]\nforce-new-cluster: false\n"
     text += "experimental-watch-progress-notify-interval: 5000000000\ncorrupt-check-time: 1h\ndebug: false\n"
     more = ["--peer-cert-allowed-cn=a,b c", "--watch-progress-notify-interval=5s", "--corrupt-check-time=1h"]
     config = from_yaml(text, name=name)
-    assert quiet(config) == settings(*as_flags(MEMBER), *more)
+    assert quiet(config) == settings(*as_flags(MEMBER), *more, "--client-cert-allowed-cn=d")
+    assert config.client_tls.restrictions.common_names == ("d",)
     assert f"debug in {name} is unknown, and has no effect" in config.warnings
     assert settings(env={"ETCD_CONFIG_FILE": name}) == config
 
@@ -168,7 +171,9 @@ def test_the_yaml_file(name: str) -> None:
     [
         ("initial-clustr: a=b", "did you mean 'initial-cluster'?"),
         ("peer-transport-securty: {cert-file: c}", "did you mean 'peer-transport-security'?"),
-        ("client-transport-security: {allowed-cn: a}", "has no setting allowed-cn"),
+        ("client-transport-security: {allowed-cn: a}", "and --trusted-ca-file"),
+        ("client-transport-security: {allowed-cns: a}", "has no setting allowed-cns"),
+        ("peer-transport-security: {skip-client-san-verification: false}", "use --peer-cert-allowed-host"),
         ("client-transport-security: yes", "must be a mapping"),
         ("peer-transport-security: {auto-tls: true}", "peer-transport-security.auto-tls in e.yml is not sup"),
         ("discovery-srv: example.com", "--initial-cluster"),
@@ -314,14 +319,20 @@ def test_a_new_member_that_the_variables_pass_over_is_named() -> None:
 def test_restrictions_reach_the_connections_that_they_are_for() -> None:
     suites = "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_RSA_WITH_AES_128_CBC_SHA,TLS_AES_128_GCM_SHA256"
     values = {"cipher-suites": suites, "tls-max-version": "TLS1.2", "peer-cert-allowed-cn": "m"}
-    values |= {"client-crl-file": "c.crl", "client-cert-allowed-hostname": "a, b"}
+    values |= {
+        "client-crl-file": "c.crl",
+        "client-cert-allowed-hostname": "a, b",
+        "client-cert-allowed-cn": "c",
+    }
     values |= {"peer-crl-file": "p.crl", "peer-cert-allowed-hostname": "p"}
     args = [*HTTPS_CLIENTS, *HTTPS_PEERS, *as_flags(values), "--listen-coordinator-urls=https://[::1]:1"]
     common = Restrictions(
         max_version=TLSVersion.TLSv1_2, ciphers=("ECDHE-RSA-CHACHA20-POLY1305", "AES128-SHA")
     )
     config = settings(*args)
-    assert config.client_tls.restrictions == common._replace(crl="c.crl", hosts=("a", "b"))
+    assert config.client_tls.restrictions == common._replace(
+        crl="c.crl", hosts=("a", "b"), common_names=("c",)
+    )
     assert config.peer_tls.restrictions == common._replace(crl="p.crl", hosts=("p",), common_names=("m",))
     assert config.coordinator.tls == config.client_tls
     for authorities, expected in (("other", common._replace(crl="c.crl")), ("none", common)):

@@ -43,7 +43,8 @@ async def is_answered(port: int, name: str, *, is_tls_1_2: bool = False) -> bool
     return await asyncio.to_thread(ask)
 
 
-async def test_all_ports(tmp_path: Path) -> None:
+@pytest.mark.parametrize("without_bob", [{"client-crl-file": "bob.crl"}, {"client-cert-allowed-cn": "ada"}])
+async def test_all_ports(tmp_path: Path, without_bob: dict[str, str]) -> None:
     ports = free_ports(4)
     client, metrics, coordinator, peer = (f"https://127.0.0.1:{port}" for port in ports)
     flags = {
@@ -55,7 +56,7 @@ async def test_all_ports(tmp_path: Path) -> None:
         "initial-advertise-peer-urls": peer,
         "initial-cluster": f"n1={peer}",
         "tls-min-version": "TLS1.3",
-        "client-crl-file": "bob.crl",
+        **without_bob,
         "peer-cert-allowed-cn": "server,bob",
     }
     for name, path in (("cert", "server.crt"), ("key", "server.key"), ("trusted-ca", "ca.crt")):

@@ -23,15 +23,18 @@ _TLS_KEYS: Final = (
 _SECTIONS: Final = {
     "client-transport-security": {
         **{key: key for key in _TLS_KEYS},
+        "allowed-cn": "client-cert-allowed-cn",
         "allowed-hostname": "client-cert-allowed-hostname",
+        "skip-client-san-verification": "",
     },
     "peer-transport-security": {
         **{key: f"peer-{key}" for key in _TLS_KEYS},
         "allowed-cn": "peer-cert-allowed-cn",
         "allowed-hostname": "peer-cert-allowed-hostname",
+        "skip-client-san-verification": "peer-skip-client-san-verification",
     },
 }
-"""The flag for each key of each section."""
+"""The flag for each key of each section; "" for a key that has no effect."""
 _DURATIONS: Final = ("watch-progress-notify-interval", "corrupt-check-time")
 """The file has these as a number of nanoseconds."""
 
@@ -81,8 +84,10 @@ def _entries(
         else:
             flags = _SECTIONS[key]
             for inner, inner_value in _with_values(value):
-                if inner in flags:
+                if flags.get(inner):
                     yield f"{key}.{inner}", flags[inner], inner_value
+                elif inner in flags:
+                    findings.warnings.append(f"{key}.{inner} in {file.path} has no effect")
                 else:
                     hint = did_you_mean(inner, flags)
                     findings.faults.append(f"{file.source}: {key} has no setting {inner}{hint}")
