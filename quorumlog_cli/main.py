@@ -40,6 +40,10 @@ _LIBRARY_MISSING: Final = (
     "the Python package quorumlog is missing; uninstalling quorumlog-client removes it. Reinstall the "
     "server: in its clone, run `pip install --force-reinstall --no-deps .`"
 )
+_INSTALL_DEPENDENCIES: Final = (
+    "An update of quorumlog may need new packages: install it again as you did before, or run `pip install "
+    "-e .` in its clone"
+)
 
 _HELP: Final = ("-h", "--help")
 
@@ -120,9 +124,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         complain(name, f"{error} (try '{name} --help')")
         return int(Exit.USAGE)
     except ModuleNotFoundError as error:
-        if error.name != "quorumlog":
-            raise
-        complain(name, _LIBRARY_MISSING)
+        complain(name, _LIBRARY_MISSING if error.name == "quorumlog" else f"{error}. {_INSTALL_DEPENDENCIES}")
         return int(Exit.USAGE)
     except KeyboardInterrupt:
         complain(name, "interrupted")

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.text.words import plain, split_pair
+from kvstore.text.words import plain, split_list, split_pair
 from quorumlog_cli.commands.members import find_member
 from quorumlog_cli.console.ack_options import replicas
 from quorumlog_cli.console.arguments import add_command, count, duration_s, word
@@ -126,7 +126,13 @@ def add_arguments(subparsers: Any) -> None:
         _LABELS_EXAMPLES,
     )
     labels.add_argument("member", metavar="MEMBER", help="name of the member, or its id in hexadecimal")
-    labels.add_argument("labels", metavar="NAME=VALUE", nargs="*", type=_label, help="its new labels")
+    labels.add_argument(
+        "labels",
+        metavar="NAME=VALUE",
+        nargs="*",
+        type=_labels,
+        help="its new labels, separated by spaces or commas",
+    )
     labels.add_argument("--none", action="store_true", help="remove all its labels")
 
     confirm = add_command(
@@ -270,8 +276,8 @@ def run_labels(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
         member_id = await find_member(client, args.member)
         if is_change:
-            await client.ack_set_labels(member_id, args.labels)
-            labels = args.labels
+            await client.ack_set_labels(member_id, given)
+            labels = given
         else:
             labels = await _labels_of(client, member_id)
         if output.is_json:
@@ -280,11 +286,12 @@ def run_labels(args: argparse.Namespace) -> Exit:
             output.line(f"member {member_id:x} has the labels {_labels_text(labels) or 'none'}")
         return Exit.OK
 
-    if args.none and args.labels:
+    given = tuple(label for argument in args.labels for label in argument)
+    if args.none and given:
         raise UsageError("--none and NAME=VALUE exclude each other")
-    if len(dict(args.labels)) < len(args.labels):
+    if len(dict(given)) < len(given):
         raise UsageError("a label is given twice")
-    is_change = bool(args.none or args.labels)
+    is_change = bool(args.none or given)
     return run(args, action, is_write=is_change)
 
 
@@ -515,6 +522,11 @@ def _rule(text: str) -> tuple[str, str, int]:
     if not (colon and label and is_number and bool(equals) == bool(value)):
         raise argparse.ArgumentTypeError(f"{text!r} is not a rule: give e.g. zone=dr:1 or zone:2")
     return label, value, int(number)
+
+
+def _labels(text: str) -> list[tuple[str, str]]:
+    """Parse zone=dr,rack=7, as `ack labels` prints it and `serve --labels` takes it."""
+    return [_label(each) for each in split_list(text) or [text]]
 
 
 def _label(text: str) -> tuple[str, str]:

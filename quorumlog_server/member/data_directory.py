@@ -63,8 +63,14 @@ def _used_directory(config: ServeConfig) -> DataDirectory | None:
     if config.is_joining or _is_own(config, directory):
         _warn_of_mix_up(config, directory)
         return directory
-    directory.close()  # the caller reopens it under the configured id, and that error names its owner
-    return None
+    directory.close()
+    if directory.members[directory.identity.node_id].name == config.name:
+        raise WrongIdentity(
+            f"{config.data_dir} was created or restored with another --initial-cluster-token. What to do: "
+            "start with the token that it had then, or without one if it had none. If it has just been "
+            "restored, you can instead restore all members again with this token"
+        )
+    return None  # the caller reopens it under the configured id, and that error names its owner
 
 
 def _warn_root(data_dir: str) -> None:

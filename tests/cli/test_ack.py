@@ -147,6 +147,8 @@ def test_a_policy_above_the_number_of_members_is_refused(server: LocalServer, en
         ("ack", "set", "--replicas", "5000000000"),
         ("ack", "set", "--wait-timeout", "25h"),
         ("ack", "labels", "one", "zone=a", "zone=b"),
+        ("ack", "labels", "one", "zone=a,zone=b"),
+        ("ack", "labels", "one", ","),
         ("ack", "labels", "one", "zone=a", "--none"),
         ("put", "k", "v", "--ack-replicas", "-1"),
         ("put", "k", "v", "--ack-replicas", "256"),
@@ -186,6 +188,8 @@ def test_labels_are_replaced(server: LocalServer, endpoint: str) -> None:
     assert len(server.replica.changes) == 1
     assert "none" in ok(quorumlog("ack", "labels", "abc", "--none", endpoints=endpoint))
     assert server.replica.members[OWN].labels == ()
+    ok(quorumlog("ack", "labels", "one", "rack=7,zone=dr", endpoints=endpoint))
+    assert server.replica.members[OWN].labels == (("rack", "7"), ("zone", "dr"))
 
 
 def test_a_write_says_by_whom_it_was_acknowledged(server: LocalServer, endpoint: str) -> None:

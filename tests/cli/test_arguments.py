@@ -276,3 +276,12 @@ def test_options_as_people_type_them(typed: str, clean: str) -> None:
 def test_the_help_names_the_concept_before_any_option(command: tuple[str, ...], term: str) -> None:
     _usage, description, *_ = quorumlog(*command, "--help").text.split("\n\n")
     assert term in description
+
+
+def test_a_missing_dependency_is_named_in_one_line(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setitem(sys.modules, "shtab", None)
+    assert main(["completion", "bash"]) == 2
+    [line] = capsys.readouterr().err.splitlines()
+    assert "shtab" in line and "pip install" in line

@@ -70,8 +70,9 @@ async def test_the_others_may_know_its_new_address(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("name", "token"), [("n1", "t"), ("n3", "another")])
 async def test_the_data_of_another_member_are_refused(tmp_path: Path, name: str, token: str) -> None:
     await opened_by(config(tmp_path, "n3", URL["n3"]))
-    with pytest.raises(WrongIdentity, match=str(tmp_path)):
+    with pytest.raises(WrongIdentity, match=str(tmp_path)) as caught:
         await opened_by(config(tmp_path, name, URL[name], words=token))
+    assert ("--initial-cluster-token" in str(caught.value)) == (token == "another")
 
 
 async def test_a_partly_made_new_cluster_must_be_completed(tmp_path: Path) -> None:
