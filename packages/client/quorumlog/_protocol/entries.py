@@ -53,7 +53,7 @@ class Entry(NamedTuple):
     seen: int = 0
     """How many entries the function had been given when it asked for the step, or closed the scope."""
     data: str = ""
-    """A result or an event as JSON, or the reason for a refusal or a rollback."""
+    """A result or an event as JSON, or the reason for a refusal or a rollback. For `call`: `child_ids.py`."""
     error: str = ""
     """The class and attributes of a refusal, if it is a subclass of `Refused`, or the class of the error
     with which a step has failed (`refusals.py`)."""
@@ -78,6 +78,12 @@ class Entry(NamedTuple):
     """A digest of the step's arguments (`digests.py`)."""
     place: str = ""
     """For a call of another workflow: the id of the next step of its branch."""
+    fields: str = ""
+    """Which fields the models and dataclasses in the step's arguments had (`added_fields.py`)."""
+    sibling: str = ""
+    """How the step differs from a concurrent one with the same digest (`siblings.py`)."""
+    has_barrier: int = 0
+    """In the outcome of a `post`: 1 if the participant has said that it can be asked again without effect."""
     at: int = 0
     """When the coordinator has added the entry, in Unix time."""
     worker: str = ""

@@ -53,6 +53,8 @@ def ended(status: Status, text: str, *, is_stopped: bool, started_by: str) -> Js
 def over(status: Status | None = None, *, is_stopped: bool = False) -> Json:
     """A rollback need not wait for a workflow: it has ended, is no child, or does not exist."""
     answer = {"is": "over", "stopped": is_stopped}
+    if status is Status.FAILED and not is_stopped:
+        return {**answer, "rolled_back": True}
     return {**answer, "succeeded": True} if status is Status.SUCCEED else answer
 
 

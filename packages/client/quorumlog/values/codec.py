@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -12,6 +13,7 @@ from itertools import product
 from operator import getitem
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
+from ..advice import warn_once
 from .adapters import adapter_for, checker_for, computed_fields, is_converted, name_of, overrides
 from .equality import Difference, differences, find_difference
 from .errors import InvalidValue, NotStorable
@@ -34,6 +36,12 @@ _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 _STRICT_JSON: Final = json.JSONEncoder(allow_nan=False)
 _MASK: Final = "**********"
 """What pydantic writes for a secret."""
+_COMPUTED: Final = (
+    "%s is sent with its computed fields, which a receiver that validates it with this class refuses. For such"
+    ' a receiver, send `model.model_dump(mode="json", round_trip=True)`, or set extra="ignore" in the class'
+)
+
+logger = logging.getLogger("quorumlog")
 
 
 # --- sending ------------------------------------------------------------------------------------------------
@@ -177,6 +185,8 @@ class _Encoder(_ExactEncoder):
         with suppress(InvalidValue):
             received = from_json(json.dumps(own), type(value))
             if all(is_model(each.sent) for each in differences(value, received)):  # at most extra fields
+                if self._by_name is None:
+                    _warn_if_refused(own, type(value))
                 return own
         return plain
 
@@ -193,6 +203,15 @@ class _Encoder(_ExactEncoder):
             if (is_nan and change.received is None) or _is_by_validator(change, plain):
                 raise _refusal(path + change.place, change.change)
         return plain
+
+
+def _warn_if_refused(plain: Any, kind: type) -> None:
+    """Warn if a model's class refuses its computed fields. Only `from_json` knows to drop them."""
+    try:
+        _convert(plain, kind, by_name=True)
+    except InvalidValue:
+        if computed_fields(adapter_for(kind)):
+            warn_once(logger, (kind.__module__, kind.__qualname__), _COMPUTED, kind.__qualname__)
 
 
 def _changes(model: Any, plain: Any) -> list[Difference]:

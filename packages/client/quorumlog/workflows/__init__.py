@@ -27,6 +27,10 @@ One workflow:
     health.py      reports whether it needs attention
     identity.py    detects changed steps
     divergence.py  detects changed arguments, by their hashes from digests.py
+    added_fields.py  leaves out the fields that a deploy has added
+    siblings.py    tells apart concurrent steps with equal digests, by hashes from fingerprints.py
+    child_ids.py   recognizes a child to which a replay gives a new id
+    restores.py    checks it against its barriers after a restore from a backup
     arguments.py   encodes arguments and results; refusals.py does so for refusals
     snapshots.py   keeps a step's arguments for its compensation; sharing.py leaves out shared state
     child_calls.py its calls of other workflows; callers.py says which part of it is calling

@@ -66,6 +66,8 @@ class Attempts:
         self._name = operation.entry.undo if undo else operation.entry.name
         self._failures = 0
         self._sent: Counter[str] | None = None
+        self.has_sent_before = False
+        """Whether an earlier attempt has sent an event or a message."""
         self._reports: FailureReports | None = None
         self._is_stopped = self._is_interrupted = False
         self._backoff: asyncio.Event | None = None
@@ -201,6 +203,7 @@ class Attempts:
     async def _attempt(self, number: int, *, is_unsure: bool) -> dict[str, Any]:
         """Return the fields of the outcome. Raises Halted, or the error for which to retry."""
         step, self._sent = f"{self.operation.entry.type} {self._name}", None
+        self.has_sent_before = self.execution.children.has_sent(self.operation.entry, is_undo=self.is_undo)
         try:
             with self._span(number) if has_tracer() else nullcontext():
                 result = await self._call()

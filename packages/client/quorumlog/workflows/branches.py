@@ -8,19 +8,33 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from hashlib import sha256
 from types import CoroutineType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
+from weakref import ref
 
 from .._protocol.entries import ELSEWHERE, Entry
 from .callers import CALLER
 from .execution import Execution
 from .scopes import Operation, Place, Scope, Work
 from .signals import Continued, Halted
-from .tasks import WAIT_FOR_HAS_TASK, coroutine_in_wait_for, is_in_as_completed, is_in_wait_for
+from .tasks import WAIT_FOR_HAS_TASK, awaiter_of, coroutine_in_wait_for, is_in_as_completed, is_in_wait_for
 
 Result = TypeVar("Result")
 
 CALLS_MAX: Final = 10_000
 """How many calls of other workflows a journal records for the function. Further ones go unrecorded."""
+
+
+class _LastTask(NamedTuple):
+    """The task that has last taken an id from a branch. The references are weak, to avoid cycles."""
+
+    task: ref[asyncio.Task[Any]]
+    awaiter: ref[object]
+    path: tuple[int, ...]
+
+    def runs_with(self, other: asyncio.Task[Any]) -> bool:
+        """Return whether another task overlaps with it, or is awaited together with it."""
+        task = self.task()
+        return (task is not None and not task.done()) or self.awaiter() is awaiter_of(other)
 
 
 class Branch:
@@ -36,6 +50,11 @@ class Branch:
         self.scope = scope
         self._prefix = prefix
         self._count = 0
+        self._path: tuple[int, ...] = parent.position if parent else ()
+        self.position: tuple[int, ...] = ()
+        """Where the last id was taken. Unlike the id, it is the same in all tasks or branches that run
+        together. It has one number for each level, and that of a task's first step is 0."""
+        self._last_task: _LastTask | None = None
         self._children: Counter[str] = Counter()
         self._calls: Counter[str] = Counter()
         self._task: asyncio.Task[Any] | None = None
@@ -63,6 +82,11 @@ class Branch:
         """Return the id that a later step will have."""
         return f"{self._prefix}{self._count + ahead:02}"
 
+    @property
+    def place_of_call(self) -> str:
+        """The `Entry.place` of a call that the current task makes now."""
+        return self._current()[0].peek()
+
     def next_id(self, is_own: Callable[[Entry], bool] | None = None) -> str:
         """Return the id of the next step. `is_own` recognizes its first entry in the journal.
 
@@ -72,11 +96,12 @@ class Branch:
         branch, is_new_task = self._current()
         replay, step_id = self.execution.replay, branch.peek()
         branch._count += 1
+        self.position = (*branch._path, branch._count)
         if is_new_task:
             if is_in_as_completed(asyncio.current_task()):
                 self.execution.replay_doubt = "asyncio.as_completed may start its tasks in another order"
             step_id = replay.id_for_task(step_id, is_own)
-            self._begin_task(step_id)
+            self.position = (*self._begin_task(step_id)._path, 0)
         elif replay.recorded and not WAIT_FOR_HAS_TASK and replay.has(f"{step_id}-01"):
             # Python 3.11 has run this step in the task of `wait_for`.
             if (coroutine := coroutine_in_wait_for()) not in (None, branch._coroutine):
@@ -161,7 +186,11 @@ class Branch:
 
     def _begin_task(self, name: str) -> Branch:
         own = Branch(self.execution, self.scope, f"{name}-", self)
-        own._task, own._around = asyncio.current_task(), self._current()[0]
+        task, around = own._task, own._around = asyncio.current_task(), self._current()[0]
+        assert task is not None
+        last = around._last_task
+        own._path = last.path if last and last.runs_with(task) else (*around._path, around._count)
+        around._last_task = _LastTask(ref(task), ref(awaiter_of(task)), own._path)
         _OF_TASK.set((self, own))
         return own
 

@@ -14,6 +14,7 @@ is already further, as after such a deploy, or while some coordinator is of rele
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import partial
 from hashlib import sha256
@@ -21,11 +22,15 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, Ty
 
 from .._protocol.backoff import backoff_s
 from .._protocol.entries import Entry
+from ..advice import warn_once
 from ..errors import NeedsAttention, Rejected, Stopped, WorkflowNotFound
 from .attempts import Attempts
 from .branches import Branch
 from .callers import CALLER, Caller
+from .child_ids import describe_start
 from .connection import AccessDenied, Answer
+from .digests import random_values_in
+from .identity import identify, is_call_of_workflow
 from .journal import Ended
 from .outcomes import ended_of, entry_of
 from .scopes import Work
@@ -38,10 +43,24 @@ Value = TypeVar("Value")
 Verb: TypeAlias = Literal["start", "run", "result", "send", "cancel"]
 Request: TypeAlias = Callable[[Caller], Awaitable[Ended | None]]
 
-_REUSED: Final = (
+_SKIPPED: Final = (
     "an earlier round has already used the id {gid} for a workflow that has ended, so this round would skip"
     " its work. Put the round into the id, or read the old outcome with `result`"
 )
+_REUSED: Final = (
+    "workflow %s has used the id %s before it continued as new, so that workflow does not run again. If it"
+    " should, put the round into the id"
+)
+_NEW_ID: Final = (
+    "workflow %s gives its child %s another id in a replay, and goes on with the recorded one. Derive the id"
+    " from run.id, or take it from run.uuid()"
+)
+_RESENT: Final = (
+    "workflow %s: a retry of the step %s sends a message without an id, which is dropped if an earlier attempt"
+    " has sent an equal one. If the step resumes where it failed, pass `message_id=` to `send_message`"
+)
+
+logger = logging.getLogger("quorumlog.workflows")
 
 
 class Starter(NamedTuple):
@@ -67,14 +86,18 @@ class ChildCall:
         self._client = client
         self._client_loop = asyncio.get_running_loop()
         self._caller = caller
-        self._gid = gid
+        ids = caller.execution.child_ids
+        self._gid = ids.aliases.get(gid, gid) if ids else gid
         self._execution = caller.execution
         self._children = caller.execution.children
         self._is_local = client.is_in(caller.execution.home)
         """Whether both workflows are in one cluster. Only then can one be the other's child."""
         self._place = Entry("child")
+        self._description = ""
 
     async def start(self, call: Call) -> None:
+        call = self._as_recorded("start", call)
+
         async def request(caller: Caller) -> None:
             await self._record(caller, "start")
             await self._start(caller, "start", call, "")
@@ -82,6 +105,8 @@ class ChildCall:
         await self._perform("start", request)
 
     async def run(self, call: Call) -> Ended:
+        call = self._as_recorded("run", call)
+
         async def request(caller: Caller) -> Ended:
             parent = await self._adopt(caller, "run")
             try:
@@ -109,6 +134,8 @@ class ChildCall:
             if nonce and not has_id and isinstance(caller, Attempts):
                 content = sha256(repr((nonce, self._gid, body["name"], body["data"])).encode()).hexdigest()
                 fields["message_id"] = f"{content[:24]}-{caller.count_in_attempt(content)}"
+                if caller.has_sent_before:
+                    _warn_of_resending(caller)
             await self._ask(self._client.tell(self._gid, route, fields))
 
         await self._perform("send", request, body.get("message_id") or body["event"])
@@ -127,6 +154,29 @@ class ChildCall:
 
     # --- who calls ------------------------------------------------------------------------------------------
 
+    def _as_recorded(self, verb: Verb, call: Call) -> Call:
+        """Return a start with the id that it had in the first run (`child_ids.py`). Raises Gone."""
+        caller, execution, start = self._caller, self._execution, None
+        if isinstance(caller, Branch):
+            self._description = describe_start(call.gid, call.name, call.arguments)
+            start = Entry("call", "", verb, call.gid, data=self._description, place=caller.place_of_call)
+        elif (
+            isinstance(caller, Attempts)
+            and not caller.is_undo
+            and is_call_of_workflow(caller.operation.entry)
+        ):
+            start = Entry("request", caller.operation.id, verb, call.gid)
+        if start is not None and execution.child_ids is not None:
+            try:
+                self._gid = execution.child_ids.resolve(start)
+            except Halted as error:
+                execution.fail(error)
+        if self._gid == call.gid:
+            return call
+        warn_once(logger, (execution.claimed["function"], call.name), _NEW_ID, execution.gid, self._gid)
+        arguments = call.arguments.replace(f'"{call.gid}"', f'"{self._gid}"')
+        return call._replace(gid=self._gid, arguments=arguments)
+
     async def _await(self, verb: Verb, request: Request) -> Ended:
         ended = await self._perform(verb, request)
         assert ended is not None
@@ -140,7 +190,10 @@ class ChildCall:
             raise Gone
         is_wait = verb in ("run", "result")
         work = Work(partial(self._outcome, request), only_waits=is_wait)
-        operation = caller.call(Entry("call", type=verb, name=self._gid), detail, work)
+        operation = caller.call(
+            Entry("call", type=verb, name=self._gid, data=self._description), detail, work
+        )
+        self._children.random_ids.update(random_values_in(f"{self._gid} {detail}"))
         if verb == "run":
             self._place = caller.note_child(self._gid)
         if operation is not None:
@@ -247,7 +300,9 @@ class ChildCall:
         answer = await self._ask(self._client.ask_to_start(call, parent=parent, started_by=str(starter)))
         is_repeated = answer["is"] == "ended" and starter.repeats(answer.get("started_by", ""))
         if is_repeated and self._gid not in self._children.handed_on:
-            execution.fail(Halted(_REUSED.format(gid=self._gid)))
+            if reruns or caller.is_undo:
+                execution.fail(Halted(_SKIPPED.format(gid=self._gid)))
+            warn_once(logger, (execution.claimed["function"], call.name), _REUSED, execution.gid, self._gid)
         return answer
 
     def _ask_for_result(self, parent: str) -> Awaitable[Answer]:
@@ -267,6 +322,14 @@ class ChildCall:
 
     def _ask(self, request: Coroutine[Any, Any, Value]) -> Awaitable[Value]:
         return _in_loop(self._client_loop, request)
+
+
+def _warn_of_resending(caller: Attempts) -> None:
+    """A step that is nothing but `send_message` can only repeat its message."""
+    step, digest = caller.operation.entry, caller.operation.digest
+    if digest and digest.function and (caller.is_undo or not is_call_of_workflow(step)):
+        place = identify(digest.function), caller.is_undo
+        warn_once(logger, place, _RESENT, caller.execution.gid, step.undo if caller.is_undo else step.name)
 
 
 def _whole_step(caller: Caller) -> str:

@@ -34,6 +34,8 @@ class Children:
         """The children whose outcome an earlier round of `continue_as_new` has not received."""
         self.awaited: Counter[str] = Counter()
         """The workflows that it is waiting for, also in steps. "" stands for those of other clusters."""
+        self.random_ids: set[str] = set()
+        """What looks random in the ids with which the function itself has called other workflows."""
         self.is_any_stopped = False
         """Whether an operator has stopped one that the rollback has cancelled."""
         self._execution = execution
@@ -95,6 +97,10 @@ class Children:
             self._execution.journal.append(self._requests[key])
         await self._execution.until(lambda: key not in self._unstored, unless_halted=False)
         return self._requests[key].data
+
+    def has_sent(self, step: Entry, *, is_undo: bool) -> bool:
+        """Return whether any attempt of a step, or of its compensation, has sent an event or a message."""
+        return (step.id, step.undo * is_undo, "send", "") in self._requests
 
     def to_hand_on(self) -> Iterator[Entry]:
         """Yield the entries with which the next round of `continue_as_new` may still await these children."""

@@ -7,23 +7,28 @@ A digest leaves out what may differ in a correct replay, and what must not be st
     times         dates and times, also as ISO strings or in Unix time, and floats with many decimals
     order         that of the items within one argument, which may come from a set
 
-What remains is hashed together, with the workflow's id, to 32 bits.
+What remains is hashed together, with the workflow's id, to 32 bits. Journals have these digests, and workers
+of release 0.5.0 compare them, so the rules are fixed. `siblings.py` tells apart steps whose digests are equal.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from base64 import b64encode
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache, partial
 from hashlib import blake2s
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
 from .._protocol.redaction import is_secret_name
 from ..values import is_model, parameters_of
+
+Field: TypeAlias = tuple[type, str]
+"""A class, and the name of one of its fields."""
 
 VALUES_MAX: Final = 200
 """The values in one argument. A larger one does not count, so that no step is slow to ask for."""
@@ -33,6 +38,7 @@ _TIME: Final = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d")
 _URL: Final = re.compile(r"[\w+.-]+://[^/]*|\?.*")
 _RANDOM: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{16,}")
 _UNIX_TIMES: Final = tuple((1.5e9 * unit, 4e9 * unit) for unit in (1, 1e3, 1e6, 1e9))
+_SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 
 _is_secret = lru_cache(1_024)(is_secret_name)
 
@@ -46,6 +52,11 @@ class Digest(NamedTuple):
     """For each argument: its value, if it is a single one."""
     nested: Sequence[Sequence[str]]
     """For each argument: the values in it, if it is a container, a dataclass or a model."""
+    fields: str
+    """The tags of the fields of those dataclasses and models."""
+    function: Callable[..., Any] | None
+    passed: Sequence[Any]
+    """The arguments as they were passed, with nothing left out. For a `post`: its URL and its payload."""
 
     def text(self, count: int | None = None) -> str:
         """Return the stored form for the first `count` arguments: their number, and a hash of each kind."""
@@ -73,6 +84,10 @@ class Digest(NamedTuple):
 
         return self._replace(simple=replace(self.simple), nested=[*map(replace, self.nested)])
 
+    def without(self, fields: Collection[Field]) -> Digest:
+        """Return the digest that the same arguments would have if their classes lacked some fields."""
+        return self._replace(nested=[_texts(descendants(each, fields)) for each in self.arguments])
+
     def _hash(self, values: object) -> str:
         return blake2s(repr((self.salt, values)).encode(), digest_size=4).hexdigest()
 
@@ -86,13 +101,47 @@ def digest_of_call(
     """
     names = parameters_of(function).names[skipped:] if arguments else ()
     names += names[-1:] * (len(arguments) - len(names))  # those of *args
-    return digest_of(gid, [*_bound(function), *zip(names, arguments, strict=False)])
+    return _digest(gid, [*_bound(function), *zip(names, arguments, strict=False)], function, arguments)
 
 
-def digest_of(gid: str, named: Iterable[tuple[str, Any]]) -> Digest:
-    """Return the digest of arguments, each with its name."""
+def digest_of_post(gid: str, url: str, payload: Any) -> Digest:
+    return _digest(gid, [("payload", payload)], None, (url, payload))
+
+
+def _digest(
+    gid: str, named: Iterable[tuple[str, Any]], function: Callable[..., Any] | None, passed: Sequence[Any]
+) -> Digest:
     arguments = [None if _is_secret(name) else value for name, value in named]
-    return Digest(gid, arguments, [*map(text_of, arguments)], [*map(_values_in, arguments)])
+    nested: list[Sequence[str]] = []
+    kinds: set[type] = set()
+    for argument in arguments:
+        if type(argument) in _SCALARS:
+            nested.append(())
+        else:
+            nested.append(_texts(parts := descendants(argument)))
+            kinds.update(map(type, (argument, *parts)))
+    fields = "".join(sorted(map(_field_tags, kinds))) if kinds else ""
+    return Digest(gid, arguments, [*map(text_of, arguments)], nested, fields, function, passed)
+
+
+@lru_cache(1_024)
+def field_names(kind: type) -> tuple[str, ...]:
+    """Return the fields of a dataclass, a pydantic model or a named tuple; none for any other class."""
+    if dataclasses.is_dataclass(kind):
+        return tuple(field.name for field in dataclasses.fields(kind))
+    is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_field_defaults")
+    return tuple(getattr(kind, "_fields" if is_named_tuple else "__pydantic_fields__", ()))
+
+
+def field_tag(field: Field) -> str:
+    """Return four characters that stand for a field in a journal."""
+    kind, name = field
+    return b64encode(blake2s(f"{kind.__name__}.{name}".encode(), digest_size=3).digest()).decode()
+
+
+@lru_cache(1_024)
+def _field_tags(kind: type) -> str:
+    return "".join(field_tag((kind, name)) for name in field_names(kind))
 
 
 def _bound(function: Any) -> Iterator[tuple[str, Any]]:
@@ -134,7 +183,7 @@ def _is_time(number: float) -> bool:
 
 def containers_in(argument: Any) -> Iterator[Any]:
     """Yield an argument and its parts, as far as they are containers."""
-    return filter(_is_container, [argument, *_descendants(argument)])
+    return filter(_is_container, [argument, *descendants(argument)])
 
 
 def _is_container(value: Any) -> bool:
@@ -142,37 +191,37 @@ def _is_container(value: Any) -> bool:
     return isinstance(value, list | tuple | set | frozenset | dict) or is_dataclass or is_model(value)
 
 
-def _values_in(argument: Any) -> list[str]:
-    if argument is None or isinstance(argument, str | int | float):
-        return []
-    return [*filter(None, map(text_of, _descendants(argument)))]
+def _texts(values: Iterable[Any]) -> list[str]:
+    return [*filter(None, map(text_of, values))]
 
 
-def _descendants(argument: Any) -> list[Any]:
+def descendants(argument: Any, without: Collection[Field] = (), limit: int = VALUES_MAX) -> list[Any]:
     """Return the parts of an argument at any depth; none if there are too many."""
-    found: list[Any] = [argument]
+    found: list[Any] = [] if isinstance(argument, str | int | float) else [argument]
     for value in found:
-        parts = _parts(value)
-        if len(found) + len(parts) > VALUES_MAX:
-            return []
-        found += parts
+        if type(value) not in _SCALARS:
+            parts = _parts(value, without, limit)
+            if len(found) + len(parts) > limit:
+                return []
+            found += parts
     return found[1:]
 
 
-def _parts(value: Any) -> Sequence[Any]:
+def _parts(value: Any, without: Collection[Field], limit: int) -> Sequence[Any]:
     """Each container is copied in one operation, since another thread may be changing it."""
     fields: list[tuple[Any, Any]]
+    kind: type = type(value)
+    if without and isinstance(value, tuple) and (names := field_names(kind)):
+        return [each for name, each in zip(names, value, strict=True) if (kind, name) not in without]
     if isinstance(value, list | tuple | set | frozenset):
-        return [*value] if len(value) <= VALUES_MAX else range(len(value))
+        return [*value] if len(value) <= limit else range(len(value))
     if isinstance(value, dict):
-        if len(value) > VALUES_MAX:
+        if len(value) > limit:
             return range(len(value))
         fields = [*value.items()]
         return [part for key, each in fields if not _is_secret(str(key)) for part in (key, each)]
     if is_model(value):
         fields = [*vars(value).items()]
-    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
-        fields = [(field.name, getattr(value, field.name, None)) for field in dataclasses.fields(value)]
     else:
-        return ()
-    return [each for name, each in fields if not _is_secret(name)]
+        fields = [(name, getattr(value, name, None)) for name in field_names(kind)]
+    return [each for name, each in fields if not _is_secret(name) and (kind, name) not in without]

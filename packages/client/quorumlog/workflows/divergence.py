@@ -11,19 +11,27 @@
                                                        effect. But its compensation halts it
 
 Only digests are compared (`digests.py`), so connections, times and credentials never count as different.
+Neither do fields that a deploy has added (`added_fields.py`). Concurrent steps with equal digests are told
+apart by all their values (`siblings.py`).
 """
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cached_property
+from itertools import islice
 from typing import Any, Final
 
 from .._protocol.entries import ELSEWHERE, Entry
+from ..values import split_stored
+from .added_fields import AddedFields
 from .digests import Digest, containers_in, text_of
+from .identity import hash_of_release_0_4
+from .scopes import Operation
 from .sharing import shared_among
+from .siblings import Group, Siblings
 from .signals import Halted
 
 GUESSES_MAX: Final = 10_000
@@ -39,10 +47,16 @@ _MOVED: Final = (
 class Divergence:
     """Compares the steps that the function asks for with those that the journal had at the claim."""
 
-    def __init__(self, recorded: Sequence[Entry], arguments: str) -> None:
+    def __init__(self, recorded: Sequence[Entry], arguments: str, siblings: Siblings) -> None:
         """`arguments` are those of the workflow, as JSON."""
         self._recorded = recorded
         self._arguments = arguments
+        self._siblings = siblings
+        self._added_fields = AddedFields(recorded)
+        self._old_tasks = {entry.id: entry for entry in recorded if entry.kind == "begun" and entry.data}
+        """The first steps of tasks that release 0.4.0 has recorded."""
+        self._old_changed: set[tuple[str, str]] = set()
+        """The names and hashes of those whose results have gone to tasks with other arguments."""
         self._last = {entry.id: entry for entry in recorded if entry.arguments}
         self._unmatched: defaultdict[tuple[str, str], dict[str, None]] = defaultdict(dict)
         """By name and digest: the recorded steps whose arguments the function has not used again yet."""
@@ -50,40 +64,97 @@ class Divergence:
             self._unmatched[entry.name, entry.arguments][entry.id] = None
         self._changed: dict[str, Digest] = {}
         """The steps whose new arguments no recorded step had."""
-        self._has_changed: set[str] = set()
+        self._has_changed: dict[str, Entry] = {}
+        """One of those steps for each name."""
         self._has_moved: set[str] = set()
-        """The names of those steps, and of the ones that have changed places."""
+        """The names of the steps that have changed places."""
         self._guesses = 0
 
-    def check(self, step: Entry, digest: Digest, patches: Collection[str]) -> Entry | None:
+    def task_matcher(self, name: str, digest: Digest) -> Callable[[Entry], bool]:
+        """Return a test whether a recorded step is the first one of the task that now asks for this step."""
+        variants: dict[str, Collection[str]] = {}
+        best: dict[Group, Collection[str]] = {}
+        old_hash = hash_of_release_0_4(digest) if self._old_tasks else ""
+
+        def is_own(recorded: Entry) -> bool:
+            if recorded.name != name:
+                return False
+            if recorded.kind == "begun" and recorded.data:
+                return recorded.data == old_hash
+            if int(recorded.arguments.partition(":")[0] or 0) != len(digest.arguments):
+                return False
+            if recorded.fields not in variants and recorded.arguments:
+                variants[recorded.fields] = self._added_fields.variants(digest, recorded)
+            if recorded.arguments and recorded.arguments not in variants[recorded.fields]:
+                return False
+            group = self._siblings.groups.get(recorded.id)
+            if group is not None and group not in best:
+                best[group] = group.best(digest)
+            return group is None or recorded.id in best[group]
+
+        return is_own
+
+    def check(self, step: Operation, digest: Digest, patches: Collection[str]) -> Entry | None:
         """If a step has changed places, return the outcome of the one that had its arguments. Raises Halted.
 
         `patches` are those that the function has asked about.
         """
         recorded = self._last.get(step.id)
         if recorded is None:
-            for step_id in self._unmatched.get((step.name, step.arguments), ()):
-                if step_id in self._changed:
-                    raise Halted(_MOVED.format(name=step.name, id=step_id))
+            if self._was_skipped(step, digest) or self._is_other_sibling(step, digest):
+                raise _moved(step)
             return None
-        candidates = self._unmatched[recorded.name, digest.text_like(recorded.arguments)]
-        if step.id in candidates:
-            del candidates[step.id]
-            return None
+        variants = self._added_fields.variants(digest, recorded)
+        texts = [recorded.arguments] if recorded.arguments in variants else variants
         other = None
-        if candidates:
-            other = self._last[next(iter(candidates))]
-            del candidates[other.id]
+        if candidates := next(filter(None, (self._unmatched.get((recorded.name, t)) for t in texts)), None):
+            found = step.id if step.id in candidates else next(iter(candidates))
+            if (found := self._sibling(self._siblings.groups.get(found), found, digest)) not in candidates:
+                raise _moved(step)
+            del candidates[found]
+            if found == step.id:
+                return None
+            other = self._last[found]
             self._has_moved.add(recorded.name)
             is_harmful = not recorded.kind == other.kind == "done"
         else:
             _check_patches(recorded, digest, patches)
-            self._changed[step.id] = digest
-            self._has_changed.add(recorded.name)
-            is_harmful = self._had_another_item(recorded, digest)
-        if is_harmful or recorded.name in self._has_moved & self._has_changed:
-            raise Halted(_MOVED.format(name=step.name, id=step.id))
+            self._changed[step.id], self._has_changed[recorded.name] = digest, recorded
+            is_harmful = self._is_other_sibling(step, digest) or any(
+                self._had_another_item(recorded, each) for each in islice(variants.values(), 2)
+            )
+        if is_harmful or (recorded.name in self._has_moved and recorded.name in self._has_changed):
+            raise _moved(step)
         return other
+
+    def _was_skipped(self, step: Operation, digest: Digest) -> bool:
+        """Return whether the result for these arguments has gone to a step with other ones."""
+        name = step.entry.name
+        if self._old_tasks and step.position[-1:] == (0,):
+            own, recorded = hash_of_release_0_4(digest), self._old_tasks.get(step.id)
+            if recorded is None or recorded.data != own:
+                if recorded is not None:
+                    self._old_changed.add((name, recorded.data))
+                if (name, own) in self._old_changed:
+                    return True
+        if (changed := self._has_changed.get(name)) is None:
+            return False
+        texts = [step.entry.arguments, *[*self._added_fields.variants(digest, changed)][1:]]
+        return any(each in self._changed for text in texts for each in self._unmatched.get((name, text), ()))
+
+    def _is_other_sibling(self, step: Operation, digest: Digest) -> bool:
+        return self._sibling(self._siblings.group_of(step), step.id, digest) != step.id
+
+    def _sibling(self, group: Group | None, preferred: str, digest: Digest) -> str:
+        """Return the id of the sibling that had these arguments; "" if the step would get a wrong result."""
+        if group is None:
+            return preferred
+        found = group.take(preferred, digest)
+        for fingerprint, value in group.values(digest).items() if group.has(found) else ():
+            for item in () if fingerprint in group.holders else self._other_items(value.text):
+                if found in group.holders.get(value._replace(text=str(item)).fingerprint(digest.salt), ()):
+                    return ""
+        return found
 
     def check_compensation(self, step: Entry, workflow: object) -> None:
         """Raise Halted if a compensation would not get what its step got.
@@ -104,35 +175,44 @@ class Divergence:
 
     def _had_another_item(self, recorded: Entry, digest: Digest) -> bool:
         """Return whether an argument is an item of a recorded list, and was another one of that list."""
-        for value in digest.values():
-            for other in self._lists.get(value, ()):
-                self._guesses += 1
-                if self._guesses > GUESSES_MAX:
-                    return False
-                if digest.replaced(value, other).text_like(recorded.arguments) == recorded.arguments:
-                    return True
-        return False
+        return any(
+            digest.replaced(value, text_of(item)).text_like(recorded.arguments) == recorded.arguments
+            for value in digest.values()
+            for item in self._other_items(value)
+            if text_of(item)
+        )
+
+    def _other_items(self, item: str) -> Iterator[Any]:
+        """Yield the items of a recorded list that has this one, while guesses are left."""
+        for other in self._lists.get(item, ())[: GUESSES_MAX - self._guesses]:
+            self._guesses += 1
+            yield other
 
     @cached_property
-    def _lists(self) -> dict[str, list[str]]:
+    def _lists(self) -> dict[str, list[Any]]:
         """For each item of a list in the workflow's arguments, results and messages: the first such list."""
-        args, kwargs = json.loads(self._arguments)
-        texts = (entry.data for entry in self._recorded if entry.kind in ("done", "event", "message"))
-        lists: dict[str, list[str]] = {}
+        args, kwargs, *_ = json.loads(self._arguments)
+        texts = [entry.data for entry in self._recorded if entry.kind in ("event", "message")]
+        texts += (split_stored(entry.data)[0] for entry in self._recorded if entry.kind == "done")
+        lists: dict[str, list[Any]] = {}
         for items in _lists_in([*args, kwargs, *map(json.loads, filter(None, texts))]):
             for item in items:
-                lists.setdefault(item, items)
+                lists.setdefault(text_of(item) or str(item), items)
         return lists
 
 
-def _lists_in(pending: list[Any]) -> Iterator[list[str]]:
+def _moved(step: Operation) -> Halted:
+    return Halted(_MOVED.format(name=step.entry.name, id=step.id))
+
+
+def _lists_in(pending: list[Any]) -> Iterator[list[Any]]:
     while pending:
         value = pending.pop()
         if isinstance(value, dict):
             pending += value.values()
         elif isinstance(value, list):
             pending += value
-            yield [*filter(None, map(text_of, value))]
+            yield [item for item in value if isinstance(item, str | int | float) and item != ""]
 
 
 def _check_patches(recorded: Entry, digest: Digest, known: Collection[str]) -> None:

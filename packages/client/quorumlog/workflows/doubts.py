@@ -55,15 +55,17 @@ def _note_opaque_objects(executions: Collection[Execution]) -> None:
 
 
 def _random_argument(execution: Execution) -> str:
-    """Look for a compensation that a replay would give another id, and that would halt it then."""
+    """Look for a compensation, or a call of another workflow, that a replay would give another id."""
     steps = [each for each in execution.replay.operations.values() if each.digest and each.entry.undo]
     found = [(step, value) for step in steps if step.digest for value in step.digest.random_values()]
-    if not found:
+    if not (found or execution.children.random_ids):
         return ""
     results = (each.result for each in execution.replay.operations.values())
     entries = (result.result() for result in results if result.done() and not result.cancelled())
     texts = [execution.gid, execution.claimed["arguments"], *(entry.data for entry in entries if entry)]
     known = {value for text in texts for value in random_values_in(text)}
+    if execution.children.random_ids - known:
+        return "it has called another workflow with an id that is not in the journal"
     name = next((step.entry.name for step, value in found if value not in known), "")
     return name and f"the step {redact(name)} got an id that is not in the journal"
 

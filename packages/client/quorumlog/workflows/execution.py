@@ -29,17 +29,19 @@ from ..errors import NeedsAttention
 from ..values import InvalidValue, NotStorable, from_json_strict, to_stored
 from .actions import Actions
 from .attempts import Attempts, uncancelled
+from .child_ids import ChildIds
 from .children import Children
 from .connection import Answer, Connection, Home
 from .divergence import Divergence
 from .failures import failure_entry
 from .health import Health
-from .identity import is_call_of_workflow
+from .identity import awaits_workflow, is_call_of_workflow
 from .journal import Ended, Journal
 from .options import Definition
 from .refusals import describe_bug, reason_to_roll_back, text_of
 from .replay import Replay
 from .scopes import Lock, Operation, Work
+from .siblings import Siblings
 from .signals import Cancelled, Continued, Gone, Halted, ResultLost
 from .tasks import start_task
 from .world import World
@@ -84,6 +86,7 @@ class Execution:
     """
 
     replay: Replay
+    _siblings: Siblings
 
     def __init__(
         self, gid: str, claimed: Answer, connection: Connection, world: World, attempts_max: int
@@ -129,7 +132,9 @@ class Execution:
         self._is_open = self._has_begun = False
         self._must_rewind = False
         self._halted: Exception | None = None
-        self._divergence: Divergence | None = None
+        self.divergence: Divergence | None = None
+        self.child_ids: ChildIds | None = None
+        """Both only if there is a journal to replay."""
         self._undone: set[str] = set()
         self._bytes = 0
         self._computing = 0
@@ -180,10 +185,13 @@ class Execution:
     async def open(self) -> None:
         """Read the journal. Raises Gone."""
         legacy, recorded = await self.journal.open()
+        recorded = recorded and self.actions.open(recorded)
+        self._siblings = Siblings(recorded)
         if recorded:
-            recorded = self.actions.open(recorded)
+            arguments = self.claimed.get("arguments", "[[], {}]")
             self.children.receive(recorded)
-            self._divergence = Divergence(recorded, self.claimed.get("arguments", "[[], {}]"))
+            self.divergence = Divergence(recorded, arguments, self._siblings)
+            self.child_ids = ChildIds(recorded, [self.gid, arguments])
         for entry in (*legacy.entries, *recorded):
             if entry.kind == "done":
                 self._bytes += len(entry.data)
@@ -256,7 +264,10 @@ class Execution:
         children = [*self.children.ids]
         ends = await self._unless_over(asyncio.gather(*map(cancel_child, children)))
         succeeded = {gid for gid, ended in zip(children, ends, strict=True) if ended.succeeded}
+        rolled_back = {gid for gid, ended in zip(children, ends, strict=True) if ended.is_rolled_back}
         for operation, data, is_done in self._compensations():
+            if not is_done and self._only_awaited(operation, rolled_back):
+                continue  # the child's own compensations have undone all that the step did
             late = None if is_done else await self._late_result(operation, succeeded)
             await self._compensate(operation, late or data, is_done=is_done or late is not None)
         if self.children.is_any_stopped or any(ended.is_stopped for ended in ends):
@@ -354,6 +365,7 @@ class Execution:
         self._stop_function()
         if self._is_open:
             self.replay.discard()
+            self._siblings.discard()
         self.progressed()
 
     def _warn_if_dropped(self, operation: Operation) -> None:
@@ -443,6 +455,11 @@ class Execution:
                 )
         return [each[1:] for each in sorted(found, key=lambda each: each[0], reverse=True)]
 
+    def _only_awaited(self, step: Operation, children: set[str]) -> bool:
+        """Return whether a step did nothing but wait for one of these children, as `child.run` does."""
+        own, function = self.children.of_step(step.id), step.digest and step.digest.function
+        return bool(own and own <= children and function and awaits_workflow(function))
+
     async def _late_result(self, operation: Operation, succeeded: set[str]) -> str | None:
         """If all children of an unfinished step have succeeded: run it again, for its compensation's sake.
 
@@ -469,8 +486,8 @@ class Execution:
 
         def compensate() -> Awaitable[Any]:
             _, outcome = self.replay.outcomes.get(operation.id, (0, None))
-            if self._divergence and not (outcome and outcome.arguments == operation.entry.arguments):
-                self._divergence.check_compensation(operation.entry, self.function)
+            if self.divergence and not (outcome and outcome.arguments == operation.entry.arguments):
+                self.divergence.check_compensation(operation.entry, self.function)
             return undo(data, is_done)
 
         await self.until(lambda: not self.is_leaving)
@@ -562,8 +579,10 @@ class Execution:
                         f"it has {STEPS_MAX} steps, which is the limit. Split it into several workflows"
                     )
                 replay.ask(operation)
-                if self._divergence and operation.digest:
-                    operation.twin = self._divergence.check(operation.entry, operation.digest, replay.patches)
+                if self.divergence and operation.digest:
+                    operation.twin = self.divergence.check(operation, operation.digest, replay.patches)
+                if operation.position and operation.digest:
+                    self._siblings.add(operation, operation.digest)
             except Halted as error:
                 self.halt(error)
         elif self.journal.ended is not None and self.journal.ended.succeeded:

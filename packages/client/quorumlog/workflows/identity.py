@@ -11,7 +11,8 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from .._protocol.entries import ORIGINS_OF_CALLS, Entry
-from ..values import NotStorable, to_json
+from ..transactions import to_payload
+from ..values import NotStorable, to_exact_json
 from .arguments import workflow_of
 from .digests import Digest
 
@@ -49,6 +50,12 @@ def is_call_of_workflow(step: Entry) -> bool:
     return step.kind == "call" or step.origin in ORIGINS_OF_CALLS
 
 
+def awaits_workflow(function: Callable[..., Any]) -> bool:
+    """Return whether a function is the method `run` or `result` of a workflow, or of a client."""
+    name, origin = identify(function)
+    return origin in ORIGINS_OF_CALLS and name.rpartition(".")[2] in ("run", "result")
+
+
 def is_same_step(recorded: Entry, asked: Entry) -> bool:
     """Return whether the function asks for a recorded step. The host of a URL may change."""
     if recorded.type != asked.type:
@@ -81,15 +88,14 @@ def look_up(origin: str) -> object:
     return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(module))
 
 
-def is_same_task(recorded: Entry, name: str, digest: Digest) -> bool:
-    """Return whether a recorded step is the first one of the task that now asks for this step."""
-    if recorded.name != name or recorded.arguments or not recorded.data:
-        return (recorded.name, recorded.arguments) == (name, digest.text())
-    try:  # release 0.4.0 has stored a hash of the arguments as JSON
-        text = to_json(tuple(digest.arguments), "an argument")
+def hash_of_release_0_4(digest: Digest) -> str:
+    """Return what release 0.4.0 has stored of the arguments of a task's first step, in `Entry.data`."""
+    passed = tuple(digest.passed) if digest.function else (digest.passed[0], to_payload(digest.passed[1]))
+    try:
+        text = to_exact_json(passed, "an argument")
     except NotStorable:
-        text = repr([part for part in digest.arguments if isinstance(part, str | int)])
-    return recorded.data == sha256(text.encode()).hexdigest()[:8]
+        text = repr([part for part in passed if isinstance(part, str | int)])
+    return sha256(text.encode()).hexdigest()[:8]
 
 
 def describe(recorded: Entry, asked: Entry) -> tuple[str, str]:

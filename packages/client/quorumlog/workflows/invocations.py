@@ -3,21 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Any, Final
 
+from ..advice import warn_once
 from ..values import NotStorable, to_stored
 from .execution import Execution
 from .executors import Jobs, wait_for_jobs
+from .identity import identify
 from .sharing import nonlocal_ids, shared_among
 from .snapshots import SCALARS, Snapshot, are_constant
 from .tasks import start_task
 
 WATCHED_PARTS_MAX: Final = 5_000
 """The items and attributes that are compared before and after an attempt. More would slow a step down."""
+_CHANGED_ARGUMENT: Final = (
+    "workflow %s: an argument of the step %s has changed while it ran. Its undo gets the changed value, but"
+    " after a replay the original. Let the step change a copy, as with `copy.deepcopy(argument)`, and return"
+    " what the undo needs"
+)
+
+logger = logging.getLogger("quorumlog.workflows")
 
 
 class Invocation:
@@ -85,8 +95,8 @@ class Invocation:
         return Snapshot(values, self._nonlocal_ids, closures=True, parts_max=WATCHED_PARTS_MAX)
 
     def _note_changes(self, before: Snapshot | None) -> None:
-        if self._kept is not None:
-            self._kept.update()
+        if self._kept is not None and self._kept.update():
+            warn_once(logger, identify(self.function), _CHANGED_ARGUMENT, self._execution.gid, self.name)
         if before is None:
             return
         self.opaque |= before.opaque

@@ -42,10 +42,13 @@ class Ended(NamedTuple):
     """Whether an operator stopped it without compensation."""
     ack: Mapping[str, str] | None = None
     """What the coordinator has said about the ack policy, if that was not met."""
+    is_rolled_back: bool = False
+    """Whether it is known to have left no effect."""
 
     @classmethod
     def of(cls, answer: Answer) -> Ended:
-        return cls(answer["status"] == "succeed", answer["text"], answer["stopped"], answer.get("ack"))
+        succeeded, is_stopped = answer["status"] == "succeed", answer["stopped"]
+        return cls(succeeded, answer["text"], is_stopped, answer.get("ack"), not (succeeded or is_stopped))
 
 
 class Reader(Protocol):

@@ -437,7 +437,11 @@ class Replay:
         elif not operation.is_running:
             operation.is_running = True
             self._effects.start(operation)
-            if operation.id in self.task_ids or operation.entry.kind == "call":
+            if (
+                operation.id in self.task_ids
+                or operation.differs_from_sibling
+                or operation.entry.kind == "call"
+            ):
                 self.record_beginning(operation)
 
     def _hand_over(self, entry: Entry) -> None:

@@ -24,10 +24,10 @@ from .attempts import Attempts
 from .branches import Branch
 from .callers import CALLER
 from .calls import Step, check_call, wants_result
-from .digests import Digest, digest_of, digest_of_call
+from .digests import Digest, digest_of_call, digest_of_post
 from .execution import DATA_BYTES_MAX, Execution
 from .forks import Fork, Race
-from .identity import identify, is_same_task
+from .identity import identify
 from .options import FOREVER, SECONDS_MAX, Retry, StepOptions
 from .refusals import decode_failure, decode_refusal
 from .scopes import Lock, Operation, Work
@@ -244,7 +244,7 @@ class Run:
         for called in filter(None, (url, undo)):
             split_url(called)
         content = to_payload(payload)
-        digest = digest_of(self.id, [("payload", payload)])
+        digest = digest_of_post(self.id, url, payload)
         step = self._next_step(POST_TIMEOUT_S if timeout_s is None else timeout_s, retry, name, digest, url)
         return await self._step(*step.of_post(url, content, undo, returns), digest)
 
@@ -513,12 +513,10 @@ class Run:
         called: Callable[..., Any] | str,
     ) -> Step:
         """`called` is its function or its URL."""
-
-        def is_own(recorded: Entry) -> bool:
+        options, is_own = StepOptions.checked(timeout_s, retry, name), None
+        if divergence := self._execution.divergence:
             own_name = name or (called.partition("?")[0] if isinstance(called, str) else identify(called)[0])
-            return is_same_task(recorded, own_name, digest)
-
-        options = StepOptions.checked(timeout_s, retry, name)
+            is_own = divergence.task_matcher(own_name, digest)
         return Step(self._execution, self._next_id(is_own), options)
 
     def _operation(self, entry: Entry, work: Work | None = None) -> Operation:
@@ -538,8 +536,10 @@ class Run:
     ) -> Any:
         """Return the result of a step from the journal, or raise its refusal."""
         if digest and digest.arguments:
-            entry = entry._replace(arguments=digest.text())
+            entry = entry._replace(arguments=digest.text(), fields=digest.fields)
         operation = self._operation(entry, work)
+        if len(self._branch.position) > 1:
+            operation.position = self._branch.position
         operation.digest, operation.undo_needs_result = digest, undo is not None and wants_result(undo)
         outcome = await self._execution.perform(operation)
         try:

@@ -48,6 +48,8 @@ class Work(NamedTuple):
     retry: Retry = FOREVER
     timeout_s: float | None = None
     """The timeout of each attempt."""
+    look_up: Callable[[], Awaitable[object]] | None = None
+    """Asks its barrier, without any effect. Raises Refused unless that has the step as done."""
 
 
 class _Result(asyncio.Future[Entry | None]):
@@ -85,6 +87,9 @@ class Operation:
         """How many attempts the journal has. Only a step with a limit records more than its first."""
         self.digest: Digest | None = None
         """That of its arguments, if it has any."""
+        self.position: tuple[int, ...] = ()
+        """In a task or a branch: `Branch.position`, which its siblings share."""
+        self.differs_from_sibling = False
         self.undo_needs_result = False
         self.twin: Entry | None = None
         """If it has changed places with another step: that one's outcome (`divergence.py`)."""

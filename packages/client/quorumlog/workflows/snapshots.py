@@ -40,7 +40,7 @@ _IMMUTABLE: Final = (
     frozenset,
 )
 _CONTAINERS: Final = (list, dict, set, bytearray, tuple)
-_CALLABLES: Final = (FunctionType, MethodType, BuiltinMethodType, partial, CellType)
+CALLABLES: Final = (FunctionType, MethodType, BuiltinMethodType, partial, CellType)
 _MODEL_SLOTS: Final = ("__pydantic_private__", "__pydantic_extra__", "__pydantic_fields_set__")
 
 
@@ -99,12 +99,17 @@ class Snapshot:
     def has_changed(self) -> bool:
         return any(record.has_changed for record in self._records.values())
 
-    def update(self) -> None:
-        """Take over what the step has added or replaced, such as an id. A batch that it has drained stays."""
+    def update(self) -> bool:
+        """Take over what the step has added or replaced, such as an id, and return whether there was any.
+
+        A batch that it has drained stays.
+        """
+        has_changed = False
         for key, record in [*self._records.items()]:
             if record.has_changed and len(parts := _parts(record.value)) >= len(record.parts):
-                self._records[key] = _Record(record.value, parts)
+                self._records[key], has_changed = _Record(record.value, parts), True
                 self._record(parts, closures=False, parts_max=inf)
+        return has_changed
 
     def restore(self, shared_among: Callable[[set[int]], set[int]]) -> Sequence[Any]:
         """Return the values, with a copy in place of each object that has changed and is not shared state."""
@@ -144,7 +149,7 @@ class Snapshot:
 def are_constant(function: Callable[..., Any], arguments: Iterable[Any]) -> bool:
     """Return True if a call plainly reaches nothing that a snapshot would record."""
     return isinstance(function, FunctionType) and SCALARS.issuperset(
-        map(type, (*_bound(function), *arguments))
+        map(type, (*bound_to(function), *arguments))
     )
 
 
@@ -154,7 +159,7 @@ def _kind(kind: type) -> Literal["constant", "data", "callable", "opaque"]:
         return "constant"
     if issubclass(kind, _CONTAINERS) or dataclasses.is_dataclass(kind) or hasattr(kind, _MODEL_SLOTS[-1]):
         return "data"
-    if issubclass(kind, _CALLABLES):
+    if issubclass(kind, CALLABLES):
         return "callable"
     return "constant" if package_of(kind.__module__) == "quorumlog" else "opaque"
 
@@ -165,8 +170,8 @@ def _parts(value: Any) -> Sequence[Any]:
         return [*value, *value.values()]
     if isinstance(value, _CONTAINERS):
         return bytes(value) if isinstance(value, bytearray) else [*value]
-    if isinstance(value, _CALLABLES):
-        return _bound(value)
+    if isinstance(value, CALLABLES):
+        return bound_to(value)
     slots = (
         [field.name for field in dataclasses.fields(value)]
         if dataclasses.is_dataclass(value)
@@ -177,7 +182,7 @@ def _parts(value: Any) -> Sequence[Any]:
     return [*attributes, *attributes.values()]
 
 
-def _bound(function: Any) -> Sequence[Any]:
+def bound_to(function: Any) -> Sequence[Any]:
     """Return what a callable, or a cell of its closure, gives it access to."""
     if isinstance(function, FunctionType):
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())

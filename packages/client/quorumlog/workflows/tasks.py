@@ -37,6 +37,17 @@ def is_in_wait_for(task: asyncio.Task[Any] | None, waiter: asyncio.Task[Any] | N
     return any(getattr(callback, "args", ()) == (future,) for callback in _callbacks(task))
 
 
+def awaiter_of(task: asyncio.Task[Any]) -> object:
+    """Return an object that the tasks of one `gather`, `wait`, `as_completed` or `TaskGroup` have in common.
+
+    For any other task, return the task itself.
+    """
+    for callback in _callbacks(task):
+        if getattr(callback, "__module__", "") in ("asyncio.tasks", "asyncio.taskgroups"):
+            return getattr(callback, "__self__", callback)
+    return task
+
+
 def coroutine_in_wait_for() -> CoroutineType[Any, Any, Any] | None:
     """From Python 3.12 on: return the innermost running coroutine that `asyncio.wait_for` limits."""
     frame: FrameType | None = sys._getframe()

@@ -342,7 +342,8 @@ class Worker(ServiceClient):
             try:
                 answer = await self.connection.command(gid, {"do": "cancel_child", "parent": parent})
                 if answer["is"] == "over" or answer.get("status") == 400:  # no workflow can have this id
-                    return Ended(bool(answer.get("succeeded")), "", bool(answer.get("stopped")))
+                    over = Ended(bool(answer.get("succeeded")), "", bool(answer.get("stopped")))
+                    return over._replace(is_rolled_back=bool(answer.get("rolled_back")))
                 self.refresh(gid)
                 with self._places.lent(gid):
                     if ended := await self.wait(gid):

@@ -1,0 +1,114 @@
+"""Splits the inputs of a step into values, and hashes each, so that `siblings.py` can tell steps apart.
+
+Unlike a digest, this leaves out no value for its name or its form. Each value has its own hash, so one that
+differs in a replay, such as a rotated token, does not hide that the others are the same.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from enum import Enum
+from hashlib import blake2s
+from typing import Any, Final, NamedTuple
+
+from .digests import Digest, field_names
+from .sharing import package_of
+from .snapshots import CALLABLES, bound_to
+
+FINGERPRINTS_MAX: Final = 64
+"""For one input, which keeps entries small. A part that has more values than its share counts as one."""
+VISITS_MAX: Final = 10_000
+"""How much of such a part is read. That blocks the event loop."""
+
+_WITH_TEXT: Final = frozenset(
+    ("datetime", "decimal", "fractions", "ipaddress", "pathlib", "pydantic", "pydantic_core", "uuid", "yarl")
+)
+"""The packages whose objects are values, for which `str` has no side effect. It masks a `SecretStr`."""
+
+
+class Value(NamedTuple):
+    """A part of one of a step's inputs."""
+
+    input: int
+    path: tuple[object, ...]
+    text: str
+
+    def fingerprint(self, salt: str) -> str:
+        return f"{self.input}.{blake2s(repr((salt, *self)).encode(), digest_size=4).hexdigest()}"
+
+
+def input_of(fingerprint: str) -> int:
+    return int(fingerprint.partition(".")[0])
+
+
+def inputs_of(digest: Digest) -> dict[int, Any]:
+    """Return a step's arguments by position, and what its function is bound to, by negative numbers."""
+    function = digest.function
+    bound = bound_to(function) if isinstance(function, CALLABLES) else [function]
+    return dict(enumerate(digest.passed)) | {-number: each for number, each in enumerate(bound, 1)}
+
+
+def values_in(number: int, whole: Any) -> Iterator[Value]:
+    """Yield the values in the input with this number."""
+    pending: list[tuple[tuple[object, ...], Any, int]] = [((), whole, FINGERPRINTS_MAX)]
+    for path, value, share in pending:
+        parts = _parts(value)
+        if 0 < len(parts) < share:
+            pending += [((*path, key), part, (share - 1) // len(parts)) for key, part in parts]
+        else:
+            yield Value(number, path, _text_of_all(value) if parts else _text_of_one(value))
+
+
+def _parts(value: Any) -> list[tuple[Any, Any]]:
+    """Return the parts of a value with their keys, in an order that is the same in every process."""
+    kind: type = type(value)  # `isinstance` would evaluate a lazy proxy
+    if issubclass(kind, str):
+        return [*enumerate(re.split("[/?&@]", value))] if "://" in value else []
+    if issubclass(kind, list | tuple):
+        return [*enumerate(value)]
+    if issubclass(kind, set | frozenset):
+        return [*enumerate(sorted(map(_text_of_all, [*value])))]
+    if issubclass(kind, dict):
+        return sorted(((_text_of_all(key), each) for key, each in [*value.items()]), key=lambda item: item[0])
+    if issubclass(kind, CALLABLES):
+        return [*enumerate(bound_to(value))]
+    attributes = _attributes(value)  # reading a field that an ORM has not loaded would query its database
+    return [
+        (name, attributes.get(name) if attributes else getattr(value, name, None))
+        for name in field_names(kind)
+    ]
+
+
+def _text_of_all(whole: Any) -> str:
+    pending, texts = [whole], []
+    for value in pending:
+        parts = _parts(value)[: VISITS_MAX - len(pending)] if len(pending) < VISITS_MAX else []
+        texts.append([key for key, _ in parts] or _text_of_one(value))
+        pending += [part for _, part in parts]
+    return repr(texts)
+
+
+def _text_of_one(value: Any) -> str:
+    """An object of any other class is described by its public attributes, as far as they are scalars."""
+    if (text := _scalar(value)) is not None:
+        return text
+    public = [(name, _scalar(each)) for name, each in _attributes(value).items() if not name.startswith("_")]
+    return repr((type(value).__name__, sorted(public)))
+
+
+def _scalar(value: Any) -> str | None:
+    kind = type(value)
+    if issubclass(kind, bytes | bytearray):
+        return blake2s(value).hexdigest()
+    if issubclass(kind, int) and value.bit_length() > 1_000:  # `str` may refuse it
+        return hex(value)
+    is_scalar = issubclass(kind, str | int | float | range | Enum | type)
+    return str(value) if is_scalar or package_of(kind.__module__) in _WITH_TEXT else None
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    with suppress(Exception):  # it has none, or is a proxy without an object
+        return dict(object.__getattribute__(value, "__dict__"))
+    return {}
