@@ -6,6 +6,8 @@ would leave the others done. So their actions are recorded as lost: they may hav
 
 What the original cluster has decided is not known either. A participant's barrier rejects the opposite
 decision, and the transaction then needs attention (`coordinator.execution.outcomes`).
+
+Only its worker can ask the barriers of a workflow. So workflows get holds (`quorumlog._protocol.holds`).
 """
 
 from __future__ import annotations
@@ -15,9 +17,10 @@ import logging
 from typing import Final
 
 from coordinator.errors import Unreadable
-from coordinator.storage import encoding, keys, records
+from coordinator.storage import encoding, keys, records, workflows
 from coordinator.storage.kv import KV, Write, prefix_end, together
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status
+from quorumlog._protocol import holds
 
 logger = logging.getLogger(__name__)
 
@@ -25,24 +28,39 @@ BATCH: Final = 64
 """How many transactions are written concurrently."""
 
 
-async def record_possible_calls(kv: KV, format_revision: int) -> None:
-    """Record the remaining actions of all running sagas as lost. This is idempotent, and changes nothing once
-    the key `format` has another revision, which means that the transactions have been resumed."""
-    first = keys.status_prefix(Status.SUBMITTED)
-    end, is_paused = prefix_end(first), Write({keys.FORMAT: format_revision})
-    while items := await kv.range(first, end, limit=BATCH):
-        await asyncio.gather(*(_record(kv, keys.gid_of(item.key), is_paused) for item in items))
-        first = items[-1].key + "\0"
+async def prepare(kv: KV, format_revision: int) -> None:
+    """Record the remaining actions of all running sagas as lost, and hold all workflows. This is idempotent,
+    and changes nothing once the key `format` has another revision, as it does when they are resumed."""
+    is_paused = Write({keys.FORMAT: format_revision})
+    for status in (Status.SUBMITTED, Status.ABORTING):
+        first = keys.status_prefix(status)
+        end = prefix_end(first)
+        while items := await kv.range(first, end, limit=BATCH):
+            await asyncio.gather(*(_prepare(kv, keys.gid_of(item.key), is_paused) for item in items))
+            first = items[-1].key + "\0"
 
 
-async def _record(kv: KV, gid: str, condition: Write) -> None:
+async def _prepare(kv: KV, gid: str, condition: Write) -> None:
     try:
         stored = await records.read(kv, gid)
+        if stored is None:
+            return
+        transaction = stored.transaction
+        if call := workflows.call_of(transaction):
+            await _hold(kv, workflows.run_key(call.service, gid), transaction.status, condition)
+        elif transaction.model == "saga" and transaction.status is Status.SUBMITTED:
+            await _record_possible_calls(kv, stored, condition)
     except (encoding.UnknownVersion, Unreadable):
         logger.warning("transaction %s cannot be read: if it is rolled back, check its later steps", gid)
-        return
-    if stored is None or stored.transaction.model != "saga":
-        return
+
+
+async def _hold(kv: KV, key: str, status: Status, condition: Write) -> None:
+    if item := await kv.get(key):
+        held = holds.impose(workflows.run(item.value), is_aborting=status is Status.ABORTING)
+        await kv.write(together([condition, Write({key: item.revision}, {key: workflows.encode_run(held)})]))
+
+
+async def _record_possible_calls(kv: KV, stored: records.Stored, condition: Write) -> None:
     transaction = stored.transaction
     actions = [CallKey(each.branch_id, "action") for each in transaction.branches if "action" in each.urls]
     unmade = [key for key in actions if not (transaction.call(key).was_made or transaction.is_done(key))]

@@ -36,7 +36,7 @@ class WorkflowActions:
         """`complete` has no route of its own: it shares `done` with the other transactions."""
         return [
             Route("POST", f"/v1/transactions/{{gid}}/{name}", Role.OPERATE, Rule.GID_IN_PATH, handler)
-            for name, handler in (("send", self.send), ("rerun", self.rerun))
+            for name, handler in (("send", self.send), ("rerun", self.rerun), ("release", self.release))
         ]
 
     async def send(self, request: Request) -> Response:
@@ -68,6 +68,9 @@ class WorkflowActions:
         params = Params(request, ("step", "reason", "dry_run"))
         step = _read_name(params, "step").removesuffix("/action")
         return await self._act(request, params, lambda actions: actions.rerun(step))
+
+    async def release(self, request: Request) -> Response:
+        return await self._act(request, Params(request, ("reason", "dry_run")), Actions.release)
 
     async def _act(
         self, request: Request, params: Params, act: Callable[[Actions], Awaitable[list[str]]]

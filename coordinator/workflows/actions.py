@@ -17,7 +17,7 @@ from coordinator.transaction import CallKey, Transaction
 from coordinator.workflows.requests import Workflows
 from coordinator.workflows.story import Records, State, open_steps, tell
 from coordinator.workflows.workflow import NotRunning, Workflow
-from quorumlog._protocol import machine
+from quorumlog._protocol import holds, machine
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.machine import Decision
 from quorumlog._protocol.redaction import redact
@@ -146,6 +146,22 @@ class Actions:
                 f"workflow {self._gid} has ended, and its callers may know how. Start another with a new id"
             ) from None
         return effects
+
+    async def release(self) -> list[str]:
+        """Lift a hold of a workflow that was restored from a backup."""
+        effect = ""
+
+        async def decide(workflow: Workflow) -> Decision:
+            nonlocal effect
+            decision, effect = holds.release(workflow.run, (await workflow.stored()).transaction.last_error)
+            workflow.action = "release"
+            return decision
+
+        try:
+            await self._apply(decide, "cannot be released")
+        except NotRunning:
+            raise Conflict(f"workflow {self._gid} has ended") from None
+        return [effect]
 
     async def _apply(self, decide: Callable[[Workflow], Awaitable[Decision]], refusal: str) -> None:
         async def explained(workflow: Workflow) -> Decision:

@@ -29,7 +29,7 @@ from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Take
 from coordinator.workflows.slots import NoSlot, Slots
 from coordinator.workflows.store import NOTHING, Applied, WorkflowStore, update_transaction
 from coordinator.workflows.workflow import NotRunning, Workflow
-from quorumlog._protocol import machine
+from quorumlog._protocol import holds, machine
 from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS, Entry
 from quorumlog._protocol.machine import Append, ChildEnd, Decision, Lease
 from quorumlog._protocol.state import Run
@@ -133,6 +133,8 @@ class Workflows:
             new, run = replace(new, digest=request.digest or new.digest), run._replace(has_journal=True)
             if not run.queue and self._has_lease(worker):
                 run = run._replace(process=worker.id, starts=1)
+        if run.parent and (parent := self.index.find(run.parent)):
+            run = holds.inherit(run, parent[1])
         while await self.tools.kv.get(keys.state_key(gid)) is None:
             condition = await self._while_running(run.parent, scope)
             if condition is None:  # the parent waits until its journal tells it of the rollback

@@ -397,11 +397,21 @@ def stop_warning(transaction: Json) -> Iterator[str]:
         yield "No step has been called, so there is nothing to clean up."
 
 
+AFTER_RESTORE: Final = (
+    "What workflows did after the backup cannot be known: their messages, events, cancels and points of no"
+    " return are lost, and steps without a barrier run again.",
+    "A workflow needs attention if a barrier contradicts its journal, and before it is rolled back. Workers"
+    " with the library of 0.5.0 or earlier check neither.",
+    "See `quorumlog tx list --attention`, and then `quorumlog tx release --attention --reason TEXT`.",
+)
+
+
 def resume_warning(cluster: Json) -> Iterator[str]:
     """Explain the consequences of resuming after a restore."""
     yield f"The state was restored from a backup. {cluster['unfinished']} transactions in it are unfinished."
     yield "Their participants will be called, even if they were already called after the backup was made."
     yield "If the cluster that the backup comes from still runs, everything is done twice."
+    yield from AFTER_RESTORE
 
 
 def _uncompensated(transaction: Json) -> list[Row]:

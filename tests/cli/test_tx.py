@@ -479,6 +479,7 @@ def acted(fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> list[tuple]
         ("send --event ok --data [1.10]", {"event": "ok"}, "[1.10]"),
         ("done 02/action --result 7", {"step": "02/action"}, "7"),
         ("rerun --from 02", {"step": "02"}, None),
+        ("release", {}, None),
     ],
 )
 def test_an_action_by_filter_is_announced_and_leaves_out_those_that_would_refuse(

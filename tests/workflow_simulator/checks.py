@@ -19,6 +19,8 @@ def check_write(simulation, gid, before):
     _check_children(history, gid, before)
     _check_owner(simulation, gid, before)
     _check_lock(history, gid)
+    if gid in history.held and history.records[gid].status == "failed":
+        history.fail("restore", f"{gid} is rolled back after a restore, and no operator has released it")
     limited = (gid for gid, program in history.programs.items() if program.function == LIMITED)
     running = [gid for gid in limited if history.records[gid].has_slot]
     if len(running) > simulation.at_once:

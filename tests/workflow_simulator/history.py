@@ -124,6 +124,8 @@ class History:
         """The most that a node's steady clock was behind the loop's: it follows readings that arrive late."""
         self.rewound = set()
         """The workflows that a restore has set back. They may have had effects that no journal knows."""
+        self.held = set()
+        """Those that were going forward in the backup, until the operator releases them."""
         self.reruns = {}
         """For each workflow that was asked to run again: the last claim before each end of a rewind."""
         self.by_hand = set()

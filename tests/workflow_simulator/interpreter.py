@@ -155,9 +155,11 @@ class Interpreter:
         await run.step(workflow.start, child.gid)
         return await run.step(workflow.result, child.gid)
 
-    async def _undo_child(self, parent, gid, *_, result):
+    async def _undo_child(self, parent, gid, *arguments, result):
         history = self._history
-        record = history.records[gid]
+        record, is_whole_step = history.records[gid], arguments == (gid,)
+        if is_whole_step and record.status == "failed" and not {parent, gid} & history.rewound:
+            history.fail("children", f"{gid} has rolled itself back, and is undone again")
         if str(result or "") != record.result and not {parent, gid} & history.rewound:
             history.fail("children", f"{gid} is {record.status}, and its undo gets the result {result}")
 

@@ -401,6 +401,18 @@ def completion_does_not_wait():
 
 
 @plant
+def child_undone_twice():
+    """The undo of `child.run` also runs for a child that was rolled back."""
+    return patch.object(execution.Execution, "_only_awaited", lambda *_: False)
+
+
+@plant
+def restored_rollback_not_held():
+    """A workflow that was restored from a backup is rolled back without an operator."""
+    return patch.object(execution, "check_rollback", lambda *_: None)
+
+
+@plant
 def rerun_reuses_barrier():
     """A step that runs again after its undo has the `branch_id` of its first run."""
     return patch.object(Actions, "branch_id", lambda actions, step: step.id)

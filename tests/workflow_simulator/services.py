@@ -8,6 +8,7 @@ from collections import Counter
 from itertools import count
 
 from quorumlog import Barrier, Refused, create_table
+from quorumlog.barrier import ACTION_DONE
 from quorumlog.http import NO_ANSWER_IN_TIME, Reply
 
 _databases = count()
@@ -85,13 +86,13 @@ class Shop:
             self._calls[json.loads(payload)["session"]],
             url.rpartition("/")[2],
         )
-        if op == "do":
+        if op == "do" and ACTION_DONE not in params:
             self.begin(call)
 
         def serve():
             try:
                 label = Barrier.from_query(params).call(self._database, lambda _: self.apply(call, op))
-                reply.set_result(Reply(200, f'"{label}"'))
+                reply.set_result(Reply(200, f'"{label}"', has_barrier=True))
             except Refused as error:
                 reply.set_result(Reply(409, str(error)))
             except ConnectionError as error:

@@ -205,6 +205,10 @@ class Simulation(logging.Handler):
                 self.start_worker(programs.SPECIAL)
         elif "workers in a row" in attention and self.history.records[gid].claims >= EXPIRIES_MAX:
             await self.operate(f"/v1/transactions/{gid}/retry")
+        elif "tx release" in attention and self.counts["restore"]:
+            self.counts["held"] += 1
+            self.history.held.discard(gid)
+            await self.operate(f"/v1/transactions/{gid}/release?reason=checked")
         elif not ("failures in a row" in attention or "nondeterminism" in attention):
             self.history.fail("attention", f"{gid}: {attention}")
 
@@ -275,6 +279,7 @@ class Simulation(logging.Handler):
             disk.write(write)
         history.is_closed = False
         history.rewound = {gid for gid in known if not history.records[gid].has_ended}
+        history.held = {gid for gid in known if history.records[gid].status == "submitted"}
         history.accepted = {key: at for key, at in history.accepted.items() if at < taken_s}
         history.cancelled = {gid: at for gid, at in history.cancelled.items() if at < taken_s}
         history.outcomes = {gid: each for gid, each in history.outcomes.items() if gid not in history.rewound}

@@ -66,6 +66,8 @@ SYMPTOMS = {
     "unanswered-start-dropped": ("outbox", OUTBOX),
     "dry-run-sends": ("event rejected", r"Event\(name='e"),
     "completion-does-not-wait": ("journal", "failures=[12]"),
+    "child-undone-twice": ("children", "how='step', has_undo=True"),
+    "restored-rollback-not-held": ("restore", "refuses=True"),
     "rerun-reuses-barrier": ("rerun", "'post', has_undo=True"),
     "rerun-without-undo": ("effects", "(has_undo=True.*){4}"),
 }

@@ -50,7 +50,7 @@ import time
 from collections.abc import Awaitable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
-from ._protocol.answers import CONFLICT, LOST_BRANCH
+from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
 from .databases.errors import RowExists
@@ -66,7 +66,7 @@ ANSWER_BYTES_MAX: Final = 65_535
 """The size limit of a result as JSON: that of a TEXT column in MySQL."""
 
 ACTION_DONE: Final = "action_done"
-"""The query parameter with which a workflow says that the action of a compensation has succeeded."""
+"""The query parameter with which a workflow says that a step's action has succeeded."""
 
 KEEP_S: Final = 90 * 24 * 3600
 
@@ -122,8 +122,8 @@ class Barrier:
             branch_id: The id of the step within it, such as "01", up to 128 characters.
             op: The operation, such as "action", "compensate", "try", "confirm" or "cancel", up to 45
                 characters.
-            action_done: For a compensation: whether its caller knows that the action has succeeded. Then it
-                runs even if `forget` has deleted the action's row.
+            action_done: Whether the caller knows that the action has succeeded. Then a compensation runs even
+                if `forget` has deleted the action's row, and the action itself never runs again.
 
         Raises:
             ValueError: An argument is empty or too long, or contains spaces or control characters.
@@ -298,6 +298,8 @@ class Barrier:
         if row := self._recorded(rows):
             await self.rewrite(database)
             return row
+        if self._op == "action" and self._is_action_done:
+            raise Refused(NO_RECORD)
         await database.restart()  # if one of these rows appears meanwhile, it cannot be inserted
         await database.limit_lock_waits()
         if self._op == "cancel" and "confirm" not in rows:

@@ -27,7 +27,7 @@ NO_ANSWER_IN_TIME: Final = "no answer in time"
 
 _URL_CHARACTERS: Final = "/%:@!$&'()*+,;=~?"
 _PLAIN_HEAD: Final = re.compile(
-    rb"HTTP/1\.1 200 OK\r\n(?:(?:Content-Type|Date|quorumlog-[a-z-]+): [ -~]*\r\n)*"
+    rb"HTTP/1\.1 200 OK\r\n(?:(?:Content-Type|Date|quorumlog-(?!barrier)[a-z-]+): [ -~]*\r\n)*"
     rb"Content-Length: (?P<length>\d{1,6})\r\n\r\n"
 )
 """The coordinator's usual response. All others are left to h11."""
@@ -47,6 +47,8 @@ class Reply(NamedTuple):
     """Whether that is because TLS is misconfigured, so that a retry would fail as well."""
     was_resent: bool = False
     """Whether this answers a second copy of the request, because a pooled connection broke."""
+    has_barrier: bool = False
+    """Whether a participant has sent `BARRIER_HEADERS`."""
     is_from_follower: bool = False
     """Whether a node says that the leader would have answered sooner."""
 
@@ -89,7 +91,7 @@ class _Connection:
         protocol.send(request)
         protocol.send(h11.EndOfMessage())
         protocol.receive_data(received)
-        status, text, is_from_follower = 0, bytearray(), False
+        status, text, is_from_follower, has_barrier = 0, bytearray(), False, False
         while True:
             event = protocol.next_event()
             if event is h11.NEED_DATA:
@@ -97,6 +99,7 @@ class _Connection:
             elif isinstance(event, h11.Response):
                 status = event.status_code
                 is_from_follower = (b"quorumlog-role", b"follower") in event.headers
+                has_barrier = (b"quorumlog-barrier", b"1") in event.headers
             elif isinstance(event, h11.Data):
                 text += event.data
                 if len(text) > ANSWER_BYTES_MAX:
@@ -104,7 +107,8 @@ class _Connection:
             elif isinstance(event, h11.EndOfMessage):
                 is_done = protocol.our_state is protocol.their_state is h11.DONE
                 self.is_reusable = is_done and not protocol.trailing_data[0]
-                return Reply(status, text.decode(errors="replace"), is_from_follower=is_from_follower)
+                body = text.decode(errors="replace")
+                return Reply(status, body, has_barrier=has_barrier, is_from_follower=is_from_follower)
 
 
 class HttpClient:

@@ -1,4 +1,4 @@
-"""The help and the options of tx send and tx rerun, and what tx done has for workflows."""
+"""The help and the options of tx send, rerun and release, and what tx done has for workflows."""
 
 from __future__ import annotations
 
@@ -49,6 +49,24 @@ examples:
   quorumlog tx rerun --function order --attention --from get_quote --reason "wrong rates" --dry-run
 """
 
+RELEASE_HELP: Final = f"""\
+Let workflows go on that are held after a restore from a backup. A restored workflow needs attention if its
+barriers contradict its journal or cannot be asked, and before it is rolled back: it may have got further
+after the backup. Check in your own data what became of it first.
+
+The command lifts the hold that stops a workflow. If none does, it allows a later rollback. It leaves all
+other workflows alone.
+
+{_MANY_HELP}
+"""
+
+RELEASE_EXAMPLES: Final = """\
+examples:
+  quorumlog tx release order-4711 --reason "it was never shipped"
+  quorumlog tx release --attention --reason "checked against the ledger"
+  quorumlog tx release --type workflow --reason "no worker ran after the backup"
+"""
+
 
 def add_send_options(parser: argparse.ArgumentParser) -> None:
     kind = parser.add_mutually_exclusive_group(required=True)
@@ -61,7 +79,7 @@ def add_send_options(parser: argparse.ArgumentParser) -> None:
         type=filter_text,
         help="makes sending idempotent: a workflow receives only one message with this id",
     )
-    _add_selection(parser)
+    add_selection(parser)
 
 
 def add_rerun_options(parser: argparse.ArgumentParser) -> None:
@@ -73,7 +91,7 @@ def add_rerun_options(parser: argparse.ArgumentParser) -> None:
         required=True,
         help="the id of the step, as `tx show` lists it, or its name if only one step has that",
     )
-    _add_selection(parser)
+    add_selection(parser)
 
 
 def add_value(parser: argparse.ArgumentParser, option: str, what: str) -> None:
@@ -86,7 +104,7 @@ def add_confirmation(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--dry-run", action="store_true", help="only say what would happen")
 
 
-def _add_selection(parser: argparse.ArgumentParser) -> None:
+def add_selection(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--reason", metavar="TEXT", required=True, help="why; recorded in the timeline")
     add_confirmation(parser)
     add_filters(parser)

@@ -1,4 +1,4 @@
-"""tx send, done and rerun for workflows: interventions whose effect depends on each workflow's journal.
+"""tx send, done, rerun and release: interventions whose effect depends on each workflow's journal.
 
 So the coordinator is asked for a dry run of each, before the command lists them and asks for confirmation.
 """
@@ -35,6 +35,7 @@ _ACTIONS: Final = {
         Intervention("send", ("submitted",), _effect, _warning, "sent", asks=False),
         Intervention("done", ("submitted", "aborting"), _effect, _warning, "being completed", asks=False),
         Intervention("rerun", ("submitted",), _effect, _warning, "going back to the step"),
+        Intervention("release", ("submitted", "aborting"), _effect, _warning, "released"),
     )
 }
 

@@ -185,6 +185,9 @@ Resume the coordinator after a restore from a backup, which pauses it. It then m
 all transactions that were unfinished in the backup, even if they have ended since. Never do this in a copy
 of a cluster that is still running: it would repeat payments, for example. The command asks for
 confirmation.
+
+The messages, events, cancels and points of no return that workflows got after the backup are lost. So a
+restored workflow is checked against its barriers, and is not rolled back until you run `tx release`.
 """
 
 _RESUME_EXAMPLES = """\
@@ -384,6 +387,9 @@ def _add_actions(commands: Any) -> None:
             commands, "rerun", run_action, summary, action_options.RERUN_HELP, action_options.RERUN_EXAMPLES
         )
     )
+    summary = "release workflows that are held after a restore"
+    texts = action_options.RELEASE_HELP, action_options.RELEASE_EXAMPLES
+    action_options.add_selection(_command(commands, "release", run_action, summary, *texts))
 
 
 def _add_schedules(commands: Any) -> None:
@@ -523,7 +529,7 @@ def run_intervention(args: argparse.Namespace) -> Exit:
 
 
 def run_action(args: argparse.Namespace) -> Exit:
-    """Run send or rerun, or done for workflows."""
+    """Run send, rerun or release, or done for workflows."""
 
     def action(client: CoordinatorClient, output: Output) -> Exit:
         from quorumlog_cli.commands.tx.actions import Acting
@@ -581,6 +587,9 @@ def run_resume(args: argparse.Namespace) -> Exit:
             output.json(cluster)
         else:
             output.line(f"the coordinator has resumed; unfinished transactions: {cluster['unfinished']}")
+        if args.yes and cluster["unfinished"]:
+            output.flush()
+            complain(f"quorumlog {args.command}", " ".join(story.AFTER_RESTORE))
         return Exit.OK
 
     check_confirmation(args)

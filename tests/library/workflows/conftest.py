@@ -2,9 +2,14 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog import Workflows
+from quorumlog import Workflows, advice
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.world import SUSPEND_AFTER_S, World
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_warnings() -> None:
+    advice._warned.clear()
 
 
 @pytest.fixture

@@ -230,6 +230,18 @@ async def test_other_arguments_alone_halt_no_workflow(world: World, diary: Diary
 
 
 @virtually
+async def test_other_arguments_are_compared_with_values_that_have_corrections(world: World) -> None:
+    async def order(run: Run, counts) -> None:
+        await run.step(lambda: {202: 98})
+        await run.step(charge, uuid.uuid4())
+        await run.event("go")
+
+    await run_for(1, world, order, {400: 2})
+    await world.send("1", "go")
+    assert await outcome(world, order, {400: 2}) is None
+
+
+@virtually
 async def test_code_from_before_a_patch_does_not_go_on_with_other_amounts(world: World, diary: Diary) -> None:
     def version(patch: str):
         async def order(run: Run) -> str:

@@ -12,7 +12,7 @@ from quorumlog._protocol.entries import FORMAT, FORMAT_STEPS
 from quorumlog.workflows import worker
 from tests.library.workflows.clients import connected, serving
 from tests.library.workflows.diary import Diary, refuse
-from tests.library.workflows.operators import refusal, set_format
+from tests.library.workflows.operators import act, refusal, set_format
 from tests.library.workflows.world import World, outcome, run_for, running, until, virtually
 
 WAYS = ["as a step", "in a step", "directly"]
@@ -200,7 +200,28 @@ async def test_an_undo_gets_the_result_of_a_child_that_succeeded_unseen(
             await ends(world, "a")
         await world.cancel("1")
         assert await outcome(world, order) == "rolled back: cancelled"
-    assert results == [price]
+    assert results == ([] if how == "as a step" and not price else [price])
+
+
+@pytest.mark.parametrize("fate", ["cancelled", "stopped", "of another parent"])
+@virtually
+async def test_the_undo_of_a_step_is_skipped_only_if_its_child_is_rolled_back(world, diary, fate) -> None:
+    async def pack(run: Run) -> None:
+        await run.step(diary.write, "packed", undo=diary.strike)
+        await run.event("never")
+
+    async with running(world, pack, service="warehouse") as child:
+
+        async def order(run: Run) -> None:
+            await run.step(child.run, "a", undo=diary.strike)
+
+        async with running(world, order) as flow:
+            for gid in "21" if fate == "of another parent" else "1":
+                await flow.start(gid)
+                await asyncio.sleep(0.5)
+            await (world.coordinator.stop("a", "ada") if fate == "stopped" else flow.cancel("1"))
+            await ends(world, "1")
+    assert diary.lines == ["packed", "not packed (packed!)" if fate == "cancelled" else "not a (None)"]
 
 
 @virtually
@@ -312,7 +333,7 @@ async def test_a_late_child_keeps_neither_its_parent_nor_its_lock(world: World, 
 @pytest.mark.parametrize("how", WAYS)
 @pytest.mark.parametrize("verb", ["run", "start"])
 @virtually
-async def test_a_later_round_that_reuses_an_id_needs_attention(world: World, how: str, verb: str) -> None:
+async def test_a_later_round_may_reuse_an_id(world: World, caplog, how: str, verb: str) -> None:
     async def pack(run: Run) -> None: ...
 
     async with running(world, pack, service="warehouse") as child:
@@ -320,9 +341,27 @@ async def test_a_later_round_that_reuses_an_id_needs_attention(world: World, how
         async def order(run: Run, number: int = 0) -> None:
             await calling(how, run, getattr(child, verb), "a")
             await run.sleep(1)
-            if not number:
-                await run.continue_as_new(1)
+            if number < 2:
+                await run.continue_as_new(number + 1)
 
+        await outcome(world, order)
+    assert caplog.text.count("has used the id a before it continued as new") == 1
+
+
+@virtually
+async def test_an_undo_that_a_rerun_would_skip_needs_attention(world: World, diary: Diary) -> None:
+    async def refund(run: Run) -> None: ...
+
+    async with running(world, refund, service="bank") as child:
+
+        async def order(run: Run) -> None:
+            await run.step(diary.write, "a", undo=child.run)
+            await run.event("never")
+
+        await run_for(1, world, order)
+        await act(world, "rerun?step=01")
+        await run_for(3, world, order)
+        await world.cancel("1")
         with pytest.raises(NeedsAttention, match="an earlier round has already used the id a"):
             await outcome(world, order)
 

@@ -19,6 +19,11 @@ from __future__ import annotations
 import re
 from typing import Final
 
+BARRIER_HEADERS: Final = {"quorumlog-barrier": "1"}
+"""With these, a participant says that it has a barrier, which a workflow may ask after a restore."""
+COMPENSATED: Final = "too late, after compensate"
+NO_RECORD: Final = "the barrier has no record of this action"
+"""The messages with which a barrier refuses an action that was undone, or whose row is missing."""
 NEVER_CAME: Final = "never came"
 """The message with which a check-back, with status 404, says that a call never arrived and may be retried."""
 CONFLICT: Final = "conflicting decision"

@@ -171,6 +171,7 @@ def read_append(fields: Fields, worker: str) -> tuple[Append, str, list[Entry]]:
         is_stopped=fields.flag("stopped"),
         is_compensated=fields.flag("rewound"),
         awaited=_read_awaited(fields) if "awaited" in names else None,
+        is_checked="checked" in names and fields.flag("checked"),
     )
     return request, progress, errors
 

@@ -15,7 +15,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from .entries import CALL_KINDS, FORMAT_CALLS, Entry, Kind
 from .errors import Conflict, Replaced
 from .rewinds import Rewind
-from .state import Run, Status
+from .state import BARRIERS, ROLLBACK, Run, Status
 
 SUSPECT_FROM: Final = 3
 """A workflow that has lost this many workers in a row may be what kills them. A worker runs only one such
@@ -137,6 +137,8 @@ class Append(NamedTuple):
     """It has compensated the later steps of a rewind."""
     awaited: Mapping[str, str] | None = None
     """Replaces `Run.awaited`."""
+    is_checked: bool = False
+    """After a restore: the barriers agree with the journal."""
 
 
 # --- ownership ----------------------------------------------------------------------------------------------
@@ -326,6 +328,8 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
             run = _after(run, entry.kind)
     if request.awaited is not None:
         run = run._replace(awaited=request.awaited)
+    if request.is_checked:
+        run = run.without_hold(BARRIERS)
     for timer in request.dropped_timers:
         timers.pop(timer, None)
     is_rollback = run.is_aborting or request.status is Status.ABORTING
@@ -441,7 +445,7 @@ def cancel(run: Run, reason: str) -> Decision:
     """
     if run.is_irreversible:
         raise Conflict(_IRREVERSIBLE)
-    if not run.starts:  # no worker has had it, so there is nothing to compensate
+    if not run.starts and ROLLBACK not in run.holds:  # no worker has had it, so it has had no effect
         return Decision(run, status=Status.FAILED, text=reason, attention="")
     queue = run.queue if has_slot(run) else ""  # a rollback does not wait for a slot
     run = _aborting(_unbarred(run))._replace(queue=queue, is_flagged=False)
@@ -451,7 +455,7 @@ def cancel(run: Run, reason: str) -> Decision:
 
 def retry(run: Run) -> Decision:
     """Let every worker try the workflow again, or have its owner retry failed steps without backoff."""
-    return _ask_owner(run, Entry("retry"))
+    return ask_owner(run, Entry("retry"))
 
 
 def complete(run: Run, step: str, op: str, name: str, result: str, now: Now) -> Decision:
@@ -459,7 +463,7 @@ def complete(run: Run, step: str, op: str, name: str, result: str, now: Now) -> 
     if (size := len(result.encode())) > EVENT_BYTES_MAX:
         raise Conflict(f"a result may have {EVENT_BYTES_MAX} bytes as JSON, and this has {size}")
     entry = Entry("complete", id=step, type=op, name=name, data=result, at=now.unix_ms)
-    return _ask_owner(_grown(run, size), entry)
+    return ask_owner(_grown(run, size), entry)
 
 
 def begin_rewind(run: Run, rewind: Rewind, now: Now) -> Decision:
@@ -473,7 +477,7 @@ def begin_rewind(run: Run, rewind: Rewind, now: Now) -> Decision:
         raise Conflict(f"it is going back to step {run.rewinds_to}. Try again when that is done")
     rewind.check()
     entry = Entry("rewind", id=step, seen=rewind.position, at=now.unix_ms)
-    return _ask_owner(_grown(run, 0)._replace(rewinds_to=step), entry)
+    return ask_owner(_grown(run, 0)._replace(rewinds_to=step), entry)
 
 
 def end_rewind(decision: Decision, journal: Sequence[Entry], now: Now, *, is_compensated: bool) -> Decision:
@@ -491,11 +495,11 @@ def end_rewind(decision: Decision, journal: Sequence[Entry], now: Now, *, is_com
     run = (_released(run) if run.process else run)._replace(rewinds_to="", timers=timers, awaited={})
     if not rewound.keeps_lock:
         run = run._replace(locks=(), lock_wait="")
-    ended = _ask_owner(run, Entry("rewound", data=rewound.void, at=now.unix_ms))
+    ended = ask_owner(run, Entry("rewound", data=rewound.void, at=now.unix_ms))
     return ended._replace(entries=[*decision.entries, *ended.entries], is_rewound=True)
 
 
-def _ask_owner(run: Run, entry: Entry) -> Decision:
+def ask_owner(run: Run, entry: Entry) -> Decision:
     """Append an operator's request, and let every worker try the workflow again."""
     return _notify(_unbarred(run)._replace(is_flagged=False), [entry])._replace(attention="")
 

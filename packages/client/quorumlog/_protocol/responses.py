@@ -22,6 +22,7 @@ def claimed(run: Run, function: str, arguments: str, attention: str) -> Json:
         "arguments": arguments,
         "generation": run.generation,
         "attention": attention,
+        **({"holds": [*run.holds]} if run.holds else {}),
     }
 
 

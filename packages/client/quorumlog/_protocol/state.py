@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import StrEnum
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+BARRIERS: Final = "barriers"
+ROLLBACK: Final = "rollback"
+"""The members of `Run.holds`."""
 
 
 class Status(StrEnum):
@@ -53,6 +57,8 @@ class Run(NamedTuple):
     """Whether the coordinator has found that it would wait forever (`coordinator.workflows.watchdog`)."""
     is_unread: bool = False
     """Whether the coordinator has added something that the owner may not know yet."""
+    holds: tuple[str, ...] = ()
+    """What it must wait for because it was restored from a backup (`holds.py`)."""
     has_journal: bool = False
     """The fields from here on are stored only with a journal."""
     length: int = 0
@@ -93,3 +99,6 @@ class Run(NamedTuple):
     """The workflows that it waits for, each with the id of the step that ends with it, or with ""."""
     is_irreversible: bool = False
     """Whether it is past its point of no return."""
+
+    def without_hold(self, hold: str) -> Run:
+        return self._replace(holds=tuple(each for each in self.holds if each != hold))

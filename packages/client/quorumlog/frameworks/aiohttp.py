@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from .._protocol.answers import BARRIER_HEADERS
 from .._protocol.signing import Secrets
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
@@ -122,6 +123,6 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
             read_exception,
         )
         status, text, content_type = await call.respond_on_loop(answer, connect, secrets)
-        return web.Response(status=status, text=text, content_type=content_type)
+        return web.Response(status=status, text=text, content_type=content_type, headers=BARRIER_HEADERS)
 
     return view

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from .._protocol.answers import BARRIER_HEADERS
 from .._protocol.signing import Secrets
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
@@ -133,7 +134,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
         status, text, content_type = call.respond(answer, connect, secrets)
         if status != 200 and request.resolver_match is not None:
             _roll_back_request(exempt)
-        return HttpResponse(text, status=status, content_type=content_type)
+        return HttpResponse(text, status=status, content_type=content_type, headers=BARRIER_HEADERS)
 
     view._non_atomic_requests = exempt  # type: ignore[attr-defined]
     exempted: DjangoView = csrf_exempt(view)  # the coordinator has no cookies, and so no CSRF token

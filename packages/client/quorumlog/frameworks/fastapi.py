@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeAlias
 from urllib.parse import unquote, urlsplit
 
+from .._protocol.answers import BARRIER_HEADERS
 from .._protocol.signing import Secrets, configured_keys, verify_call
 from ..databases import Source
 from ..databases.prepared import Unsupported
@@ -155,7 +156,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
         finally:
             if not call.is_committed:
                 del tasks.tasks[earlier:]
-        response = Response(text, status, media_type=content_type, background=tasks)
+        response = Response(text, status, media_type=content_type, headers=BARRIER_HEADERS, background=tasks)
         response.raw_headers += (each for each in prototype.headers.raw if each[0] != b"content-length")
         return response
 

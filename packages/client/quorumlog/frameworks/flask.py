@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from .._protocol.answers import BARRIER_HEADERS
 from .._protocol.signing import Secrets
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
@@ -129,6 +130,6 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
         query, body = flask.request.args, flask.request.get_data()
         call = Call(query, body, head, lambda function: function.bind(path, unnamed), read_exception)
         status, text, content_type = call.respond(answer, connect, secrets)
-        return flask.Response(text, status, content_type=content_type)
+        return flask.Response(text, status, content_type=content_type, headers=BARRIER_HEADERS)
 
     return view

@@ -37,8 +37,8 @@ _STRICT_JSON: Final = json.JSONEncoder(allow_nan=False)
 _MASK: Final = "**********"
 """What pydantic writes for a secret."""
 _COMPUTED: Final = (
-    "%s is sent with its computed fields, which a receiver that validates it with this class refuses. For such"
-    ' a receiver, send `model.model_dump(mode="json", round_trip=True)`, or set extra="ignore" in the class'
+    "%s is sent with its computed fields, which a receiver that validates it with this class refuses. For"
+    ' that one, send `model.model_dump(mode="json", round_trip=True)`, or set extra="ignore" in the class'
 )
 
 logger = logging.getLogger("quorumlog")

@@ -73,16 +73,17 @@ def _with_defaults(digest: Digest) -> list[Field]:
 
 
 def _has_default(value: Any, name: str) -> bool:
-    """A default factory is never called. Whatever a field with one holds counts as its default."""
+    """A factory such as `uuid4` may return anything, so any value counts as its default."""
     kind = type(value)
     if isinstance(value, tuple):
         default = kind._field_defaults.get(name, dataclasses.MISSING)
     else:
-        field = (getattr(kind, "__pydantic_fields__", None) or kind.__dataclass_fields__).get(name)
+        field = (getattr(kind, "__pydantic_fields__", None) or kind.__dataclass_fields__)[name]
         is_set = name in getattr(value, "__pydantic_fields_set__", (name,))
-        if not is_set or field is None or callable(field.default_factory):
+        factory = field.default_factory
+        if not is_set or (callable(factory) and factory not in (list, dict, set, tuple)):
             return True
-        default = field.default
+        default = factory() if callable(factory) else field.default
     with suppress(Exception):  # a comparison may raise anything, as that of arrays does
         return bool(getattr(value, name) == default)
     return False

@@ -23,6 +23,7 @@ from .identity import is_call_of_workflow
 from .options import SECONDS_MAX
 from .outcomes import stopped_fields
 from .refusals import encode_class, failure_fields, text_of
+from .restores import check_refusal
 from .scopes import Operation, Work
 from .signals import Gone, Halted, ResultLost
 from .tasks import start_task
@@ -212,6 +213,7 @@ class Attempts:
                 raise
             if isinstance(error, Stopped):  # nothing was compensated, so this is no refusal
                 return stopped_fields(error)
+            check_refusal(self.execution, self.operation.entry, error)
             is_child = is_call_of_workflow(self.operation.entry)  # all attempts have asked the same one
             is_unsure = (is_unsure and not is_child) or self._is_interrupted
             undo = self.operation.entry.undo * is_unsure

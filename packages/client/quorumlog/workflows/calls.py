@@ -51,7 +51,13 @@ class Step(NamedTuple):
         arguments: Sequence[Any],
         undo: Callable[..., Any] | None,
     ) -> tuple[Entry, Work]:
-        return self._of_code("transaction", work, arguments, undo, partial(self._transact, connect))
+        entry, coded = self._of_code("transaction", work, arguments, undo, partial(self._transact, connect))
+
+        def look_up() -> Awaitable[object]:
+            key = self.execution.gid, KIND, self.execution.branch_id(entry), "action"
+            return self._transact(connect, lambda _: None, partial(Barrier, *key, action_done=True), UNKNOWN)
+
+        return entry, coded._replace(look_up=look_up)
 
     def _of_code(
         self,
@@ -138,7 +144,9 @@ class Step(NamedTuple):
                     raise Refused(text)
                 kind = TimeoutError if reply.text == NO_ANSWER_IN_TIME else ConnectionError
                 raise kind(f"{redact_url(url)}: {reply.status or 'no answer'}: {text[:200]}")
-            if op == "compensate" or not reply.text:
+            if reply.has_barrier and (operation := self.execution.replay.operations.get(self.id)):
+                operation.entry = operation.entry._replace(has_barrier=1)
+            if op == "compensate" or action_done or not reply.text:
                 return None
             try:
                 return content_of(reply) if returns is Any else from_json(reply.text, returns)
@@ -148,7 +156,9 @@ class Step(NamedTuple):
         def compensate(data: str, is_done: bool) -> Awaitable[Any]:
             return call(undo, "compensate", action_done=is_done)
 
-        return entry, Work(lambda: call(url, "action"), returns, compensate if undo else None, retry=retry)
+        act = partial(call, url, "action")
+        look_up = partial(act, action_done=True)
+        return entry, Work(act, returns, compensate if undo else None, retry=retry, look_up=look_up)
 
 
 def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_undo: bool = False) -> None:

@@ -56,8 +56,8 @@ _NEW_ID: Final = (
     " from run.id, or take it from run.uuid()"
 )
 _RESENT: Final = (
-    "workflow %s: a retry of the step %s sends a message without an id, which is dropped if an earlier attempt"
-    " has sent an equal one. If the step resumes where it failed, pass `message_id=` to `send_message`"
+    "workflow %s: a retry of the step %s sends a message without an id, which is dropped if an earlier"
+    " attempt has sent an equal one. If the step resumes where it failed, pass `message_id=` with each"
 )
 
 logger = logging.getLogger("quorumlog.workflows")

@@ -26,8 +26,8 @@ from .signals import Halted
 _CODE: Final = re.compile(r"(?<![^\W_])(?:(?=[^\W_]*\d)[^\W_]{4,}|[a-f]{6,}(?![^\W_]))")
 """Four or more letters and digits with a digit among them, or six or more hexadecimal digits."""
 _UNCLEAR: Final = (
-    "nondeterminism: it has started the workflow {recorded} here, and would now start {asked}, perhaps for the"
-    " same work. Derive the id of a child from run.id, or take it from run.uuid()"
+    "nondeterminism: it has started the workflow {recorded} here, and would now start {asked}, perhaps for"
+    " the same work. Derive the id of a child from run.id, or take it from run.uuid()"
 )
 
 

@@ -23,8 +23,10 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 from weakref import proxy
 
 from .._protocol.entries import Entry
+from .._protocol.holds import UNCHECKED
 from .._protocol.limits import AWAITED_MAX
 from .._protocol.redaction import redact
+from .._protocol.state import BARRIERS
 from ..errors import NeedsAttention
 from ..values import InvalidValue, NotStorable, from_json_strict, to_stored
 from .actions import Actions
@@ -40,9 +42,10 @@ from .journal import Ended, Journal
 from .options import Definition
 from .refusals import describe_bug, reason_to_roll_back, text_of
 from .replay import Replay
+from .restores import check_barriers, check_rollback
 from .scopes import Lock, Operation, Work
 from .siblings import Siblings
-from .signals import Cancelled, Continued, Gone, Halted, ResultLost
+from .signals import Cancelled, Continued, Gone, Halted, Held, ResultLost
 from .tasks import start_task
 from .world import World
 
@@ -101,6 +104,8 @@ class Execution:
         self.journal = Journal(connection, gid, claimed, proxy(self))
         self.health = Health(self.journal, claimed["attention"], claimed["expiries"])
         self.actions = Actions()
+        self.holds: set[str] = {*claimed.get("holds", ())}
+        """What it must wait for after a restore from a backup."""
         self.home: Home = None
         """Identifies the cluster. Only a workflow with the same one can be its child."""
         self.function: Callable[..., Any] | None = None
@@ -198,7 +203,7 @@ class Execution:
             elif entry.kind == "undone":
                 self._undone.add(entry.id)
         self.replay, self._is_open = Replay(legacy, recorded, proxy(self)), True
-        self.replay.is_paused = self.is_leaving
+        self.replay.is_paused = self.is_leaving or BARRIERS in self.holds
         self.progressed()
 
     async def run(
@@ -238,9 +243,28 @@ class Execution:
             await self._rewind()
             await self._end(task, returns, cancel_child)
 
+    async def _check_barriers(self) -> None:
+        """Replay a restored journal, and start no step until its barriers agree with it. Raises Held."""
+        await self.until(lambda: self.replay.is_caught_up)
+        check = start_task(check_barriers(self, self._undone))
+        check.add_done_callback(lambda _: self.progressed())
+        try:
+            await self.until(lambda: check.done() or BARRIERS not in self.holds)
+        finally:
+            check.cancel()
+        if BARRIERS in self.holds:
+            check.result()
+            self.holds.remove(BARRIERS)
+            self.journal.report_checked()
+        self.health.flag(UNCHECKED, "")
+        self.replay.is_paused = self.is_leaving or self.has_ended
+        self.replay.schedule()
+
     async def _end(self, task: asyncio.Task[Any], returns: Any, cancel_child: CancelChild) -> NoReturn:
         """Wait for the function or for a cancel, and end the workflow. Raises Gone once that is stored."""
         replay = self.replay
+        if BARRIERS in self.holds:
+            await self._check_barriers()
         await self.until(lambda: task.done() or replay.rollback is not None)
         self.has_ended = replay.is_paused = True
         await self.until(lambda: replay.is_caught_up)
@@ -260,6 +284,7 @@ class Execution:
             self.journal.set_status("succeed", result)
             await self.until(lambda: replay.rollback is not None)  # raises Gone once it has ended
             reason = ""
+        check_rollback(self, replay.rollback.data if replay.rollback else reason)
         await self._end_steps(task, reason)
         children = [*self.children.ids]
         ends = await self._unless_over(asyncio.gather(*map(cancel_child, children)))
@@ -329,7 +354,7 @@ class Execution:
         with suppress(Gone):
             await self.until(lambda: not (self.running or self.overdue), unless_halted=False)
             self.journal.flag(self._for_operators(text))
-            self.journal.release("everywhere" if isinstance(error, ResultLost) else "here")
+            self.journal.release("everywhere" if isinstance(error, ResultLost | Held) else "here")
             await self.until(lambda: False, unless_halted=False)
         if is_bug:
             raise error
@@ -715,6 +740,8 @@ class Execution:
                 self._begin_rewind()
             elif entry.kind == "complete" and entry.id in self.running:
                 self._complete(self.running[entry.id])
+            elif entry.kind == "retry":  # that of `tx release` names a hold
+                self.holds.discard(entry.type)
 
     def _track(self, attempts: Attempts) -> None:
         self.running[attempts.operation.id] = attempts

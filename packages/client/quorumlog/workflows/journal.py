@@ -169,6 +169,10 @@ class Journal:
     def report_healthy(self) -> None:
         self._send(healthy=True)
 
+    def report_checked(self) -> None:
+        """Say that the barriers agree with a journal that was restored from a backup."""
+        self._send(checked=True)
+
     def set_status(self, status: Literal["succeed", "aborting", "failed"], text: str) -> None:
         """The coordinator ignores a success after a cancel. Then `ended` stays None."""
         self._send(status=status, data=text)

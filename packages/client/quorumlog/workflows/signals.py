@@ -27,5 +27,9 @@ class Halted(Exception):
     """The workflow cannot go on, for example because of nondeterminism. Its function never gets this."""
 
 
+class Held(Halted):
+    """After a restore from a backup, only an operator can say how the workflow goes on."""
+
+
 class ResultLost(Halted):
     """A step was executed, but its result cannot be stored. So no worker may retry it by itself."""

@@ -1,0 +1,74 @@
+"""A program has the same effects with this library as with an earlier one, unless a reason is listed here."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.compatibility.nodes import Nodes, output_of
+from tests.support.releases import python_arguments, since
+
+pytestmark = pytest.mark.slow
+
+WORKER = "tests.compatibility.replays.worker"
+PROCESSES = {
+    "begin": {"original": ("suspension", "restart", "deploy"), "deployed": ("revert",)},
+    "finish": {"original": ("restart", "revert"), "deployed": ("deploy",)},
+}
+"""The scenarios of each phase and version of the code. In `revert`, a deploy is rolled back."""
+
+
+class Difference(NamedTuple):
+    cases: str
+    """A pattern for `LIBRARY SCENARIO.PROGRAM.END`. The library is `new`, or `upgraded` between the phases."""
+    effects: str
+    """What happens now."""
+    reason: str
+
+
+DIFFERENCES = {}
+
+
+async def effects(url: str, directory: Path, **libraries: Path) -> dict[str, str]:
+    """Return the effects and the outcome of each case. `libraries` has those of a release, by phase."""
+    for phase, versions in PROCESSES.items():
+        python = python_arguments(libraries[phase], WORKER) if phase in libraries else ["-m", WORKER]
+        command = f"PHASE={phase}", sys.executable, *python, url, str(directory)
+        await asyncio.gather(
+            *(output_of("env", f"CODE={code}", *command, *scenarios) for code, scenarios in versions.items())
+        )
+    return read_effects(directory)
+
+
+def read_effects(directory: Path) -> dict[str, str]:
+    return {file.name: ", ".join(sorted(file.read_text().splitlines())) for file in directory.glob("*.*.*")}
+
+
+@pytest.mark.parametrize("release", since("0.4.0"), ids=str)
+async def test_each_difference_from_a_release_has_a_reason(release, tmp_path: Path, fixed_ports) -> None:
+    release.unpack(library := tmp_path / "library")
+    with Nodes(tmp_path, has_coordinator=True) as nodes:
+        await nodes.serve()
+        old = await effects(nodes.url, tmp_path / "old", begin=library, finish=library)
+        runs = {
+            "new": await effects(nodes.url, tmp_path / "new"),
+            "upgraded": await effects(nodes.url, tmp_path / "upgraded", begin=library),
+        }
+    assert old["restart.plain_steps.cancel"] == "RolledBack, do 9.90, do row, undo 9.90, undo row"
+    listed, used, wrong = DIFFERENCES.get(release.version, ()), set(), []
+    for name, found in runs.items():
+        for case, before in sorted(old.items()):
+            if name == "upgraded" and case.startswith("suspension"):  # it has ended before the upgrade
+                continue
+            difference = next((each for each in listed if re.fullmatch(each.cases, f"{name} {case}")), None)
+            if found[case] != (difference.effects if difference else before):
+                wrong.append(f"{name} {case}: was [{before}], is [{found[case]}]")
+            elif found[case] != before:
+                used.add(difference)
+    assert not wrong, "\n".join(wrong)
+    assert used == {*listed}

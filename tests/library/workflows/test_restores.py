@@ -1,0 +1,232 @@
+"""A restore from a backup does not silently undo or repeat a workflow."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from quorumlog import NeedsAttention, Refused, Run, answer_call, create_table
+from quorumlog.http import Reply
+from tests.library.workflows.clients import connected
+from tests.library.workflows.operators import act, refusal, request
+from tests.library.workflows.world import Process, World, outcome, run_for, running, virtually
+
+
+class Shop:
+    """A database that is not restored with the cluster, and a participant in front of it."""
+
+    def __init__(self, path, how: str) -> None:
+        self._path, self.how = path, how
+        self.ledger: list[str] = []
+        self.is_down = False
+        create_table(self.connect)
+
+    def connect(self) -> sqlite3.Connection:
+        if self.is_down:
+            raise ConnectionError
+        connection = sqlite3.connect(self._path)
+        connection.execute("PRAGMA synchronous = OFF")
+        return connection
+
+    def do(self, _, what: str) -> None:
+        self.ledger.append(what)
+
+    def undo(self, _, what: str) -> None:
+        self.ledger.append(f"undo {what}")
+
+    async def answer(self, url: str, params, payload: str, timeout_s: float) -> Reply:
+        work = getattr(self, url.rpartition("/")[2])
+        if self.how == "post without a barrier":
+            work(None, payload.strip('"'))
+            return Reply(200, "")
+        return Reply(*answer_call(self.connect, work, params, payload.encode())[:2], has_barrier=True)
+
+    def book(self, run: Run, what: str):
+        if self.how == "transaction":
+            return run.transaction(self.connect, self.do, what, undo=self.undo)
+        return run.post("http://shop/do", what, undo="http://shop/undo")
+
+    async def checkout(self, run: Run) -> None:
+        await self.book(run, "charge")
+        try:
+            await run.receive("approval", timeout_s=10)
+        except TimeoutError:
+            raise Refused("not approved") from None
+        await run.point_of_no_return()
+        await self.book(run, "ship")
+
+
+@pytest.fixture
+def shop(request, tmp_path, monkeypatch) -> Shop:
+    shop = Shop(tmp_path / "shop.db", getattr(request, "param", "transaction"))
+    monkeypatch.setattr(Process, "_call_service", staticmethod(shop.answer))
+    return shop
+
+
+with_barriers = pytest.mark.parametrize("shop", ["transaction", "post"], indirect=True)
+
+
+async def approve(world: World) -> None:
+    await act(world, "send?message=approval")
+
+
+async def cancel(world: World) -> None:
+    await world.cancel("1")
+
+
+async def restore_after(event, world: World, function) -> None:
+    """Take a backup while the workflow waits, let it end after an event, and restore the backup."""
+    await run_for(1, world, function)
+    backup = world.backup()
+    if event:
+        await event(world)
+        await outcome(world, function)
+    await world.restore(backup)
+
+
+async def assert_held(world: World, function, reason: str) -> None:
+    with pytest.raises(NeedsAttention, match=reason):
+        await outcome(world, function)
+    assert reason in await world.attention("1")
+
+
+@with_barriers
+@virtually
+async def test_a_workflow_whose_steps_stand_goes_on_and_repeats_nothing(world: World, shop: Shop) -> None:
+    await restore_after(approve, world, shop.checkout)
+    await approve(world)
+    assert await outcome(world, shop.checkout) is None
+    assert shop.ledger == ["charge", "ship"]
+
+
+@virtually
+async def test_a_shipped_order_is_not_refunded_and_can_get_its_message_again(world: World, shop) -> None:
+    await restore_after(approve, world, shop.checkout)
+    await assert_held(world, shop.checkout, "its rollback is held")
+    await world.restart()
+    await world.coordinator.retry("1", "ada")
+    await assert_held(world, shop.checkout, "its rollback is held")
+    await approve(world)
+    await act(world, "rerun?step=approval")
+    assert await outcome(world, shop.checkout) is None
+    assert shop.ledger == ["charge", "ship"]
+
+
+@with_barriers
+@virtually
+async def test_a_refunded_order_is_not_shipped_or_refunded_again(world: World, shop: Shop) -> None:
+    await restore_after(cancel, world, shop.checkout)
+    await approve(world)
+    await assert_held(world, shop.checkout, "was undone after the backup")
+    await cancel(world)
+    await assert_held(world, shop.checkout, "its rollback is held")
+    await act(world, "release?")
+    assert await outcome(world, shop.checkout) == "rolled back: cancelled"
+    assert shop.ledger == ["charge", "undo charge"]
+
+
+@with_barriers
+@virtually
+async def test_a_step_that_its_database_has_lost_needs_attention(world: World, shop: Shop) -> None:
+    await restore_after(None, world, shop.checkout)
+    with closing(shop.connect()) as connection, connection:
+        connection.execute("DELETE FROM dtm_barrier")
+    await assert_held(world, shop.checkout, "has no record")
+    assert shop.ledger == ["charge"]
+
+
+@pytest.mark.parametrize("shop", ["post without a barrier"], indirect=True)
+@virtually
+async def test_a_service_without_a_barrier_is_not_called_and_each_hold_is_released_alone(world, shop) -> None:
+    await restore_after(None, world, shop.checkout)
+    await assert_held(world, shop.checkout, "cannot be checked")
+    await act(world, "release?")
+    await assert_held(world, shop.checkout, "its rollback is held")
+    assert shop.ledger == ["charge"]
+
+
+@with_barriers
+@virtually
+async def test_a_function_cannot_catch_the_refusal_of_a_step_that_was_undone(world: World, shop) -> None:
+    async def order(run: Run) -> None:
+        await run.receive("approval")
+        try:
+            await shop.book(run, "card")
+        except Refused:
+            await shop.book(run, "invoice")
+        raise Refused("sold out")
+
+    await restore_after(approve, world, order)
+    await approve(world)
+    await assert_held(world, order, "was undone after the backup")
+    assert shop.ledger == ["card", "undo card"]
+
+
+@virtually
+async def test_a_rollback_that_the_backup_has_needs_no_operator(world: World, shop: Shop) -> None:
+    await run_for(1, world, shop.checkout)
+    await cancel(world)
+    backup = world.backup()
+    await outcome(world, shop.checkout)
+    await world.restore(backup)
+    assert await outcome(world, shop.checkout) == "rolled back: cancelled"
+    assert shop.ledger == ["charge", "undo charge"]
+
+
+@virtually
+async def test_a_rollback_may_be_allowed_in_advance(world: World, shop: Shop) -> None:
+    await restore_after(None, world, shop.checkout)
+    async with running(world, shop.checkout):
+        await asyncio.sleep(1)
+        await act(world, "release?")
+        assert "it is not held" in await refusal(world, "release?")
+        await asyncio.sleep(15)
+    assert await world.status("1") == "failed"
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+@virtually
+async def test_the_check_waits_for_its_database(world: World, shop: Shop, is_released: bool) -> None:
+    async def order(run: Run) -> None:
+        await shop.book(run, "charge")
+        await run.receive("approval")
+
+    await restore_after(None, world, order)
+    await approve(world)
+    shop.is_down = True
+    async with running(world, order) as flow:
+        await asyncio.sleep(20)
+        assert "fails with ConnectionError" in await world.attention("1")
+        shop.is_down = is_released
+        if is_released:
+            await act(world, "release?")
+        assert await flow.result("1") is None
+
+
+@virtually
+async def test_a_workflow_that_had_not_begun_is_held_too(world: World, shop: Shop) -> None:
+    async with connected(world, "shop") as client:
+        await client.start("checkout", "1")
+    await world.restore(world.backup())
+    await cancel(world)
+    await assert_held(world, shop.checkout, "its rollback is held")
+
+
+@virtually
+async def test_a_child_that_the_backup_lacks_is_held_like_its_parent(world: World, shop: Shop) -> None:
+    async with running(world, shop.checkout, service="till") as child:
+
+        async def order(run: Run) -> None:
+            await run.receive("approval")
+            await child.run("child")
+
+        await restore_after(None, world, order)
+        await approve(world)
+        await run_for(20, world, order)
+        assert "its rollback is held" in await world.attention("child")
+        _, answer = await request(world, "POST", "1/release?dry_run=true")
+        assert answer["effects"] == ["A later rollback will not wait for an operator."]
+    assert shop.ledger == ["charge"]

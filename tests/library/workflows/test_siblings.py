@@ -1,0 +1,150 @@
+"""Concurrent steps whose digests are equal get their own results in a replay, or the workflow halts."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import date
+from functools import partial
+from itertools import count, permutations
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from quorumlog import NeedsAttention, Run
+from tests.library.workflows.world import World, outcome, run_for, virtually
+
+TICKS = count(1_800_000_000)
+VALUES = {
+    "string": lambda n: f"{n}.pdf",
+    "date": lambda n: date(2026, 1, 1 + n),
+    "path": lambda n: Path(f"{n}.pdf"),
+    "bytes": lambda n: bytes([n]),
+    "object": lambda n: SimpleNamespace(id=n),
+    "signed URL": lambda n: f"https://files/get?id={n}&signature={next(TICKS)}",
+    "beside a time": lambda n: {"id": n, "at": next(TICKS)},
+    "order": lambda n: [*permutations("abc")][n],
+    "grid": lambda n: divmod(n, 2),
+    "large": lambda n: [*range(500), n],
+}
+
+
+async def in_tasks(run: Run, one, order):
+    return await asyncio.gather(*(one(n, run) for n in order))
+
+
+async def in_branches(run: Run, one, order):
+    return await run.gather(*(partial(one, n) for n in order))
+
+
+async def in_bare_tasks(run: Run, one, order):
+    tasks = [asyncio.create_task(one(n, run)) for n in order]
+    return [await task for task in tasks]
+
+
+async def as_second_steps(run: Run, one, order):
+    async def later(n: int, run: Run):
+        await run.now()
+        return await one(n, run)
+
+    return await in_tasks(run, later, order)
+
+
+async def two_at_a_time(run: Run, one, order):
+    slots = asyncio.Semaphore(2)
+
+    async def limited(n: int, run: Run):
+        async with slots:
+            return await one(n, run)
+
+    return await in_tasks(run, limited, order)
+
+
+def fetching(combine, order, make=VALUES["string"], got=None):
+    """Return a workflow whose step for the number n takes n seconds, and returns n."""
+    numbers, token, got = {}, f"token-{next(TICKS)}", [] if got is None else got
+
+    async def fetch(key, token) -> int:
+        return await asyncio.sleep(numbers[id(key)], numbers[id(key)])
+
+    async def one(n: int, run: Run) -> None:
+        numbers[id(key := make(n))] = n
+        got.append([n, await run.step(fetch, key, token)])
+
+    async def archive(run: Run, *keys) -> list:
+        await combine(run, one, order)
+        await run.event("go")
+        return sorted(got)
+
+    return archive
+
+
+@pytest.mark.parametrize(
+    ("combine", "kind"),
+    [(in_tasks, kind) for kind in VALUES]
+    + [(combine, "string") for combine in (in_branches, in_bare_tasks, as_second_steps)],
+)
+@virtually
+async def test_siblings_get_their_own_results_in_another_order(world: World, combine, kind: str) -> None:
+    await run_for(4, world, fetching(combine, (0, 1, 2, 3), VALUES[kind]))
+    await world.send("1", "go")
+    assert await outcome(world, fetching(combine, (2, 0, 3, 1), VALUES[kind])) == [[n, n] for n in range(4)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("combine", [in_tasks, in_branches, as_second_steps, two_at_a_time])
+@pytest.mark.parametrize("seconds", [1, 11, 21])
+@pytest.mark.parametrize("order", permutations((10, 20, 30)), ids=str)
+@virtually
+async def test_no_sibling_gets_a_wrong_result_if_some_are_unfinished(world, combine, seconds, order) -> None:
+    keys, got = [*map(VALUES["string"], sorted(order))], []
+    await run_for(seconds, world, fetching(combine, sorted(order)), keys)
+    await world.send("1", "go")
+    await run_for(60, world, fetching(combine, order, got=got), keys)
+    assert all(asked == result for asked, result in got)
+    may_halt = combine is not in_tasks and [*order] != sorted(order)
+    assert await world.status("1") == "succeed" or (may_halt and await world.attention("1"))
+
+
+@virtually
+async def test_a_task_whose_result_has_gone_to_another_halts_the_workflow(world: World) -> None:
+    await run_for(4, world, fetching(in_tasks, (0, 1)))
+    await world.send("1", "go")
+    with pytest.raises(NeedsAttention, match="have changed places"):
+        await outcome(world, fetching(in_tasks, (2, 1, 0)))
+
+
+@virtually
+async def test_siblings_that_differ_only_in_the_time_keep_their_positions(world: World) -> None:
+    version = partial(fetching, in_tasks, (0, 1), lambda _: next(TICKS))
+    await run_for(2, world, version())
+    await world.send("1", "go")
+    assert await outcome(world, version()) == [[0, 0], [1, 1]]
+
+
+@virtually
+async def test_tasks_that_follow_each_other_may_get_a_rotated_token(world: World) -> None:
+    numbers = count()
+
+    def version(*tokens: str):
+        async def poll(run: Run) -> list[int]:
+            found = [await asyncio.create_task(run.step(lambda token: next(numbers), t)) for t in tokens]
+            await run.event("go")
+            return found
+
+        return poll
+
+    await run_for(1, world, version("old", "new"))
+    await world.send("1", "go")
+    assert await outcome(world, version("new", "new")) == [0, 1]
+
+
+def test_nothing_is_stored_of_a_credential_that_siblings_share() -> None:
+    worlds = World(), World()
+    for world in worlds:
+        virtually(run_for)(2, world, fetching(in_tasks, (0, 1)))
+    first, second = (
+        [(e["arguments"], e.get("sibling")) for e in each.journal("1", "done")] for each in worlds
+    )
+    assert first == second
+    assert "pdf" not in first[1][1]
