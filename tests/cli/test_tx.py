@@ -689,7 +689,9 @@ def test_what_a_stop_leaves_behind() -> None:
 
 def test_resume(run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     assert_one_line(run("resume", at=fake), 2, "--yes")
-    assert ok(run("resume", "--yes", at=fake)) == "the coordinator has resumed; unfinished transactions: 12\n"
+    resumed = run("resume", "--yes", at=fake)
+    assert (resumed.status, resumed.text) == (0, "the coordinator has resumed; unfinished transactions: 12\n")
+    assert "cannot be known" in resumed.stderr and "tx release" in resumed.stderr
     for typed, is_paused in (("n\n", True), ("yes\n", False)):
         fake.status = cluster_status(is_paused=True)
         terminal = Terminal(monkeypatch, typed)
@@ -771,7 +773,7 @@ def test_exit_statuses(
 def test_another_node_is_asked_if_one_cannot_serve(run: Run, fake: FakeCoordinator) -> None:
     with FakeCoordinator() as cut_off:
         cut_off.failures["/v1/resume"] = (503, {"error": "no quorum", "applied": "no", "retry": True})
-        assert "has resumed" in ok(run("resume", "--yes", at=f"{cut_off.url},{fake.url}"))
+        assert "has resumed" in run("resume", "--yes", at=f"{cut_off.url},{fake.url}").text
 
 
 @pytest.mark.parametrize(
@@ -806,7 +808,7 @@ async def test_the_real_api_answers_what_is_expected_here(run: Run) -> None:
             assert part in ok(await asyncio.to_thread(run, *arguments, at=str(server.make_url("/"))))
         await pause(coordinator)
         outcome = await asyncio.to_thread(run, "resume", "--yes", at=str(server.make_url("/")))
-        assert "the coordinator has resumed" in ok(outcome)
+        assert "the coordinator has resumed" in outcome.text
         outcome = await asyncio.to_thread(run, "show", "nobody", at=str(server.make_url("/")))
         assert_one_line(outcome, 1, "there is no transaction nobody")
 

@@ -204,6 +204,7 @@ def test_headers_that_a_dependency_sets(bank: Bank) -> None:
     assert dict(sent[0]["headers"]) == {
         b"content-length": b"4",
         b"content-type": b"application/json",
+        b"quorumlog-barrier": b"1",
         b"x-trace": b"7",
     }
 

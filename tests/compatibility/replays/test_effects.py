@@ -25,13 +25,57 @@ PROCESSES = {
 
 class Difference(NamedTuple):
     cases: str
-    """A pattern for `LIBRARY SCENARIO.PROGRAM.END`. The library is `new`, or `upgraded` between the phases."""
+    """A pattern for `LIBRARY SCENARIO.PROGRAM.END`. The library is `new`, or `upgraded` between phases."""
     effects: str
     """What happens now."""
     reason: str
 
 
-DIFFERENCES = {}
+OWN_RESULTS = 'returns {"a.pdf": "content of a.pdf", "b.pdf": "content of b.pdf"}'
+CHILDREN = (
+    Difference(
+        r".*\.running_child\.cancel",
+        "RolledBack, do child, undo child",
+        "A child that has rolled itself back was undone a second time, by its step.",
+    ),
+    Difference(
+        r"new .*\.child_with_a_random_id\.go", "do child, returns null", "A replay ran the child again."
+    ),
+)
+DIFFERENCES = {
+    "0.4.0": (
+        *CHILDREN,
+        Difference(r".*\.tasks_over_a_set\.go", OWN_RESULTS, "Tasks in another order halted the workflow."),
+        Difference(r".*\.tasks_over_a_set\.cancel", "RolledBack", "They also halted its rollback."),
+        Difference(r"new deploy\.changed_price\.cancel", "NeedsAttention, do 20", "It refunded too much."),
+        Difference(r"new revert\.changed_price\.cancel", "NeedsAttention, do 30", "It refunded too little."),
+        Difference(
+            r"new revert\.field_in_\w+\.cancel",
+            "NeedsAttention, do 3",
+            "The undo would lack a field that its step had, which may be an amount.",
+        ),
+        Difference(
+            r"new suspension\.step_changes_its_argument\.cancel",
+            "RolledBack, undo {'booking': 7}",
+            "Programs of 0.3.0 and 0.5.0 rely on the change. A warning names the remedy.",
+        ),
+    ),
+    "0.5.0": (
+        *CHILDREN,
+        Difference(
+            r"upgraded .*\.child_with_a_random_id\.go",
+            "NeedsAttention, do child",
+            "A replay ran the child again. The old journal does not say whether it is the same one.",
+        ),
+        Difference(r"new .*\.tasks_over_a_set\.go", OWN_RESULTS, "The tasks got each other's results."),
+        Difference(
+            r"\w+ deploy\.field_in_\w+\.cancel", "RolledBack, do 3, undo 3", "An added field halted the undo."
+        ),
+        Difference(
+            r".*\.id_of_an_earlier_round\.go", "do child, returns null", "An idempotent start halted it."
+        ),
+    ),
+}
 
 
 async def effects(url: str, directory: Path, **libraries: Path) -> dict[str, str]:

@@ -82,7 +82,7 @@ async def finish(flow, gid):
 
 async def serve(session, scenario):
     service = f"{DIRECTORY.name}:{scenario}"
-    flows = Workflows(service, URL, patience_s=60, suspend_after_s=0.2 if scenario == "suspension" else 600)
+    flows = Workflows(service, URL, patience_s=15, suspend_after_s=0.2 if scenario == "suspension" else 600)
 
     @flows.workflow
     async def child(run, parent, pauses=False):
@@ -100,6 +100,7 @@ async def serve(session, scenario):
         await run.event("never")
 
     gids = [f"{service}.{name}.{end}" for name in PROGRAMS for end in ("go", "cancel")]
+    gids.remove(f"{service}.child_with_a_random_id.cancel")  # earlier releases never finish that rollback
     async with flows:
         if os.environ["PHASE"] == "begin":
             await asyncio.gather(*(begin(session, case, gid) for gid in gids))

@@ -7,12 +7,16 @@ import sqlite3
 from contextlib import closing
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
-from quorumlog import NeedsAttention, Refused, Run, answer_call, create_table
-from quorumlog.http import Reply
+from quorumlog import NeedsAttention, Refused, Run, aiohttp_participant, answer_call, create_table
+from quorumlog.http import HttpClient, Reply
+from quorumlog.io import LoopIo
 from tests.library.workflows.clients import connected
 from tests.library.workflows.operators import act, refusal, request
 from tests.library.workflows.world import Process, World, outcome, run_for, running, virtually
+from tests.support.ports import free_port
 
 
 class Shop:
@@ -91,6 +95,17 @@ async def assert_held(world: World, function, reason: str) -> None:
     with pytest.raises(NeedsAttention, match=reason):
         await outcome(world, function)
     assert reason in await world.attention("1")
+
+
+async def test_a_participant_announces_its_barrier(shop: Shop) -> None:
+    app, client = web.Application(), HttpClient(LoopIo())
+    app.router.add_post("/do", aiohttp_participant(shop.connect)(shop.do))
+    query = "gid=1&trans_type=workflow&branch_id=01&op=action"
+    async with TestServer(app, port=free_port()) as server:
+        for path in ("/do", "/other"):
+            reply = await client.request("POST", f"{server.make_url(path)}?{query}", body='"a"', timeout_s=60)
+            assert reply.has_barrier == (path == "/do")
+        await client.close()
 
 
 @with_barriers

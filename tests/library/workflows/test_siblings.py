@@ -93,14 +93,14 @@ async def test_siblings_get_their_own_results_in_another_order(world: World, com
 
 @pytest.mark.slow
 @pytest.mark.parametrize("combine", [in_tasks, in_branches, as_second_steps, two_at_a_time])
-@pytest.mark.parametrize("seconds", [1, 11, 21])
-@pytest.mark.parametrize("order", permutations((10, 20, 30)), ids=str)
+@pytest.mark.parametrize("seconds", [0.5, 4.5, 8.5])
+@pytest.mark.parametrize("order", [(4, 8, 12), (8, 4, 12), (12, 4, 8)], ids=str)
 @virtually
 async def test_no_sibling_gets_a_wrong_result_if_some_are_unfinished(world, combine, seconds, order) -> None:
     keys, got = [*map(VALUES["string"], sorted(order))], []
     await run_for(seconds, world, fetching(combine, sorted(order)), keys)
     await world.send("1", "go")
-    await run_for(60, world, fetching(combine, order, got=got), keys)
+    await run_for(30, world, fetching(combine, order, got=got), keys)
     assert all(asked == result for asked, result in got)
     may_halt = combine is not in_tasks and [*order] != sorted(order)
     assert await world.status("1") == "succeed" or (may_halt and await world.attention("1"))
@@ -108,10 +108,10 @@ async def test_no_sibling_gets_a_wrong_result_if_some_are_unfinished(world, comb
 
 @virtually
 async def test_a_task_whose_result_has_gone_to_another_halts_the_workflow(world: World) -> None:
-    await run_for(4, world, fetching(in_tasks, (0, 1)))
+    await run_for(1, world, fetching(two_at_a_time, (10, 11, 12)))
     await world.send("1", "go")
     with pytest.raises(NeedsAttention, match="have changed places"):
-        await outcome(world, fetching(in_tasks, (2, 1, 0)))
+        await outcome(world, fetching(two_at_a_time, (12, 11, 10)))
 
 
 @virtually

@@ -64,6 +64,7 @@ def values_in(number: int, whole: Any) -> Iterator[Value]:
 def _parts(value: Any) -> list[tuple[Any, Any]]:
     """Return the parts of a value with their keys, in an order that is the same in every process."""
     kind: type = type(value)  # `isinstance` would evaluate a lazy proxy
+    names = field_names(kind)
     if issubclass(kind, str):
         return [*enumerate(re.split("[/?&@]", value))] if "://" in value else []
     if issubclass(kind, list | tuple):
@@ -75,10 +76,7 @@ def _parts(value: Any) -> list[tuple[Any, Any]]:
     if issubclass(kind, CALLABLES):
         return [*enumerate(bound_to(value))]
     attributes = _attributes(value)  # reading a field that an ORM has not loaded would query its database
-    return [
-        (name, attributes.get(name) if attributes else getattr(value, name, None))
-        for name in field_names(kind)
-    ]
+    return [(name, attributes.get(name) if attributes else getattr(value, name, None)) for name in names]
 
 
 def _text_of_all(whole: Any) -> str:
