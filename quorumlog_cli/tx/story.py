@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from kvstore.printable import printable
 from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
+from quorumlog._protocol.holds import CONTRADICTED, ROLLBACK_HELD, UNCHECKED
 from quorumlog_cli.console.format import ago, clock, columns, duration, parse_time, short, until
 from quorumlog_cli.tx import workflow_story
 from quorumlog_cli.tx.client import Json
@@ -164,6 +165,8 @@ def next_event(transaction: Json, now: datetime) -> str:
         return "nothing: it is over"
     if runs_in := transaction.get("runs_in"):
         if runs_in.get("waits_for") == "operator":  # older nodes do not say that
+            if (transaction.get("attention") or "").startswith((CONTRADICTED, UNCHECKED, ROLLBACK_HELD)):
+                return "held after a restore, until `quorumlog tx release`"
             return "waits for `quorumlog tx retry` or `tx rollback`"
         if runs_in.get("waits_for") == "turn":
             return "queued behind the concurrency or rate limit of its function"

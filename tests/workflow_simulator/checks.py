@@ -58,6 +58,7 @@ def _check_owner(simulation, gid, before):
     if before and before.process and run and run.process != before.process:
         owner = simulation.worker_ids[before.process]
         is_given_up = run.is_suspended or run.generation != before.generation or before.rewinds_to
+        is_given_up = is_given_up or (run.is_stopped and simulation.counts["restore"])  # it is held
         owner.may_lose_claims |= not is_given_up and now() < history.late_heartbeats_until
         if owner.is_open and not (is_given_up or owner.may_lose_claims or owner.may_halt):
             history.fail("lease", f"{gid} is taken from {owner.name}, which is healthy")

@@ -112,7 +112,8 @@ class Simulation(logging.Handler):
     def emit(self, record):
         """An error was logged, also by asyncio for an exception that nobody has retrieved."""
         text = record.getMessage()
-        if not (getattr(PROCESS.get(), "may_halt", False) and "nondeterminism" in text):
+        is_held = "tx release" in text and self.counts["restore"]
+        if not (is_held or (getattr(PROCESS.get(), "may_halt", False) and "nondeterminism" in text)):
             lines = traceback.format_exception(record.exc_info[1]) if record.exc_info else []
             self.history.fail("error", "\n".join((text, "".join(lines))).strip())
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass, field
 from datetime import date
 from functools import partial
 from itertools import count, permutations
@@ -15,6 +16,17 @@ from quorumlog import NeedsAttention, Run
 from tests.library.workflows.world import World, outcome, run_for, virtually
 
 TICKS = count(1_800_000_000)
+
+
+@dataclass(eq=False)
+class Node:
+    number: int
+    neighbours: set[Node] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.neighbours = {self}
+
+
 VALUES = {
     "string": lambda n: f"{n}.pdf",
     "date": lambda n: date(2026, 1, 1 + n),
@@ -25,6 +37,7 @@ VALUES = {
     "beside a time": lambda n: {"id": n, "at": next(TICKS)},
     "order": lambda n: [*permutations("abc")][n],
     "grid": lambda n: divmod(n, 2),
+    "cycle": Node,
     "large": lambda n: [*range(500), n],
 }
 

@@ -78,7 +78,7 @@ def _has_default(value: Any, name: str) -> bool:
     if isinstance(value, tuple):
         default = kind._field_defaults.get(name, dataclasses.MISSING)
     else:
-        field = (getattr(kind, "__pydantic_fields__", None) or kind.__dataclass_fields__)[name]
+        field = getattr(kind, "__pydantic_fields__", {}).get(name) or kind.__dataclass_fields__[name]
         is_set = name in getattr(value, "__pydantic_fields_set__", (name,))
         factory = field.default_factory
         if not is_set or (callable(factory) and factory not in (list, dict, set, tuple)):

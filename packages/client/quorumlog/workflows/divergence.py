@@ -150,7 +150,9 @@ class Divergence:
         if group is None:
             return preferred
         found = group.take(preferred, digest)
-        for fingerprint, value in group.values(digest).items() if group.has(found) else ():
+        if not group.is_uncertain(found):
+            return found
+        for fingerprint, value in group.values(digest).items():  # did it have another item of the same list?
             for item in () if fingerprint in group.holders else self._other_items(value.text):
                 if found in group.holders.get(value._replace(text=str(item)).fingerprint(digest.salt), ()):
                     return ""

@@ -70,9 +70,9 @@ def _parts(value: Any) -> list[tuple[Any, Any]]:
     if issubclass(kind, list | tuple):
         return [*enumerate(value)]
     if issubclass(kind, set | frozenset):
-        return [*enumerate(sorted(map(_text_of_all, [*value])))]
+        return [*enumerate(sorted(map(_text_of_key, [*value])))]
     if issubclass(kind, dict):
-        return sorted(((_text_of_all(key), each) for key, each in [*value.items()]), key=lambda item: item[0])
+        return sorted(((_text_of_key(key), each) for key, each in [*value.items()]), key=lambda item: item[0])
     if issubclass(kind, CALLABLES):
         return [*enumerate(bound_to(value))]
     attributes = _attributes(value)  # reading a field that an ORM has not loaded would query its database
@@ -86,6 +86,11 @@ def _text_of_all(whole: Any) -> str:
         texts.append([key for key, _ in parts] or _text_of_one(value))
         pending += [part for _, part in parts]
     return repr(texts)
+
+
+def _text_of_key(key: Any) -> str:
+    """Describe a key of a dict or a member of a set. Following its references could lead back to that."""
+    return repr([*map(_text_of_key, key)]) if issubclass(type(key), tuple) else _text_of_one(key)
 
 
 def _text_of_one(value: Any) -> str:

@@ -67,8 +67,9 @@ class Group:
             self.holders.setdefault(each, []).append(step_id)
             self._inputs.add(input_of(each))
 
-    def has(self, step_id: str) -> bool:
-        return step_id in self._free or step_id in self._taken
+    def is_uncertain(self, step_id: str) -> bool:
+        """Return whether a step was taken without a value that identifies it."""
+        return self._taken.get(step_id, inf) < inf
 
     def values(self, digest: Digest) -> dict[str, Value]:
         """Return by fingerprint what a step has in those inputs in which the siblings differed."""
@@ -86,7 +87,7 @@ class Group:
 
     def take(self, preferred: str, digest: Digest) -> str:
         """Return the id of the step that had these arguments; "" if another has got that one's result."""
-        if not self.has(preferred):
+        if preferred not in self._free and preferred not in self._taken:  # it is new
             is_lost = any(score > self._taken.get(key, inf) for key, score in self._scores(digest).items())
             return "" if is_lost else preferred
         best = self.best(digest)
