@@ -9,7 +9,7 @@ import zlib
 from contextvars import ContextVar
 from functools import partial
 
-from quorumlog import Refused, Retry, RolledBack, StepFailed
+from quorumlog import Refused, Retry, RolledBack, StepFailed, Workflow
 from tests.workflow_simulator import programs, services
 
 LABEL = ContextVar("label", default="")
@@ -141,7 +141,8 @@ class Interpreter:
     async def _child(self, child, run):
         LABEL.set("")
         workflow = self._workflow(child.gid, run.id)
-        undo = partial(self._undo_child, run.id, child.gid) if child.has_undo else None
+        is_whole_step = child.how == "step" and isinstance(workflow, Workflow)  # and no wrapper of a client
+        undo = partial(self._undo_child, run.id, child.gid, is_whole_step) if child.has_undo else None
         match child.how:
             case "function":
                 return await workflow.run(child.gid)
@@ -155,9 +156,9 @@ class Interpreter:
         await run.step(workflow.start, child.gid)
         return await run.step(workflow.result, child.gid)
 
-    async def _undo_child(self, parent, gid, *arguments, result):
+    async def _undo_child(self, parent, gid, is_whole_step, *_, result):
         history = self._history
-        record, is_whole_step = history.records[gid], arguments == (gid,)
+        record = history.records[gid]
         if is_whole_step and record.status == "failed" and not {parent, gid} & history.rewound:
             history.fail("children", f"{gid} has rolled itself back, and is undone again")
         if str(result or "") != record.result and not {parent, gid} & history.rewound:
