@@ -6,12 +6,16 @@ Every certificate in a file of CAs is trusted, as in Go, even an intermediate CA
 
 from __future__ import annotations
 
+import base64
 import logging
 import os
 import ssl
 from collections.abc import Iterable
+from datetime import datetime
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from ngrpc.der import SEQUENCE, UTC_TIME, elements
 from ngrpc.restrictions import UNRESTRICTED, Restrictions
 
 logger = logging.getLogger(__name__)
@@ -41,6 +45,22 @@ def channel_credentials(
     return _ReloadingContext.of(_Files(False, certificate, key, authorities, restrictions))
 
 
+def certificate_expiry_s(credentials: ssl.SSLContext) -> float:
+    """Return the Unix time at which the certificate expires that a context from `server_credentials` presents
+    to new connections; 0 if it cannot be parsed."""
+    assert isinstance(credentials, _ReloadingContext)
+    first = credentials.current_pem().partition(b"CERTIFICATE-----")[2].partition(b"-----")[0]
+    try:
+        (_, certificate), *_ = elements(base64.b64decode(first))
+        (_, signed), *_ = elements(certificate)
+        _algorithm, _issuer, validity, *_ = (content for tag, content in elements(signed) if tag == SEQUENCE)
+        _not_before, (tag, not_after) = elements(validity)
+        year = "%y" if tag == UTC_TIME else "%Y"
+        return datetime.strptime(not_after.decode(), f"{year}%m%d%H%M%S%z").timestamp()
+    except ValueError:
+        return 0
+
+
 class _Files(NamedTuple):
     is_server: bool
     certificate: str
@@ -57,9 +77,11 @@ class _Files(NamedTuple):
             return (error.filename,)
         return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in found)
 
-    def load_into(self, context: ssl.SSLContext) -> None:
+    def load_into(self, context: ssl.SSLContext) -> bytes:
+        """Load the files, and return the certificate as PEM, if there is one."""
         (self._load_server if self.is_server else self._load_client)(context)
         self.restrictions.apply(context)
+        return Path(self.certificate).read_bytes() if self.certificate else b""
 
     def _load_client(self, context: ssl.SSLContext) -> None:
         if self.authorities:
@@ -90,6 +112,7 @@ class _ReloadingContext(ssl.SSLContext):
 
     _files: _Files
     _stamp: tuple[object, ...]
+    _pem: bytes
     _protocols: tuple[str, ...] = ()
     _newest: ssl.SSLContext | None = None
     """The context that has taken over, if the files have changed."""
@@ -98,7 +121,7 @@ class _ReloadingContext(ssl.SSLContext):
     def of(cls, files: _Files) -> _ReloadingContext:
         stamp = files.stamp()
         context = cls(ssl.PROTOCOL_TLS_SERVER if files.is_server else ssl.PROTOCOL_TLS_CLIENT)
-        files.load_into(context)
+        context._pem = files.load_into(context)
         context._files, context._stamp = files, stamp
         return context
 
@@ -119,6 +142,11 @@ class _ReloadingContext(ssl.SSLContext):
         begin = super().wrap_socket if self._newest is None else self._newest.wrap_socket
         return begin(*arguments, **options)
 
+    def current_pem(self) -> bytes:
+        """Return the certificate in use. It differs from the file while that cannot be loaded."""
+        self._renew()
+        return self._pem
+
     def _renew(self) -> None:
         """Read the files if they have changed."""
         try:
@@ -127,7 +155,7 @@ class _ReloadingContext(ssl.SSLContext):
                 return
             self._stamp = stamp
             fresh = ssl.SSLContext(self.protocol)
-            self._files.load_into(fresh)
+            self._pem = self._files.load_into(fresh)
             fresh.set_alpn_protocols(self._protocols)
             self._newest = fresh
             path = self._files.certificate or self._files.authorities

@@ -11,7 +11,8 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.printable import printable
-from quorumlog._protocol.answers import CONFLICT
+from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
+from quorumlog._protocol.holds import CONTRADICTED, ROLLBACK_HELD, UNCHECKED
 from quorumlog_cli.console.format import ago, clock, columns, duration, parse_time, short, until
 from quorumlog_cli.tx import workflow_story
 from quorumlog_cli.tx.client import Json
@@ -164,6 +165,8 @@ def next_event(transaction: Json, now: datetime) -> str:
         return "nothing: it is over"
     if runs_in := transaction.get("runs_in"):
         if runs_in.get("waits_for") == "operator":  # older nodes do not say that
+            if (transaction.get("attention") or "").startswith((CONTRADICTED, UNCHECKED, ROLLBACK_HELD)):
+                return "held after a restore, until `quorumlog tx release`"
             return "waits for `quorumlog tx retry` or `tx rollback`"
         if runs_in.get("waits_for") == "turn":
             return "queued behind the concurrency or rate limit of its function"
@@ -218,6 +221,8 @@ def who_acts(transaction: Json, cluster: Json | None) -> str:
         return "nobody: the service continues by itself"
     if CONFLICT in transaction["attention"]:
         return "an operator: no retry can resolve the conflict"
+    if LOST_BRANCH in transaction["attention"]:
+        return "whoever runs the participant's database: no retry can bring the branch back"
     if transaction["attention"]:
         host = short(_host(_failing_url(transaction)))
         if any(call["last_result"] == "forbidden" for call in _failing_calls(transaction)):
@@ -395,11 +400,21 @@ def stop_warning(transaction: Json) -> Iterator[str]:
         yield "No step has been called, so there is nothing to clean up."
 
 
+AFTER_RESTORE: Final = (
+    "What workflows did after the backup cannot be known: their messages, events, cancels and points of no"
+    " return are lost, and steps without a barrier run again.",
+    "A workflow needs attention if a barrier contradicts its journal, and before it is rolled back. Workers"
+    " with the library of 0.5.0 or earlier check neither.",
+    "See `quorumlog tx list --attention`, and then `quorumlog tx release --attention --reason TEXT`.",
+)
+
+
 def resume_warning(cluster: Json) -> Iterator[str]:
     """Explain the consequences of resuming after a restore."""
     yield f"The state was restored from a backup. {cluster['unfinished']} transactions in it are unfinished."
     yield "Their participants will be called, even if they were already called after the backup was made."
     yield "If the cluster that the backup comes from still runs, everything is done twice."
+    yield from AFTER_RESTORE
 
 
 def _uncompensated(transaction: Json) -> list[Row]:

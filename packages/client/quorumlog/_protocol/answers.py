@@ -19,11 +19,19 @@ from __future__ import annotations
 import re
 from typing import Final
 
+BARRIER_HEADERS: Final = {"quorumlog-barrier": "1"}
+"""With these, a participant says that it has a barrier, which a workflow may ask after a restore."""
+COMPENSATED: Final = "too late, after compensate"
+NO_RECORD: Final = "the barrier has no record of this action"
+"""The messages with which a barrier refuses an action that was undone, or whose row is missing."""
 NEVER_CAME: Final = "never came"
 """The message with which a check-back, with status 404, says that a call never arrived and may be retried."""
 CONFLICT: Final = "conflicting decision"
 """How the message of a 409 begins if the branch was already confirmed or committed and is now to be cancelled
 or rolled back, or the reverse. Retries cannot change that, so the transaction needs attention at once."""
+LOST_BRANCH: Final = "lost branch"
+"""How the message of a 409 begins if the branch is to be confirmed or committed, but the participant's
+database lacks its try or its prepared transaction. That also needs attention at once."""
 
 _FIELD: Final = re.compile(r'"dtm_result"\s*:\s*"?(\w*)')
 """Matches at any depth, but not inside a string, where the quotes would be escaped."""

@@ -23,6 +23,7 @@ from .identity import is_call_of_workflow
 from .options import SECONDS_MAX
 from .outcomes import stopped_fields
 from .refusals import encode_class, failure_fields, text_of
+from .restores import check_refusal
 from .scopes import Operation, Work
 from .signals import Gone, Halted, ResultLost
 from .tasks import start_task
@@ -66,6 +67,8 @@ class Attempts:
         self._name = operation.entry.undo if undo else operation.entry.name
         self._failures = 0
         self._sent: Counter[str] | None = None
+        self.has_sent_before = False
+        """Whether an earlier attempt has sent an event or a message."""
         self._reports: FailureReports | None = None
         self._is_stopped = self._is_interrupted = False
         self._backoff: asyncio.Event | None = None
@@ -201,6 +204,7 @@ class Attempts:
     async def _attempt(self, number: int, *, is_unsure: bool) -> dict[str, Any]:
         """Return the fields of the outcome. Raises Halted, or the error for which to retry."""
         step, self._sent = f"{self.operation.entry.type} {self._name}", None
+        self.has_sent_before = self.execution.children.has_sent(self.operation.entry, is_undo=self.is_undo)
         try:
             with self._span(number) if has_tracer() else nullcontext():
                 result = await self._call()
@@ -209,6 +213,7 @@ class Attempts:
                 raise
             if isinstance(error, Stopped):  # nothing was compensated, so this is no refusal
                 return stopped_fields(error)
+            check_refusal(self.execution, self.operation.entry, error)
             is_child = is_call_of_workflow(self.operation.entry)  # all attempts have asked the same one
             is_unsure = (is_unsure and not is_child) or self._is_interrupted
             undo = self.operation.entry.undo * is_unsure

@@ -23,24 +23,29 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 from weakref import proxy
 
 from .._protocol.entries import Entry
+from .._protocol.holds import UNCHECKED
 from .._protocol.limits import AWAITED_MAX
 from .._protocol.redaction import redact
+from .._protocol.state import BARRIERS
 from ..errors import NeedsAttention
 from ..values import InvalidValue, NotStorable, from_json_strict, to_stored
 from .actions import Actions
 from .attempts import Attempts, uncancelled
+from .child_ids import ChildIds
 from .children import Children
 from .connection import Answer, Connection, Home
 from .divergence import Divergence
 from .failures import failure_entry
 from .health import Health
-from .identity import is_call_of_workflow
+from .identity import awaits_workflow, is_call_of_workflow
 from .journal import Ended, Journal
 from .options import Definition
 from .refusals import describe_bug, reason_to_roll_back, text_of
 from .replay import Replay
+from .restores import check_barriers, check_rollback
 from .scopes import Lock, Operation, Work
-from .signals import Cancelled, Continued, Gone, Halted, ResultLost
+from .siblings import Siblings
+from .signals import Cancelled, Continued, Gone, Halted, Held, ResultLost
 from .tasks import start_task
 from .world import World
 
@@ -84,6 +89,7 @@ class Execution:
     """
 
     replay: Replay
+    _siblings: Siblings
 
     def __init__(
         self, gid: str, claimed: Answer, connection: Connection, world: World, attempts_max: int
@@ -98,6 +104,8 @@ class Execution:
         self.journal = Journal(connection, gid, claimed, proxy(self))
         self.health = Health(self.journal, claimed["attention"], claimed["expiries"])
         self.actions = Actions()
+        self.holds: set[str] = {*claimed.get("holds", ())}
+        """What it must wait for after a restore from a backup."""
         self.home: Home = None
         """Identifies the cluster. Only a workflow with the same one can be its child."""
         self.function: Callable[..., Any] | None = None
@@ -129,7 +137,9 @@ class Execution:
         self._is_open = self._has_begun = False
         self._must_rewind = False
         self._halted: Exception | None = None
-        self._divergence: Divergence | None = None
+        self.divergence: Divergence | None = None
+        self.child_ids: ChildIds | None = None
+        """Both only if there is a journal to replay."""
         self._undone: set[str] = set()
         self._bytes = 0
         self._computing = 0
@@ -180,17 +190,20 @@ class Execution:
     async def open(self) -> None:
         """Read the journal. Raises Gone."""
         legacy, recorded = await self.journal.open()
+        recorded = recorded and self.actions.open(recorded)
+        self._siblings = Siblings(recorded)
         if recorded:
-            recorded = self.actions.open(recorded)
+            arguments = self.claimed.get("arguments", "[[], {}]")
             self.children.receive(recorded)
-            self._divergence = Divergence(recorded, self.claimed.get("arguments", "[[], {}]"))
+            self.divergence = Divergence(recorded, arguments, self._siblings)
+            self.child_ids = ChildIds(recorded, [self.gid, arguments])
         for entry in (*legacy.entries, *recorded):
             if entry.kind == "done":
                 self._bytes += len(entry.data)
             elif entry.kind == "undone":
                 self._undone.add(entry.id)
         self.replay, self._is_open = Replay(legacy, recorded, proxy(self)), True
-        self.replay.is_paused = self.is_leaving
+        self.replay.is_paused = self.is_leaving or BARRIERS in self.holds
         self.progressed()
 
     async def run(
@@ -230,9 +243,28 @@ class Execution:
             await self._rewind()
             await self._end(task, returns, cancel_child)
 
+    async def _check_barriers(self) -> None:
+        """Replay a restored journal, and start no step until its barriers agree with it. Raises Held."""
+        await self.until(lambda: self.replay.is_caught_up)
+        check = start_task(check_barriers(self, self._undone))
+        check.add_done_callback(lambda _: self.progressed())
+        try:
+            await self.until(lambda: check.done() or BARRIERS not in self.holds)
+        finally:
+            check.cancel()
+        if BARRIERS in self.holds:
+            check.result()
+            self.holds.remove(BARRIERS)
+            self.journal.report_checked()
+        self.health.flag(UNCHECKED, "")
+        self.replay.is_paused = self.is_leaving or self.has_ended
+        self.replay.schedule()
+
     async def _end(self, task: asyncio.Task[Any], returns: Any, cancel_child: CancelChild) -> NoReturn:
         """Wait for the function or for a cancel, and end the workflow. Raises Gone once that is stored."""
         replay = self.replay
+        if BARRIERS in self.holds:
+            await self._check_barriers()
         await self.until(lambda: task.done() or replay.rollback is not None)
         self.has_ended = replay.is_paused = True
         await self.until(lambda: replay.is_caught_up)
@@ -252,11 +284,15 @@ class Execution:
             self.journal.set_status("succeed", result)
             await self.until(lambda: replay.rollback is not None)  # raises Gone once it has ended
             reason = ""
+        check_rollback(self, replay.rollback.data if replay.rollback else reason)
         await self._end_steps(task, reason)
         children = [*self.children.ids]
         ends = await self._unless_over(asyncio.gather(*map(cancel_child, children)))
         succeeded = {gid for gid, ended in zip(children, ends, strict=True) if ended.succeeded}
+        rolled_back = {gid for gid, ended in zip(children, ends, strict=True) if ended.is_rolled_back}
         for operation, data, is_done in self._compensations():
+            if not is_done and self._only_awaited(operation, rolled_back):
+                continue  # the child's own compensations have undone all that the step did
             late = None if is_done else await self._late_result(operation, succeeded)
             await self._compensate(operation, late or data, is_done=is_done or late is not None)
         if self.children.is_any_stopped or any(ended.is_stopped for ended in ends):
@@ -318,7 +354,7 @@ class Execution:
         with suppress(Gone):
             await self.until(lambda: not (self.running or self.overdue), unless_halted=False)
             self.journal.flag(self._for_operators(text))
-            self.journal.release("everywhere" if isinstance(error, ResultLost) else "here")
+            self.journal.release("everywhere" if isinstance(error, ResultLost | Held) else "here")
             await self.until(lambda: False, unless_halted=False)
         if is_bug:
             raise error
@@ -354,6 +390,7 @@ class Execution:
         self._stop_function()
         if self._is_open:
             self.replay.discard()
+            self._siblings.discard()
         self.progressed()
 
     def _warn_if_dropped(self, operation: Operation) -> None:
@@ -443,6 +480,11 @@ class Execution:
                 )
         return [each[1:] for each in sorted(found, key=lambda each: each[0], reverse=True)]
 
+    def _only_awaited(self, step: Operation, children: set[str]) -> bool:
+        """Return whether a step did nothing but wait for one of these children, as `child.run` does."""
+        own, function = self.children.of_step(step.id), step.digest and step.digest.function
+        return bool(own and own <= children and function and awaits_workflow(function))
+
     async def _late_result(self, operation: Operation, succeeded: set[str]) -> str | None:
         """If all children of an unfinished step have succeeded: run it again, for its compensation's sake.
 
@@ -469,8 +511,8 @@ class Execution:
 
         def compensate() -> Awaitable[Any]:
             _, outcome = self.replay.outcomes.get(operation.id, (0, None))
-            if self._divergence and not (outcome and outcome.arguments == operation.entry.arguments):
-                self._divergence.check_compensation(operation.entry, self.function)
+            if self.divergence and not (outcome and outcome.arguments == operation.entry.arguments):
+                self.divergence.check_compensation(operation.entry, self.function)
             return undo(data, is_done)
 
         await self.until(lambda: not self.is_leaving)
@@ -562,8 +604,10 @@ class Execution:
                         f"it has {STEPS_MAX} steps, which is the limit. Split it into several workflows"
                     )
                 replay.ask(operation)
-                if self._divergence and operation.digest:
-                    operation.twin = self._divergence.check(operation.entry, operation.digest, replay.patches)
+                if self.divergence and operation.digest:
+                    operation.twin = self.divergence.check(operation, operation.digest, replay.patches)
+                if operation.position and operation.digest:
+                    self._siblings.add(operation, operation.digest)
             except Halted as error:
                 self.halt(error)
         elif self.journal.ended is not None and self.journal.ended.succeeded:
@@ -696,6 +740,8 @@ class Execution:
                 self._begin_rewind()
             elif entry.kind == "complete" and entry.id in self.running:
                 self._complete(self.running[entry.id])
+            elif entry.kind == "retry":  # that of `tx release` names a hold
+                self.holds.discard(entry.type)
 
     def _track(self, attempts: Attempts) -> None:
         self.running[attempts.operation.id] = attempts

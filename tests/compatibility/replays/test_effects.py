@@ -1,0 +1,118 @@
+"""A program has the same effects with this library as with an earlier one, unless a reason is listed here."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.compatibility.nodes import Nodes, output_of
+from tests.support.releases import python_arguments, since
+
+pytestmark = pytest.mark.slow
+
+WORKER = "tests.compatibility.replays.worker"
+PROCESSES = {
+    "begin": {"original": ("suspension", "restart", "deploy"), "deployed": ("revert",)},
+    "finish": {"original": ("restart", "revert"), "deployed": ("deploy",)},
+}
+"""The scenarios of each phase and version of the code. In `revert`, a deploy is rolled back."""
+
+
+class Difference(NamedTuple):
+    cases: str
+    """A pattern for `LIBRARY SCENARIO.PROGRAM.END`. The library is `new`, or `upgraded` between phases."""
+    effects: str
+    """What happens now."""
+    reason: str
+
+
+OWN_RESULTS = 'returns {"a.pdf": "content of a.pdf", "b.pdf": "content of b.pdf"}'
+CHILDREN = (
+    Difference(
+        r".*\.running_child\.cancel",
+        "RolledBack, do child, undo child",
+        "A child that has rolled itself back was undone a second time, by its step.",
+    ),
+    Difference(
+        r"new .*\.child_with_a_random_id\.go", "do child, returns null", "A replay ran the child again."
+    ),
+)
+DIFFERENCES = {
+    "0.4.0": (
+        *CHILDREN,
+        Difference(r".*\.tasks_over_a_set\.go", OWN_RESULTS, "Tasks in another order halted the workflow."),
+        Difference(r".*\.tasks_over_a_set\.cancel", "RolledBack", "They also halted its rollback."),
+        Difference(r"new deploy\.changed_price\.cancel", "NeedsAttention, do 20", "It refunded too much."),
+        Difference(r"new revert\.changed_price\.cancel", "NeedsAttention, do 30", "It refunded too little."),
+        Difference(
+            r"new revert\.field_in_\w+\.cancel",
+            "NeedsAttention, do 3",
+            "The undo would lack a field that its step had, which may be an amount.",
+        ),
+        Difference(
+            r"new suspension\.step_changes_its_argument\.cancel",
+            "RolledBack, undo {'booking': 7}",
+            "Programs of 0.3.0 and 0.5.0 rely on the change. A warning names the remedy.",
+        ),
+    ),
+    "0.5.0": (
+        *CHILDREN,
+        Difference(
+            r"upgraded .*\.child_with_a_random_id\.go",
+            "NeedsAttention, do child",
+            "A replay ran the child again. The old journal does not say whether it is the same one.",
+        ),
+        Difference(r"new .*\.tasks_over_a_set\.go", OWN_RESULTS, "The tasks got each other's results."),
+        Difference(
+            r"\w+ deploy\.field_in_\w+\.cancel", "RolledBack, do 3, undo 3", "An added field halted the undo."
+        ),
+        Difference(
+            r".*\.id_of_an_earlier_round\.go", "do child, returns null", "An idempotent start halted it."
+        ),
+    ),
+}
+
+
+async def effects(url: str, directory: Path, **libraries: Path) -> dict[str, str]:
+    """Return the effects and the outcome of each case. `libraries` has those of a release, by phase."""
+    for phase, versions in PROCESSES.items():
+        python = python_arguments(libraries[phase], WORKER) if phase in libraries else ["-m", WORKER]
+        command = f"PHASE={phase}", sys.executable, *python, url, str(directory)
+        await asyncio.gather(
+            *(output_of("env", f"CODE={code}", *command, *scenarios) for code, scenarios in versions.items())
+        )
+    return read_effects(directory)
+
+
+def read_effects(directory: Path) -> dict[str, str]:
+    return {file.name: ", ".join(sorted(file.read_text().splitlines())) for file in directory.glob("*.*.*")}
+
+
+@pytest.mark.parametrize("release", since("0.4.0"), ids=str)
+async def test_each_difference_from_a_release_has_a_reason(release, tmp_path: Path, fixed_ports) -> None:
+    release.unpack(library := tmp_path / "library")
+    with Nodes(tmp_path, has_coordinator=True) as nodes:
+        await nodes.serve()
+        old = await effects(nodes.url, tmp_path / "old", begin=library, finish=library)
+        runs = {
+            "new": await effects(nodes.url, tmp_path / "new"),
+            "upgraded": await effects(nodes.url, tmp_path / "upgraded", begin=library),
+        }
+    assert old["restart.plain_steps.cancel"] == "RolledBack, do 9.90, do row, undo 9.90, undo row"
+    listed, used, wrong = DIFFERENCES.get(release.version, ()), set(), []
+    for name, found in runs.items():
+        for case, before in sorted(old.items()):
+            if name == "upgraded" and case.startswith("suspension"):  # it has ended before the upgrade
+                continue
+            difference = next((each for each in listed if re.fullmatch(each.cases, f"{name} {case}")), None)
+            if found[case] != (difference.effects if difference else before):
+                wrong.append(f"{name} {case}: was [{before}], is [{found[case]}]")
+            elif found[case] != before:
+                used.add(difference)
+    assert not wrong, "\n".join(wrong)
+    assert used == {*listed}
