@@ -28,6 +28,7 @@ From top to bottom:
     backlog                     decides which calls a congested connection refuses
     _http2.pyx                  HTTP/2 and gRPC's message framing, without sockets; compiled
     ports, listener, peer       bind addresses, accept connections, and tell who has connected
+    forks                       keeps sockets out of forked children
     http1                       tells HTTP/1.1 from HTTP/2 on one port
     http_server                 an HTTP/1.1 server, with http_connection and http_messages
     plain_request               an HTTP/2 request that is not gRPC

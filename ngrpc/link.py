@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from typing import Final, cast
 
 from ngrpc import _http2
+from ngrpc.forks import close_on_fork
 from ngrpc.options import Settings
 
 logger = logging.getLogger(__name__)
@@ -81,6 +82,8 @@ class Link(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self.transport.set_write_buffer_limits(high=WRITE_BYTES)
+        if own := transport.get_extra_info("socket"):
+            close_on_fork(own.fileno())
         self._check()
         self.flush()
 

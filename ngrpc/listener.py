@@ -22,6 +22,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from ngrpc.forks import close_on_fork
 from ngrpc.handshake import Handshake, is_plaintext, turn_away
 
 logger = logging.getLogger(__name__)
@@ -81,6 +82,7 @@ class Listener:
         self._resuming: asyncio.TimerHandle | None = None
         self._warned_s: dict[str, float] = {}
         listening.setblocking(False)
+        close_on_fork(listening.fileno())
         self._listen()
 
     def accept_last(self) -> set[asyncio.Task[None]]:

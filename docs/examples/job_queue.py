@@ -19,7 +19,7 @@ def apply(jobs: list[str], command: list[str]) -> str:
         case ["take"]:
             return jobs.pop(0) if jobs else "nothing to do"
         case _:
-            raise ValueError("type `add JOB` or `take`")
+            raise raft.Refused("type `add JOB` or `take`")
 
 
 async def main(directory: str, node_id: str = "0", *addresses: str) -> None:
@@ -29,7 +29,7 @@ async def main(directory: str, node_id: str = "0", *addresses: str) -> None:
     while line := await asyncio.to_thread(sys.stdin.readline):
         try:
             print(await node.propose(line.strip().split(" ", 1)), flush=True)
-        except (ValueError, raft.RaftError) as error:
+        except raft.RaftError as error:
             print(error, flush=True)
     await node.stop()
 

@@ -671,6 +671,7 @@ def _node_config(config: ServeConfig, directory: DataDirectory) -> NodeConfig:
     members: dict[NodeId, InitialMember] = dict(directory.members)
     tick_s = config.heartbeat_interval_ms / HEARTBEAT_TICKS / 1000
     return NodeConfig(
+        orders_proposals=False,  # as in etcd, concurrent requests have no order
         data_dir=directory.path,
         node_id=identity.node_id,
         cluster_id=identity.cluster_id,

@@ -93,6 +93,14 @@ class NotLeader(ProposalDropped):
         self.leader_hint = leader_hint
 
 
+class Overtaken(NotLeader):
+    """No leader accepted the proposal, and a retry could apply it after a later one of the same node."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.args = ("no leader accepted the command, and a retry could apply it out of order",)
+
+
 class Overloaded(ProposalDropped):
     """A limit on pending bytes or requests is reached. Retry with backoff."""
 
@@ -194,6 +202,27 @@ class Stopping(ProposalDropped):
         """Return the error of a node that stops by itself, if `fault` is given, or because it was told to."""
         why = "" if fault is None else f" after a fault: {fault}"
         return cls(f"this node is shutting down{why}").because_of(fault)
+
+
+class StateDiverged(Stopping):
+    """This member does not serve, because its state differs from another member's. It still votes."""
+
+
+class UpgradeRequired(Stopping):
+    """This member does not serve, because the next command needs a newer version of the program. It still
+    votes."""
+
+
+class Refused(RaftError):
+    """Raise this in the `apply` function of a JsonMachine, before any change, to refuse a command. The caller
+    of `propose` gets it. Unlike other exceptions it causes no rollback, so it costs nothing."""
+
+
+class JoinTimeout(RaftError):
+    """A new member has not finished joining in time. The same call resumes where this one has stopped."""
+
+    retryable = True
+    applied = "unknown"
 
 
 class NoQuorum(RaftError):

@@ -191,6 +191,19 @@ class StateRequest(_Message):
 
 
 @message
+class StateReport(_Message):
+    """What members that run a JsonMachine compare. The driver handles this; the core drops it."""
+
+    applied_index: LogIndex
+    failures: tuple[int, ...]
+    """The encoded record of failed commands. Empty if the sender has no usable state."""
+    digest_index: LogIndex
+    digest: str
+    next_digest_index: LogIndex
+    """From the leader: the index at which the receiver should hash its state. 0 for none."""
+
+
+@message
 class TimeoutNow(_Message):
     """The receiver campaigns at once (dissertation 3.10)."""
 
@@ -287,6 +300,7 @@ Message: TypeAlias = (
     | AckInterest
     | Applied
     | StateRequest
+    | StateReport
     | TimeoutNow
     | ReadIndex
     | ReadIndexReply

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from raft.core.errors import InvariantViolation, RaftError
 from raft.core.types import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, LogIndex
-from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES
-from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, finish_write
+from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES, SEQUENCE_MAX, VERSION_SHIFT, version_of
+from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, VersionedCommand, finish_write
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import Worker
 
@@ -73,11 +73,16 @@ class Applier:
         wake_later: Callable[[float], None],
         failed: Callable[[BaseException], None],
         stats: NodeStats,
+        version: int | None = None,
     ) -> None:
         """`queued_index`: the index before the first entry that will be submitted. `flushed` is called after
         each flush. `flush_bytes`: flush after this much of the log, even if the machine sees no reason to:
         commands that change nothing fill the log all the same, and it is only compacted up to the last flush.
-        `wake_later(seconds)`: call `run` again after this time."""
+        `wake_later(seconds)`: call `run` again after this time. `version`: if given, stop before a command
+        of a higher one."""
+        self._version = version
+        self.needed_version = 0
+        """The version of the next command, if it is too high. Nothing is applied then."""
         self._machine = machine
         self._run_id = run_id
         self._waiting = waiting
@@ -112,12 +117,13 @@ class Applier:
     @property
     def has_work(self) -> bool:
         """Whether `run` would do something."""
-        return self.is_busy and not self.is_waiting and self._clock() >= self._throttled_until_s
+        is_halted = self.is_waiting or self.needed_version
+        return self.is_busy and not is_halted and self._clock() >= self._throttled_until_s
 
     @property
     def is_idle(self) -> bool:
         """Whether the state machine has nothing to do, here or in another thread."""
-        return not self.is_busy and not self._flushing
+        return not self._flushing and (not self.is_busy or self.is_waiting or self.needed_version > 0)
 
     def submit(self, entries: Sequence[Entry]) -> None:
         """Queue entries that follow the last ones without a gap."""
@@ -143,6 +149,8 @@ class Applier:
         end_s = now_s + self._budget_s
         while self._slice is not None or self._queue:
             if self._slice is None:
+                if self._version is not None and not self._cut_at_newer_command(self._version):
+                    break
                 self._slice = self._begin(self._queue.popleft())
             if self._step(self._slice):
                 applied_index = self._slice.entries[-1].index
@@ -151,6 +159,19 @@ class Applier:
                 break
         self.is_busy = self._slice is not None or bool(self._queue)
         return applied_index
+
+    def _cut_at_newer_command(self, own_version: int) -> bool:
+        """End the next slice before any command of a higher version. Return whether it can be applied."""
+        entries = self._queue[0]
+        for position, (_, _, kind, data) in enumerate(entries):
+            if kind == EntryKind.COMMAND and (version := version_of(data)) > own_version:
+                if not position:
+                    self.needed_version = version
+                    return False
+                self._queue[0] = entries[position:]
+                self._queue.appendleft(entries[:position])
+                break
+        return True
 
     def flush(self) -> None:
         """Begin a flush, unless one is in progress or the state is about to be replaced. Raises RaftError."""
@@ -171,6 +192,7 @@ class Applier:
             self._queue.append(queued[start:end])
         self.is_busy = self._slice is not None or bool(queued)
         self.flushed_index = index
+        self.needed_version = 0
         self.is_waiting = False
 
     def flush_now(self, done: Callable[[], None]) -> None:
@@ -226,11 +248,12 @@ class Applier:
                 # No member of this version proposes such entries. Every node skips them alike.
                 self._stats.commands_malformed += 1
                 continue
-            run_id, sequence = unpack(data)
-            if run_id != own_run_id:
-                sequence = 0
-            kind_of_command = Command if sequence else UnawaitedCommand
-            commands.append(kind_of_command(index, term, data[ORIGIN_BYTES:]))
+            run_id, field = unpack(data)
+            sequence = field & SEQUENCE_MAX if run_id == own_run_id else 0
+            command = (Command if sequence else UnawaitedCommand)(index, term, data[ORIGIN_BYTES:])
+            if field > SEQUENCE_MAX:
+                command = VersionedCommand.of(command, field >> VERSION_SHIFT)
+            commands.append(command)
             sequences.append(sequence)
         applied_index = entries[-1].index
         if entries[0].index != self._begun_index + 1:

@@ -68,6 +68,8 @@ class NodeConfig:
             the leader, as one batch, and their total size. A larger proposal goes alone.
         proposal_window_bytes_min: This much may always be in flight. Beyond it, proposals wait unless the
             cluster has lately committed as much (raft.runtime.proposal_window).
+        orders_proposals: Whether this node's proposals that succeed are applied in the order of the calls.
+            If not, a lost proposal is retried even after later ones, which suits independent clients.
         reads_waiting_max: The most pending calls of `read_barrier`. Beyond it, they raise Overloaded.
 
     Writes that only the leader acknowledges (raft.runtime.acks.leader_acks):
@@ -115,6 +117,7 @@ class NodeConfig:
     proposal_batch_max: int = 4096
     proposal_batch_bytes_max: int = 1 * MIB
     proposal_window_bytes_min: int = 1 * MIB
+    orders_proposals: bool = True
     reads_waiting_max: int = 65_536
     allows_leader_ack: bool = False
     unreplicated_entries_max: int = 1000

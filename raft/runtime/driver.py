@@ -29,8 +29,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, cast
 
-from raft.core.errors import DropReason, RaftError
-from raft.core.messages import ChangeRequest, Message, Propose, StateRequest
+from raft.core.errors import DropReason, RaftError, Stopping
+from raft.core.messages import ChangeRequest, Message, Propose, StateReport, StateRequest
 from raft.core.placement import LeaderReason
 from raft.core.ready import Ready, Role, StorageAppend
 from raft.core.types import NO_NODE, LogIndex, MembershipChange, NodeId
@@ -40,9 +40,12 @@ from raft.runtime.acks.stats import AckStats, collect_stats
 from raft.runtime.acks.tracker import ACK_MESSAGES
 from raft.runtime.acks.waits import AckWaits
 from raft.runtime.applier import Applier
+from raft.runtime.committed import CommittedCommands
 from raft.runtime.config import NodeConfig
 from raft.runtime.deadlines import Deadlines
 from raft.runtime.deferred_messages import DeferredMessages
+from raft.runtime.json_machine import JsonMachine, replica_of
+from raft.runtime.json_state.comparison import Comparison
 from raft.runtime.log_stalls import StallDetector
 from raft.runtime.log_writer import LogWriter
 from raft.runtime.membership.group import Group
@@ -78,6 +81,8 @@ DELAY_MS_MAX = 1 << 31
 """A heartbeat's reply has 32 bits for it."""
 
 NEVER_BYTES = 1 << 62
+
+_STATE_MESSAGES = (StateRequest, StateReport)
 
 
 class Driver:
@@ -130,6 +135,8 @@ class Driver:
         if can_snapshot(parts.machine):
             self.snapshots = self._make_snapshots(parts)
             self._installer = self.snapshots.installer
+        self.comparison = self._make_comparison(parts)
+        self.committed = CommittedCommands(core.log)
         # The inbox
         self._messages: deque[Message] = deque()
         self._written: list[StorageAppend] = []
@@ -188,6 +195,8 @@ class Driver:
             acks=self.acks,
             stats=self.stats,
             propose=self._core.propose,
+            term=lambda: self._core.term,
+            is_ordered=config.orders_proposals,
             wake=self.wake,
             why_leaderless=self._why_leaderless,
         )
@@ -228,6 +237,20 @@ class Driver:
             wake_later=self._wake_later,
             failed=self._fail,
             stats=self.stats,
+            version=replica_of(machine).version if isinstance(machine, JsonMachine) else None,
+        )
+
+    def _make_comparison(self, parts: Parts) -> Comparison | None:
+        if not isinstance(parts.machine, JsonMachine) or self.snapshots is None:
+            return None
+        return Comparison(
+            replica_of(parts.machine),
+            parts,
+            self.applier,
+            self.snapshots,
+            period_ticks=self._config.election_timeout_ticks,
+            stopped_serving=self._on_stopped_serving,
+            failed=self._fail,
         )
 
     def _make_snapshots(self, parts: Parts) -> Snapshots:
@@ -355,6 +378,12 @@ class Driver:
             self.leader_acks.fail_all(fault)
         self.reads.fail_all(fault)
         self.group.stop(fault)
+        self.committed.notify()
+
+    def _on_stopped_serving(self, refusal: Callable[[], Stopping]) -> None:
+        self.proposals.abandon(refusal)
+        self.reads.abandon(refusal)
+        self.committed.notify()
 
     def ack_stats(self) -> AckStats:
         health = self._ack_monitor.health(self.tracker.view, self._loop.time())
@@ -382,6 +411,9 @@ class Driver:
 
     def _on_installed(self) -> None:
         """The core and the log now start after a snapshot."""
+        if self.comparison is not None:
+            self.comparison.restored()
+        self.committed.notify()
         self.reads.applied(self._core.applied_index)
         self.acks.applied_here(self._core.applied_index)
         self._compact()
@@ -435,6 +467,8 @@ class Driver:
         self._core.report_delay(min(int(self.writer.durations.lately_s * 1000), DELAY_MS_MAX))
         if self._core.holds_votes:
             self.first_vote.tick(self._transport.connected())
+        if self.comparison is not None:
+            self.comparison.tick()
         if self.snapshots is not None:
             self.snapshots.tick()
         self._turn()
@@ -569,9 +603,8 @@ class Driver:
             end_s = self._loop.time() + self._config.turn_budget_s
             while self._messages:
                 message = self._messages.popleft()
-                if isinstance(message, StateRequest):
-                    if self.snapshots is not None:
-                        self.snapshots.state_requested(message)
+                if isinstance(message, _STATE_MESSAGES):
+                    self._step_state_message(message)
                 elif isinstance(message, Propose) and (message.patience_us or self._rounds.present):
                     self._rounds.hold(message)
                 elif self.tracker.is_needed or isinstance(message, ACK_MESSAGES):
@@ -594,6 +627,13 @@ class Driver:
                 self.stall_detector.tick(self._ticks_due, self.writer.job)
             self._ticks_due = 0
             self._are_ticks_overdue = False
+
+    def _step_state_message(self, message: StateRequest | StateReport) -> None:
+        if isinstance(message, StateReport):
+            if self.comparison is not None:
+                self.comparison.received(message)
+        elif self.snapshots is not None:
+            self.snapshots.state_requested(message)
 
     def _take(self, ready: Ready, outgoing: list[Message]) -> None:
         """Process a Ready. Add the messages that may be sent immediately to `outgoing`."""
@@ -664,6 +704,10 @@ class Driver:
     def _applied(self, applied_index: LogIndex) -> None:
         """Report the new applied index to every component that may be waiting for it."""
         self._core.apply_done(applied_index)
+        if self.comparison is not None:
+            self.comparison.compare_failures()
+        if self.committed.is_awaited:
+            self.committed.notify()
         if self.tracker.is_needed:
             self.tracker.apply_done()
         if self.write_times.is_sampling:

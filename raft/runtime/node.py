@@ -46,9 +46,11 @@ from raft.runtime.acks.stats import AckStats
 from raft.runtime.config import NodeConfig
 from raft.runtime.driver import Driver
 from raft.runtime.factories import NodeFactories
-from raft.runtime.json_machine import CommandData, encode_command
+from raft.runtime.json_machine import JsonMachine, replica_of
+from raft.runtime.json_state.commands import CommandData, encode_command
 from raft.runtime.log_entries import LogEntry
 from raft.runtime.log_stalls import LogStalled
+from raft.runtime.membership import joining
 from raft.runtime.membership.leader_changes import LeaderChange
 from raft.runtime.membership.members import (
     MemberInfo,
@@ -64,6 +66,7 @@ from raft.runtime.worker import ThreadWorker, Worker
 from raft.runtime.write_times import WriteTimes
 from raft.storage.directory import DataDirectory
 from raft.storage.durations import Durations
+from raft.transport.address import address_of
 from raft.transport.interface import Transport, TransportStats
 
 logger = logging.getLogger(__name__)
@@ -72,6 +75,9 @@ DEFAULT_FACTORIES = NodeFactories()
 
 TIMEOUT_S: Final = 5.0
 """The default timeout of calls: longer than an election takes."""
+
+JOIN_TIMEOUT_S: Final = 60.0
+"""The default timeout of `admit` and `join`, which wait for each other and for the catch-up."""
 
 TIMEOUT_S_MAX: Final = 86_400.0
 """The largest timeout of a proposal, a read or a membership change: a day. A call that waited forever would
@@ -118,6 +124,10 @@ class NodeStatus:
     """Why the leader was elected."""
     stable_index: LogIndex = 0
     """The last entry that is durable here."""
+    mismatched: frozenset[NodeId] = frozenset()
+    """With a JsonMachine: the members whose state differed from this one's when they were last compared."""
+    state_problem: str = ""
+    """With a JsonMachine: why this member does not serve, or cannot save its state. Empty if all is well."""
 
 
 class Node:
@@ -145,6 +155,7 @@ class Node:
         self._drain_task: asyncio.Task[None] | None = None
         self._shutdown_task: asyncio.Task[None] | None = None
         self._driver = self._make_driver()
+        self._replica = replica_of(parts.machine) if isinstance(parts.machine, JsonMachine) else None
         # These run in reverse order. If a snapshot is being installed, the state machine must switch to it
         # before the final flush.
         parts.closing.add(self._final_flush)
@@ -207,6 +218,47 @@ class Node:
         node._driver.start()
         return node
 
+    @classmethod
+    async def join(
+        cls,
+        config: NodeConfig,
+        state_machine: StateMachine,
+        cluster: str | Iterable[str],
+        *,
+        is_learner: bool = False,
+        timeout_s: float = JOIN_TIMEOUT_S,
+        wrap_transport: Callable[[Transport], Transport] = lambda transport: transport,
+    ) -> Self:
+        """Start a new member of a running cluster, and return when it has caught up and is a voter.
+
+        `config` needs only `data_dir` and `peer_urls`. `cluster` is the peer address (host:port, or a URL) of
+        one or more members. Any member must call `admit`, before this call or during it. With `is_learner`
+        the new member is not promoted.
+
+        A program can call this at every start: for a member that has joined, it is the same as `start`.
+
+        Raises JoinTimeout, ValueError for an invalid address, DescribeFailed if something else than a member
+        answers there, and what `start` raises. The node is then stopped, and the state machine closed.
+        """
+        check_machine(state_machine)
+        due_s = asyncio.get_running_loop().time() + timeout_s
+        try:
+            _check_timeout(timeout_s)
+            seeds = [address_of(url) for url in joining.urls_of(cluster)]
+            if not DataDirectory.is_used(config.data_dir):
+                await joining.create_directory(config, seeds, due_s)
+        except (Exception, asyncio.CancelledError):
+            state_machine.close()
+            raise
+        node = await cls.start(config, state_machine, wrap_transport=wrap_transport)
+        try:
+            if node.is_learner and not (is_learner and node.node_id in node.members):
+                await joining.catch_up(node, is_learner=is_learner, due_s=due_s)
+        except (Exception, asyncio.CancelledError):
+            await node.stop()
+            raise
+        return node
+
     def _make_driver(self) -> Driver:
         return Driver(self.config, self._parts, self._on_fatal)
 
@@ -217,7 +269,8 @@ class Node:
     ) -> object:
         """Replicate `command`, wait until this node has applied it, and return the state machine's result.
 
-        A list or a dict is encoded as JSON.
+        A list or a dict is encoded as JSON. This node's proposals that succeed are applied in the order of
+        the calls, even if the leader changes.
 
         `patience_s`, at most 0.05, is a batching delay: the leader may hold the command back for this long,
         so that it shares one sync with commands of other members. That pays off if each member proposes batch
@@ -255,8 +308,16 @@ class Node:
         if not 0 <= patience_s <= PATIENCE_S_MAX:
             raise ValueError(f"patience_s must be from 0 to {PATIENCE_S_MAX}, not {patience_s}")
         due_s = self._loop.time() + timeout_s
+        version = 0 if self._replica is None else self._version_of(data)
         return driver.proposals.submit(
-            data, due_s, self._loop, None, patience_s, waits_for_acks=waits_for_acks, is_urgent=is_urgent
+            data,
+            due_s,
+            self._loop,
+            None,
+            patience_s,
+            waits_for_acks=waits_for_acks,
+            is_urgent=is_urgent,
+            version=version,
         )
 
     async def propose_acked(
@@ -276,7 +337,8 @@ class Node:
         if len(data) > self.config.command_bytes_max or not 0 < timeout_s <= TIMEOUT_S_MAX:
             self._refuse(data, timeout_s)
         due_s = self._loop.time() + timeout_s
-        return driver.proposals.submit(data, due_s, self._loop, _DEFAULT_ACK_REQUEST if ack is None else ack)
+        request = _DEFAULT_ACK_REQUEST if ack is None else ack
+        return driver.proposals.submit(data, due_s, self._loop, request, version=self._version_of(data))
 
     async def ack_barrier(self, *, timeout_s: float = TIMEOUT_S) -> AckedResult:
         """Wait until the ack policy is met for everything that this node has applied, whoever proposed it.
@@ -312,7 +374,7 @@ class Node:
         data = command if type(command) is bytes else encode_command(command)
         if len(data) > self.config.command_bytes_max or not 0 < timeout_s <= TIMEOUT_S_MAX:
             self._refuse(data, timeout_s)
-        return await acks.submit(data, self._loop.time() + timeout_s, self._loop)
+        return await acks.submit(data, self._loop.time() + timeout_s, self._loop, self._version_of(data))
 
     async def confirm_write(self, term: Term, index: LogIndex, *, timeout_s: float = TIMEOUT_S) -> WriteFate:
         """Return whether the entry that the leader of `term` appended at `index` was committed or lost.
@@ -324,6 +386,13 @@ class Node:
             raise ValueError(f"no entry has term {term} and index {index}")
         await self.read_barrier(timeout_s=timeout_s)
         return fate_of(self._core, term, index)
+
+    def _version_of(self, command: bytes) -> int:
+        """Return the version with which to propose a command. Raises Stopping unless this member serves."""
+        if self._replica is None:
+            return 0
+        self._serving()
+        return self._replica.version_of(command)
 
     def _refuse(self, command: bytes, timeout_s: float) -> None:
         """Raise the error for an invalid timeout or an oversized command. Callers check both inline, to save
@@ -341,9 +410,23 @@ class Node:
 
         Raises NoQuorum at the deadline, Overloaded, Stopping.
         """
-        driver = self._running()
+        driver = self._running() if self._replica is None else self._serving()
         _check_timeout(timeout_s)
         await driver.reads.submit(self._loop.time() + timeout_s, self._loop)
+
+    def committed(self, after: LogIndex = 0) -> AsyncIterator[Command]:
+        """Yield every committed command with an index above `after`, in order, and wait for further ones.
+
+        A command is yielded once this node has applied it, even if the state machine refused it. Its index is
+        the same at every member, so a reader can resume anywhere. Indexes are not consecutive, since the
+        library has entries of its own. A slow reader holds up nothing.
+
+        The iterator raises Compacted if the log no longer has the next entry (see `log_bytes_max` of
+        NodeConfig), Stopping when this node stops serving, and StorageError.
+        """
+        if type(after) is not int or after < 0:
+            raise ValueError(f"after must be a log index or 0, not {after!r}")
+        return self._driver.committed.follow(after, self._serving)
 
     async def wait_replayed(self) -> None:
         """Return once the state machine has applied everything that this node's own disk records as
@@ -356,7 +439,7 @@ class Node:
         that it was committed.) Raises Stopping.
         """
         begin_s, begin_index = self._loop.time(), self._core.applied_index
-        await self._running().wait_applied(self._committed_at_start)
+        await self._serving().wait_applied(self._committed_at_start)
         index = self._core.applied_index
         if index > begin_index:
             logger.info(
@@ -413,6 +496,7 @@ class Node:
     def status(self) -> NodeStatus:
         """Return the node's current status, or its final one after it has stopped."""
         status, transport, snapshots = self._core.status(), self._parts.transport, self._driver.snapshots
+        comparison = self._driver.comparison
         return NodeStatus(
             node_id=status.node_id,
             cluster_id=self.cluster_id,
@@ -434,6 +518,8 @@ class Node:
             member_delays_s=self._member_delays_s(),
             unreached=dict(transport.stats.unreached),
             outpaced=snapshots.outpaced & transport.connected() if snapshots else frozenset(),
+            mismatched=frozenset(comparison.mismatched if comparison else ()),
+            state_problem=comparison.problem if comparison else "",
         )
 
     def _member_delays_s(self) -> dict[NodeId, float]:
@@ -512,6 +598,21 @@ class Node:
         """
         await self._change_idempotently(MembershipChange(command_kinds=(kind,)), timeout_s)
 
+    async def admit(
+        self, peer_urls: str | Iterable[str], *, is_learner: bool = False, timeout_s: float = JOIN_TIMEOUT_S
+    ) -> NodeId:
+        """Add the member that calls `Node.join` with these peer URLs (or host:port), and return its id when
+        it is a voter. Until it has caught up it is a learner, so the quorum is never at risk. Idempotent.
+
+        If the new member passes `is_learner`, pass it here too: this then returns when that member runs.
+
+        Raises JoinTimeout, after which the learner may remain; ValueError for invalid URLs; ChangeRefused;
+        Stopping.
+        """
+        _check_timeout(timeout_s)
+        urls = check_peer_urls(joining.urls_of(peer_urls))
+        return await joining.admit(self, urls, is_learner=is_learner, due_s=self._loop.time() + timeout_s)
+
     async def add_member(
         self,
         node_id: NodeId,
@@ -522,20 +623,12 @@ class Node:
         timeout_s: float = TIMEOUT_S,
     ) -> None:
         """Add a member under an id that was never used, as a voter or a learner. A voter counts at once,
-        whether or not it runs. So add a learner, start it, and promote it. Raises ValueError for bad URLs.
+        whether or not it runs. `admit` is safer and simpler. Raises ValueError for bad URLs.
 
-        The new member needs the cluster's *initial* members, and its own URLs:
+        Start the new member with `Node.join`.
 
-            about = await raft.describe_cluster("10.0.0.1:7000", timeout_s=5.0)  # any member's address
-            initial = {m.node_id: raft.InitialMember("", m.peer_urls) for m in about.initial}
-            raft.DataDirectory.open(
-                "data/4", cluster_id=about.cluster_id, node_id=4, members=initial, is_joining=True
-            ).close()
-            config = raft.NodeConfig(data_dir="data/4", peer_urls=("http://10.0.0.4:7000",))
-            node = await raft.Node.start(config, machine)
-
-        If the state machine did not start empty, for instance from a backup, pass that to
-        `Node.start(application_note=...)`: new members find it in `about.application`.
+        If a state machine of your own did not start empty, for instance from a backup, pass that to
+        `Node.start(application_note=...)`. New members find it in `application` of `raft.describe_cluster`.
         """
         ids = frozenset({node_id})
         await self._change(
@@ -808,6 +901,12 @@ class Node:
         flushed: asyncio.Future[None] = self._loop.create_future()
         self._driver.applier.flush_now(lambda: flushed.set_result(None))
         await flushed
+
+    def _serving(self) -> Driver:
+        driver = self._running()
+        if driver.comparison is not None and driver.comparison.refusal is not None:
+            raise driver.comparison.refusal()
+        return driver
 
     def _running(self) -> Driver:
         if self._stopping:

@@ -14,7 +14,8 @@ from typing import Final, NamedTuple
 from raft.core.errors import StorageError
 from raft.core.types import LogIndex, Term
 from raft.runtime.log_entries import LogEntry
-from raft.runtime.state_machine import StateMachine, UnawaitedCommand, finish_write
+from raft.runtime.proposals import version_of
+from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, VersionedCommand, finish_write
 from raft.storage.inspection import Inspection, Verdict
 from raft.storage.log_index import TermRuns
 
@@ -36,12 +37,23 @@ def logged_commands(found: Inspection, *, after: LogIndex = 0) -> Iterator[Logge
     Not all of them need be committed: `found.hard_state` says what the member knew of that. Raises OSError,
     and ValueError if the log cannot be scanned completely.
     """
+    for entry in _entries(found, after):
+        yield LoggedCommand(entry.index, entry.term, entry.command)
+
+
+def _entries(found: Inspection, after: LogIndex) -> Iterator[LogEntry]:
     if found.scan is None:
         raise ValueError(f"the log of {found.path} cannot be read as a whole")
     for facts, data in found.entries_with_data(after + 1):
         if facts.is_current:
-            entry = LogEntry(facts.index, facts.term, facts.kind, data)
-            yield LoggedCommand(entry.index, entry.term, entry.command)
+            yield LogEntry(facts.index, facts.term, facts.kind, data)
+
+
+def _commands(entries: list[LogEntry]) -> Iterator[Command]:
+    for entry in entries:
+        if (data := entry.command) is not None:
+            command, version = UnawaitedCommand(entry.index, entry.term, data), version_of(entry.data)
+            yield VersionedCommand.of(command, version) if version else command
 
 
 class ReplayedLog(NamedTuple):
@@ -90,12 +102,9 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
     last_index, committed = terms.last_index, max(_commit_index(found), applied)
     if is_only_committed:
         last_index = min(last_index, committed)
-    entries = takewhile(lambda entry: entry.index <= last_index, logged_commands(found, after=applied))
+    entries = takewhile(lambda entry: entry.index <= last_index, _entries(found, applied))
     for group in _groups(entries):
-        commands = [
-            UnawaitedCommand(index, term, command) for index, term, command in group if command is not None
-        ]
-        machine.apply(commands, group[-1].index)
+        machine.apply(list(_commands(group)), group[-1].index)
         if machine.flush_wanted():
             finish_write(machine)
             machine.flush()
@@ -115,12 +124,12 @@ def _is_followed(found: Inspection, terms: TermRuns, applied: LogIndex) -> bool:
     return found.verdict is not Verdict.RECOVERING or applied <= _commit_index(found)
 
 
-def _groups(entries: Iterator[LoggedCommand]) -> Iterator[list[LoggedCommand]]:
-    group: list[LoggedCommand] = []
+def _groups(entries: Iterator[LogEntry]) -> Iterator[list[LogEntry]]:
+    group: list[LogEntry] = []
     size = 0
     for entry in entries:
         group.append(entry)
-        size += len(entry.command or b"")
+        size += len(entry.data)
         if len(group) >= GROUP_ENTRIES_MAX or size >= GROUP_BYTES_MAX:
             yield group
             group, size = [], 0

@@ -20,6 +20,7 @@ from raft.runtime import startup
 from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import NodeFactories, RandomBits
+from raft.runtime.json_machine import JsonMachine, replica_of
 from raft.runtime.membership.first_vote import FirstVote
 from raft.runtime.membership.group import REMOVED_TEXT
 from raft.runtime.membership.members import Members, initial_membership
@@ -113,6 +114,7 @@ async def open_parts(
             closing.add(directory.close)
     finally:
         closing.add(machine.close)
+    directory.close_on_fork()
     name = f"{directory.identity.node_id:x}"
     log_worker, flush_worker = make_worker(f"raft log {name}"), make_worker(f"raft flush {name}")
     closing.add(flush_worker.stop)
@@ -126,6 +128,8 @@ async def open_parts(
     log = await _open_log(config, directory, machine, log_worker, closing, factories)
     high_water_worker = make_worker(f"raft high-water {name}")
     closing.add(high_water_worker.stop)
+    if isinstance(machine, JsonMachine) and directory.is_joined and not log.last_index:
+        await run_in(flush_worker, replica_of(machine).discard_initial_state)
     found = startup.examine(log, machine, directory)
     core = _make_core(config, run_id, directory, log, found, factories)
     moved = startup.moved_members(config, directory)

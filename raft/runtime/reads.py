@@ -121,10 +121,14 @@ class Reads:
 
     def fail_all(self, fault: BaseException | None = None) -> None:
         """Fail all reads, because this node is stopping. `fault` is the fatal error, if any."""
+        self.abandon(lambda: Stopping.after(fault))
+
+    def abandon(self, refusal: Callable[[], Stopping]) -> None:
+        """Fail all reads, each with an error of its own."""
         groups = [self.fresh, *(b for _, b in self._asked), *(b for _, _, b in self.unapplied)]
         for barrier in [barrier for group in groups for barrier in group]:
             if not barrier.done():
-                barrier.set_exception(Stopping.after(fault))
+                barrier.set_exception(refusal())
         self.fresh, self.unapplied, self._count = [], [], 0
         self._asked.clear()
 

@@ -39,6 +39,18 @@ class UnawaitedCommand(Command):
     is_awaited = False
 
 
+class VersionedCommand(Command):
+    """A command that needs at least this version of the program: see JsonMachine."""
+
+    version: int
+
+    @classmethod
+    def of(cls, command: Command, version: int) -> VersionedCommand:
+        made = cls(*command)
+        vars(made).update(version=version, is_awaited=command.is_awaited)
+        return made
+
+
 class StateMachine(Protocol):
     """A deterministic state machine, driven by the log. All methods are called on the event loop's thread,
     except `flush`, which runs in a separate thread, one call at a time."""

@@ -33,6 +33,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
+from ngrpc import forks
 from raft.core.errors import ConfigError, StorageError
 from raft.core.membership_codec import decode_membership, encode_membership
 from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
@@ -353,6 +354,12 @@ class DataDirectory:
             f"What to do: repair the disk, then start the node again"
         )
 
+    def close_on_fork(self) -> None:
+        """Keep the lock from children that are forked from now on. Until a node starts they share it, so that
+        a program may open the directory and then daemonize."""
+        if self._lock is not None:
+            self._lock.close_on_fork()
+
     def close(self) -> None:
         """Release the lock."""
         _release(self._lock)
@@ -360,8 +367,8 @@ class DataDirectory:
 
 
 class DirectoryLock:
-    """An flock on a file. It is released when the process exits, for whatever reason. Child processes do not
-    inherit it."""
+    """An flock on a file. It is released when the process exits, for whatever reason. A child that forks
+    without exec shares it, unless `close_on_fork` was called."""
 
     def __init__(self, path: str) -> None:
         """Raises DataDirectoryLocked with the holder's process id, if it can be read; OSError."""
@@ -380,8 +387,12 @@ class DirectoryLock:
             os.ftruncate(self._descriptor, 0)
             os.pwrite(self._descriptor, f"{os.getpid()}\n".encode(), 0)
 
+    def close_on_fork(self) -> None:
+        forks.close_on_fork(self._descriptor)
+
     def release(self) -> None:
         if self._descriptor >= 0:
+            forks.forget(self._descriptor)
             os.close(self._descriptor)
             self._descriptor = -1
 

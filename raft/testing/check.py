@@ -7,10 +7,7 @@ had at that index: after an apply, at a start, after a restore and at the end. F
 the same log (second_process.py), because much that differs between real members is the same within one
 process.
 
-What `check` cannot find: it calls the machine's methods one at a time, so `flush` and the sinks' methods,
-which a Node calls in threads, never run beside another method. A crash falls between two calls, never into
-one. It leaves what has been handed to the file system, as kill -9 does, which may be more than a power cut
-would leave.
+In the cluster, a crash falls between two calls of a machine. crash_points.py adds crashes within calls.
 """
 
 from __future__ import annotations
@@ -27,8 +24,10 @@ from pathlib import Path
 from random import Random
 from typing import TextIO, TypeVar
 
+from raft.core.errors import Refused
 from raft.core.types import Entry, EntryKind, LogIndex, NodeId
-from raft.runtime.json_machine import CommandData, encode_command
+from raft.runtime.json_machine import JsonMachine
+from raft.runtime.json_state.commands import CommandData, encode_command
 from raft.runtime.state_machine import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     SNAPSHOT_POSITION_BYTES_MAX,
@@ -43,6 +42,7 @@ from raft.testing import second_process
 from raft.testing.actors.clients import Client
 from raft.testing.checkers.invariants import Violation
 from raft.testing.checkers.linearizability import AnswerChecker, Operation
+from raft.testing.crash_points import check_crash_points
 from raft.testing.faults.profile import Profile, draw_profile, draw_short_logs
 from raft.testing.functions import EnoughImported
 from raft.testing.nodes.state_machine import ORIGIN_BYTES, Origin, Write, WriteKind, decode_origin
@@ -59,6 +59,8 @@ MACHINE_STEPS = 3000
 MEMORY_FILE_SYSTEM = "/dev/shm"  # noqa: S108 - a directory of our own is made in it
 """Where the machines' directories are made, if it exists, so that a machine that syncs does not wait for a
 disk."""
+
+_SUCCESS = ""
 
 M = TypeVar("M", bound=StateMachine)
 
@@ -78,7 +80,7 @@ def check(
     trace: TextIO | None = None,
     in_second_process: bool = True,
 ) -> Counter[str]:
-    """Test that your state machine is deterministic and crash-safe, in a simulated cluster for each seed.
+    """Look for nondeterminism and faulty recovery in your state machine, in one simulated cluster per seed.
 
     `machine_factory` is called whenever a node starts, with that node's own directory: empty at first, and
     after a crash with what the machine had written there. `draw_command` returns the next command to propose.
@@ -103,33 +105,64 @@ def check(
         restored_index                  nor that of a restored state
         chunks_are_always_the_same      a chunk changed while the machine continued, or does not follow
         chunks_are_small                a chunk is larger than others may receive
+        writes_are_atomic               a kill within `apply` or `flush` leaves files that do not fit the log
+        names_are_defined               a command ended with a NameError or an ImportError
+        refusal_changes_nothing         a JsonMachine raised raft.Refused after it had changed the state
         no_exception.X                  a method raised X, whose traceback shows where
 
     It finds nondeterminism from the order of a set, `hash()`, `id()`, random numbers, the time, the time
-    zone, the locale, the process, and how commands are grouped. It does not find dependence on files,
-    environment variables and names of the machine, or on `datetime.now(UTC)` if only the day or the hour
-    matters.
+    zone, the locale, the process, and how commands are grouped. It warns if every command was refused.
+
+    It does not find:
+
+    * a missing sync. Its crashes are like kill -9, and keep what a power cut would lose;
+    * a write that is not atomic, if it is in a snapshot's sink, in another thread, within one call of a C
+      function, outside the machine's directory, or after the first 30 entries of the first seed;
+    * races with `flush` and the sinks' methods, which a Node calls in threads. Here no calls overlap;
+    * dependence on files, environment variables and the host's name, or on `datetime.now(UTC)` if only the
+      day or the hour matters;
+    * differences between two versions of your program;
+    * wrong results or exceptions on which all members agree, or faults in commands that are never drawn.
     """
     if second_process.is_second:
         raise EnoughImported
     found: Counter[str] = Counter()
     runs: dict[int, list[Applied]] = {}
     where = MEMORY_FILE_SYSTEM if os.access(MEMORY_FILE_SYSTEM, os.W_OK) else None
+    outcomes: set[str] = set()
     for seed in seeds:
         with tempfile.TemporaryDirectory(prefix="raft-check-", dir=where, ignore_cleanup_errors=True) as root:
             run = _MachineRun(seed, steps, Path(root), machine_factory, draw_command, digest, trace)
             result = run.run()
+            if not result.violation and not found:
+                _check_crash_points(seed, machine_factory, digest, run.applied, Path(root))
         if result.violation:
             raise CheckFailed(
                 f"seed {seed}: {result.violation}: {result.detail}\n"
                 f"see its events with check(..., seeds=[{seed}], trace=sys.stdout)"
             ) from run.error
+        outcomes |= run.outcomes
         found = add_counts([found, result.counts])
         if in_second_process:
             runs[seed] = run.applied
+    if outcomes and _SUCCESS not in outcomes:
+        warnings.warn(
+            f"check has tested little: every command ended with {' or '.join(sorted(outcomes))}", stacklevel=2
+        )
     if in_second_process:
         found["entries_repeated"] = _repeat(machine_factory, digest, runs)
     return found
+
+
+def _check_crash_points(
+    seed: int, factory: Factory, digest: Digest | None, log: Sequence[Applied], root: Path
+) -> None:
+    try:
+        check_crash_points(factory, digest, log, root)
+    except Violation as violation:
+        raise CheckFailed(
+            f"seed {seed}: {violation}\nrepeat it with check(..., seeds=[{seed}])"
+        ) from violation
 
 
 def _repeat(factory: Factory, digest: Digest | None, runs: dict[int, list[Applied]]) -> int:
@@ -180,6 +213,7 @@ class ReplayChecker(AnswerChecker):
         self._digest = digest
         self.results_at: dict[LogIndex, object] = {}
         self.digests: list[object] = [_copy(state_of(reference, digest))]
+        self._json_digest = state_of(reference, None)
         self._indexes: dict[Origin, LogIndex] = {}
         self.applied: list[Applied] = []
 
@@ -191,6 +225,8 @@ class ReplayChecker(AnswerChecker):
                 self.results_at[index] = _copy(results[0])
                 self._indexes[decode_origin(data)] = index
             self.digests.append(_copy(state_of(self._reference, self._digest)))
+            if results:
+                self._check_result(index, results[0])
             self.applied.append(
                 Applied(
                     index,
@@ -200,6 +236,16 @@ class ReplayChecker(AnswerChecker):
                     describe(self.digests[-1]),
                 )
             )
+
+    def _check_result(self, index: LogIndex, result: object) -> None:
+        if isinstance(result, NameError | ImportError):
+            raise Violation("names_are_defined", f"the command at {index} raised {result!r}") from result
+        if isinstance(self._reference, JsonMachine):
+            before, self._json_digest = self._json_digest, self._reference.digest()
+            if isinstance(result, Refused) and before != self._json_digest:
+                raise Violation(
+                    "refusal_changes_nothing", f"the command at {index} raised {result!r} too late"
+                )
 
     def write_returned(self, operation: Operation, result: object) -> None:
         assert operation.origin is not None
@@ -375,6 +421,13 @@ class _MachineRun(Simulation):
         """The committed log, and what the reference made of it."""
         assert isinstance(self.answers, ReplayChecker)
         return self.answers.applied
+
+    @property
+    def outcomes(self) -> set[str]:
+        """The names of the exceptions with which commands ended, and _SUCCESS if one ended without."""
+        assert isinstance(self.answers, ReplayChecker)
+        results = self.answers.results_at.values()
+        return {type(result).__name__ if isinstance(result, Exception) else _SUCCESS for result in results}
 
     def _draw_profile(self, seed: int) -> Profile:
         """In every second run logs are so short that many snapshots are sent, if the machine supports

@@ -327,6 +327,16 @@ _ENCODERS: Final[dict[type, tuple[str, _Encoder]]] = {
     m.AckInterest: ("ack_interest", lambda x, _: pb.AckInterest(wants_applied=x.wants_applied)),
     m.Applied: ("applied", lambda x, _: pb.Applied(index=x.index)),
     m.StateRequest: ("state_request", lambda x, _: pb.StateRequest(index=x.index)),
+    m.StateReport: (
+        "state_report",
+        lambda x, _: pb.StateReport(
+            applied_index=x.applied_index,
+            failures=x.failures,
+            digest_index=x.digest_index,
+            digest=x.digest,
+            next_digest_index=x.next_digest_index,
+        ),
+    ),
     m.TimeoutNow: ("timeout_now", lambda x, _: pb.TimeoutNow(reason=x.reason)),
     m.ReadIndex: (
         "read_index",
@@ -579,6 +589,16 @@ _DECODERS: Final[dict[str, _Decoder]] = {
     "ack_interest": lambda e, x: m.AckInterest(e.sender, e.to, e.term, x.wants_applied),
     "applied": lambda e, x: m.Applied(e.sender, e.to, e.term, x.index),
     "state_request": lambda e, x: m.StateRequest(e.sender, e.to, e.term, x.index),
+    "state_report": lambda e, x: m.StateReport(
+        e.sender,
+        e.to,
+        e.term,
+        x.applied_index,
+        tuple(x.failures),
+        x.digest_index,
+        x.digest,
+        x.next_digest_index,
+    ),
     "timeout_now": lambda e, x: m.TimeoutNow(e.sender, e.to, e.term, x.reason),
     "read_index": lambda e, x: m.ReadIndex(e.sender, e.to, e.term, x.position, x.run_id, x.confirms_leader),
     "read_index_reply": lambda e, x: m.ReadIndexReply(e.sender, e.to, e.term, x.position, x.run_id, x.index),

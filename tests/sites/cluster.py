@@ -175,7 +175,11 @@ class Sites:
         self._names[own.node_id] = name
         node = await Node.start(
             NodeConfig(
-                data_dir=path, peer_urls=peer_urls(name), log_segment_bytes=1 << 20, command_bytes_max=1 << 18
+                data_dir=path,
+                peer_urls=peer_urls(name),
+                log_segment_bytes=1 << 20,
+                command_bytes_max=1 << 18,
+                orders_proposals=False,
             ),
             store,
             directory=directory,

@@ -41,7 +41,7 @@ from raft.core.ready import Proposed, Role
 from raft.core.types import LogIndex, Term
 from raft.runtime.acks.stats import AckCounters
 from raft.runtime.deadlines import Deadlines
-from raft.runtime.proposals import ORIGIN
+from raft.runtime.proposals import ORIGIN, VERSION_SHIFT
 
 logger = logging.getLogger(__name__)
 
@@ -159,10 +159,10 @@ class LeaderAcks:
         return any(not write.future.done() for write in (*self._fresh, *self._appended))
 
     def submit(
-        self, command: bytes, due_s: float, loop: asyncio.AbstractEventLoop
+        self, command: bytes, due_s: float, loop: asyncio.AbstractEventLoop, version: int = 0
     ) -> asyncio.Future[LeaderAck]:
         """Queue a command. Raises LeaderAckRefused."""
-        payload = ORIGIN.pack(self._core.run_id, NO_CALLER) + command
+        payload = ORIGIN.pack(self._core.run_id, NO_CALLER | version << VERSION_SHIFT) + command
         now_s = self._clock()
         refusal = self._refusal(len(payload), now_s)
         if refusal:

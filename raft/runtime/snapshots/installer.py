@@ -110,9 +110,18 @@ class Installer:
         self._outcome: asyncio.Future[Outcome] | None = None
         self._stopped = False
         if is_lost:
-            applier.is_waiting = True
-            # Whatever index it claims, none of it can be used. So no part of the log may be dropped.
-            applier.flushed_index = 0
+            self.lose_state()
+
+    def lose_state(self) -> None:
+        """Apply nothing more until a snapshot is installed."""
+        self.is_lost = self._applier.is_waiting = True
+        # Whatever index it claims, none of it can be used. So no part of the log may be dropped.
+        self._applier.flushed_index = 0
+
+    def keep_state(self) -> None:
+        """Stop waiting for a snapshot, and apply the log to the state that is there."""
+        self.is_lost = self._applier.is_waiting = False
+        self._wake()
 
     @property
     def is_busy(self) -> bool:
@@ -123,7 +132,7 @@ class Installer:
         """The lowest index of a state that can replace a lost one. If it was the log that lost its tail
         (startup.py), the state here may be the newest there is, and must not be replaced by an older one."""
         own_index = 0 if getattr(self._machine, "is_lost", False) else self._machine.applied_index
-        return max(self._log.first_index - 1, own_index, 1)
+        return max(self._log.first_index - 1, own_index, self._core.applied_index, 1)
 
     def is_wanted(self, meta: SnapshotMeta) -> bool:
         """Whether the snapshot would be of use. The answer may change until it has arrived."""
@@ -172,7 +181,7 @@ class Installer:
 
     def poll(self) -> None:
         """Switch the state once the applier is idle. To be called after each turn in phase FINISHING."""
-        if self.phase is not Phase.FINISHING or not (self.is_lost or self._applier.is_idle):
+        if self.phase is not Phase.FINISHING or not self._applier.is_idle:
             return
         meta = self._meta
         assert meta is not None

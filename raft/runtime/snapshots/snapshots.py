@@ -94,6 +94,8 @@ class Snapshots:
             ended=self._ended,
         )
         self._others = others
+        self.may_ask = True
+        """Whether a lost state is requested from other members yet."""
         self._ask_turn = 0
         self._ask_in_ticks = 0
         # What the driver calls directly.
@@ -121,7 +123,7 @@ class Snapshots:
 
     def tick(self) -> None:
         """Request a snapshot periodically, while this member's state is lost and none is arriving."""
-        if not self.is_lost or self.installer.is_busy or self._receiver.is_receiving:
+        if not (self.is_lost and self.may_ask) or self.installer.is_busy or self._receiver.is_receiving:
             return
         self._ask_in_ticks -= 1
         if self._ask_in_ticks > 0:
@@ -138,7 +140,7 @@ class Snapshots:
         else:
             whom = others[turn // 2 % len(others)]
         if turn == 0:
-            logger.warning("the state here is lost: asking the other members for a snapshot")
+            logger.warning("this member has no usable state: asking the other members for a snapshot")
         request = StateRequest(self._core.node_id, whom, self._core.term, self.needed_index)
         self._transport.send([request])
 

@@ -26,12 +26,14 @@ Answer: TypeAlias = Callable[[list[int]], Proposed]
 class Table:
     def __init__(self, **limits: Any) -> None:
         self.stats = NodeStats()
+        self.term = 0
         settings = {
             "count_max": 1000,
             "bytes_max": 1 << 20,
             "batch_count_max": 100,
             "batch_bytes_max": 1 << 16,
             "window": ProposalWindow(1 << 20, period_ticks=20),
+            "is_ordered": False,
             "tick_s": 0.05,
             "deadlines": Deadlines(1.0, 0.0),
             **limits,
@@ -48,6 +50,7 @@ class Table:
             acks=self.acks,
             stats=self.stats,
             propose=self._propose,
+            term=lambda: self.term,
             wake=lambda: None,
             **settings,
         )

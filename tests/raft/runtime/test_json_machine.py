@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import json
-from collections import defaultdict
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from fractions import Fraction
 from pathlib import Path
 from random import Random
 from typing import Any
+from uuid import UUID
 
 import pytest
 
-from raft import Command, JsonMachine, StateMachineError
-from raft.runtime.json_machine import COMMAND_DEPTH_MAX, KEPT_BYTES_MAX, encode_command
+from raft import Command, JsonMachine, Refused, StateMachineError
+from raft.runtime.json_state.commands import COMMAND_DEPTH_MAX, encode_command
+from raft.runtime.json_state.replica import KEPT_BYTES_MAX
 from raft.storage.errors import FormatTooNew
 from raft.testing import Result, check
 from tests.support.seeds import run_until_counted
@@ -126,7 +131,7 @@ def test_a_damaged_file_counts_as_none(tmp_path: Path) -> None:
         file.write_bytes(damaged)
         again = machine_in(tmp_path)
         assert (again.applied_index, again.state) == (0, {"a": 10}), damaged
-    file.write_bytes(whole.replace(b'"format": 1', b'"format": 2'))
+    file.write_bytes(whole.replace(b'"format": 1', b'"format": 3'))
     with pytest.raises(FormatTooNew):
         machine_in(tmp_path)
 
@@ -158,25 +163,83 @@ def test_the_order_of_keys_survives(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "text"),
+    "value",
     [
-        ((1, 2), "has a tuple, which would be another type"),
-        (defaultdict(int), "has a defaultdict"),
-        ({1: 2}, "a key that is not a string"),
-        ({1, 2}, "set is not JSON serializable"),
-        (b"bytes", "not plain data"),
-        ([shared := [], shared], "the same list or dict in two places"),
+        {7: "a", "7": "b", None: 1, 1.5: 2, True: 3, (1, ("x",)): 4},
+        [(1, [2]), {1, 2}, frozenset({(1,)}), b"bytes", ["ref", 0], -(1 << 70)],
+        [
+            defaultdict(list, a=[1]),
+            defaultdict(None),
+            Counter("aab"),
+            OrderedDict(b=1),
+            deque([1], 3),
+            deque(),
+        ],
+        [date(2030, 1, 2), datetime(2030, 1, 2, tzinfo=UTC), time(3), timedelta(-1, 2, 3)],
+        [Decimal("1.10"), Fraction(1, 3), UUID(int=5)],
     ],
 )
-def test_what_a_restart_would_change_is_found_at_once(tmp_path: Path, value: object, text: str) -> None:
+def test_standard_types_survive_a_restart(tmp_path: Path, value: object) -> None:
     machine = machine_in(tmp_path, lambda state, _: state.update(x=value))
-    assert not machine.flush_wanted()
     apply(machine, ["x"])
-    assert machine.flush_wanted()
-    with pytest.raises(StateMachineError, match=text):
-        machine.flush()
-    with pytest.raises(StateMachineError, match=text):
+    assert machine.flush() == 1
+    again = machine_in(tmp_path)
+    assert (repr(again.state["x"]), again.digest()) == (repr(value), machine.digest())
+
+
+def test_shared_references_and_huge_integers_survive() -> None:
+    job: dict = {}
+    job["self"] = job
+    state = JsonMachine(pay, {"queue": [job], "by_id": {"a": job}}).state
+    assert state["queue"][0] is state["by_id"]["a"] is state["queue"][0]["self"]
+    assert JsonMachine(pay, [10**5000]).state == [10**5000]
+
+
+def test_equal_sets_have_the_same_digest() -> None:
+    assert list({0, 8}) != list(other := {8} | {0})
+    assert JsonMachine(pay, [{0, 8}]).digest() == JsonMachine(pay, [other]).digest()
+
+
+@pytest.mark.parametrize("value", [object(), defaultdict(lambda: 1)], ids=["object", "lambda"])
+def test_an_unsupported_value_only_postpones_saving(tmp_path: Path, value: object, caplog: Any) -> None:
+    machine = machine_in(
+        tmp_path, lambda state, command: state.update(x={"bad": value, "good": 1}[command[0]])
+    )
+    apply(machine, ["bad"], ["rolled back"])
+    assert machine.flush() == 0 and not machine.flush_wanted() and "cannot be saved" in caplog.text
+    with pytest.raises(StateMachineError, match="cannot be saved"):
+        machine.open_snapshot()
+    apply(machine, ["good"])
+    assert machine.flush() == 3
+    with pytest.raises(StateMachineError, match="the state has a"):
         JsonMachine(pay, {"x": value})
+
+
+def test_endless_recursion_is_a_failure_like_any_other(tmp_path: Path) -> None:
+    def recurse(state: dict, command: list) -> None:
+        state["a"] += 1
+        recurse(state, command)
+
+    machine = machine_in(tmp_path, recurse)
+    assert type(apply(machine, [])[0]) is RecursionError and machine.state == {"a": 10}
+
+
+def test_a_refusal_needs_no_rollback(tmp_path: Path) -> None:
+    def refuse(state: dict, command: list) -> None:
+        raise Refused(command[0])
+
+    machine = machine_in(tmp_path, refuse)
+    state = machine.state
+    assert type(apply(machine, ["no"])[0]) is Refused and machine.state is state
+    assert type(apply(machine, [])[0]) is IndexError and machine.state == state
+
+
+@pytest.mark.parametrize(
+    "options", [{"version": 0}, {"version": "2"}, {"version": 1 << 16}, {"command_version": len}]
+)
+def test_an_invalid_version_is_refused(options: dict) -> None:
+    with pytest.raises(ValueError, match="version"):
+        JsonMachine(pay, {}, **options)
 
 
 def test_a_state_that_cannot_be_changed_in_place() -> None:

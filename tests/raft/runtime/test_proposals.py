@@ -20,7 +20,7 @@ from raft.core.errors import (
     Stopping,
 )
 from raft.core.ready import Proposed
-from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES
+from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES, RETRY_WAIT_TICKS_MAX
 from tests.raft.runtime.proposal_table import RUN_ID, Table
 
 
@@ -61,6 +61,13 @@ async def test_the_result_goes_to_the_caller_and_an_exception_is_raised() -> Non
     assert outcome(good) == "result" and isinstance(outcome(bad), KeyError)
     assert len(t.table) == 0 and t.table.in_flight_count == 0
     t.applied(first, "again")  # of no one's concern any more
+
+
+async def test_stop_iteration_reaches_the_caller_as_a_cause() -> None:
+    t = Table()
+    future = t.submit()
+    t.applied(t.hand(1)[0], StopIteration())
+    assert isinstance(outcome(future).__cause__, StopIteration)
 
 
 async def test_batches_are_cut_at_the_limits() -> None:
@@ -201,18 +208,58 @@ async def test_at_the_end_each_caller_is_told_the_truth() -> None:
     assert isinstance(outcome(handed), OutcomeUnknown) and len(t.table) == 0
 
 
+# The order of the calls -----------------------------------------------------------------------------
+
+
+async def test_only_urgent_proposals_pass_one_that_may_be_lost() -> None:
+    t = Table(is_ordered=True)
+    t.submit()
+    t.hand(1)
+    t.term = 2
+    t.submit()
+    t.submit(is_urgent=True)
+    assert t.hand(2) == [3]
+    t.applied(3, None)
+    t.table.applied_term(2)
+    assert t.hand(2) == [1, 2]
+
+
+@pytest.mark.parametrize("later", ["applied", "silent", "refused"])
+async def test_a_retry_waits_for_the_outcome_of_later_proposals(later: str) -> None:
+    t = Table(is_ordered=True)
+    first = t.submit()
+    t.hand(1, ticket=1)
+    t.submit()
+    t.hand(1, ticket=2)
+    t.submit()
+    t.table.dropped(1, DropReason.TRANSFERRING)
+    t.table.retry_backlog()
+    assert t.offer() == []
+    if later == "refused":
+        t.table.dropped(2, DropReason.TRANSFERRING)
+        t.table.retry_backlog()
+        assert t.hand(1) == [1, 2, 3]
+        return
+    if later == "applied":
+        t.applied(2, None)
+    else:
+        for _ in range(RETRY_WAIT_TICKS_MAX):
+            t.expire(0)
+    assert t.hand(1) == [3] and isinstance(outcome(first), NotLeader)
+
+
 # Any order of events --------------------------------------------------------------------------------
 
 
 EVENTS = ("submit", "hand", "arrive", "arrive", "lose", "refuse", "apply", "elect", "time")
 
 
-@given(st.integers(0, 2**32))
-async def test_each_proposal_is_in_one_place_and_is_never_applied_twice(seed: int) -> None:
+@given(st.integers(0, 2**32), st.booleans())
+async def test_each_proposal_is_in_one_place_and_is_never_applied_twice(seed: int, is_ordered: bool) -> None:
     """A model of logs. Proposals handed over in a term may enter its log or not, and a new term may cut off
     the end that was not applied. Only what proves a loss may lead to a second attempt."""
     source = random.Random(seed)
-    t = Table()
+    t = Table(is_ordered=is_ordered)
     futures: dict[int, asyncio.Future[object]] = {}
     term, ticket, now = 1, 0, 0.0
     log: list[int] = []  # of the current term, not applied
@@ -233,16 +280,16 @@ async def test_each_proposal_is_in_one_place_and_is_never_applied_twice(seed: in
         return Proposed(term, 0, ticket)
 
     for _ in range(150):
-        event = source.choice(
-            ("submit", "hand", "arrive", "arrive", "lose", "refuse", "apply", "elect", "time")
-        )
+        event = source.choice(EVENTS)
         if event == "submit":
             futures[len(futures) + 1] = t.submit(due_s=now + source.uniform(0.5, 20))
         elif event == "hand":
             t.table.retry_backlog()
             t.offer(forward)
         elif event in ("arrive", "lose", "refuse") and on_the_way:
-            number = source.choice(sorted(on_the_way))
+            number = (
+                min(on_the_way) if is_ordered and event == "arrive" else source.choice(sorted(on_the_way))
+            )
             sent_term, sequences = on_the_way.pop(number)
             if event == "arrive" and sent_term == term:
                 log.extend(sequences)
@@ -252,7 +299,8 @@ async def test_each_proposal_is_in_one_place_and_is_never_applied_twice(seed: in
             apply(log.pop(0))
             t.table.applied_term(term)
         elif event == "elect" and source.random() < 0.3:
-            term += 1
+            t.term = term = term + 1
+            t.offer(forward)
             # The new leader has a part of the log, commits it, and then its own first entry.
             for sequence in log[: source.randint(0, len(log))]:
                 apply(sequence)
@@ -261,6 +309,8 @@ async def test_each_proposal_is_in_one_place_and_is_never_applied_twice(seed: in
         elif event == "time" and source.random() < 0.3:
             now += source.uniform(0, 5)
             t.expire(now)
+    succeeded = [sequence for sequence in applied if not futures[sequence].exception()]
+    assert succeeded == sorted(succeeded) or not is_ordered
     for sequence, future in futures.items():
         if not future.done():
             continue

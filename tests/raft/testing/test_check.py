@@ -6,6 +6,7 @@ import importlib.util
 import io
 import json
 import random
+import sqlite3
 import sys
 from collections.abc import Generator, Iterator, Sequence
 from functools import partial
@@ -315,6 +316,52 @@ class Tally(Counter):
 
 def test_a_digest_may_be_the_state_itself() -> None:
     check(lambda _: Tally(), draw_command, seeds=[1], steps=500, digest=lambda machine: machine.seen)
+
+
+class InSqlite(Counter):
+    def __init__(self, directory: Path, *, is_atomic: bool) -> None:
+        self._is_atomic = is_atomic
+        self._db = sqlite3.connect(directory / "db")
+        self._db.execute("CREATE TABLE IF NOT EXISTS state AS SELECT 0 AS total, 0 AS applied")
+        [(self.total, self._applied_index)] = self._db.execute("SELECT * FROM state")
+
+    def apply(self, commands: Sequence[raft.Command], applied_index: raft.LogIndex) -> Sequence[object]:
+        results = super().apply(commands, applied_index)
+        self._db.execute("UPDATE state SET total = ?", [self.total])
+        if not self._is_atomic:
+            self._db.commit()
+        self._db.execute("UPDATE state SET applied = ?", [applied_index])
+        self._db.commit()
+        return results
+
+    def close(self) -> None:
+        self._db.close()
+
+
+briefly = partial(check, seeds=[1], steps=500, in_second_process=False)
+
+
+def test_data_and_index_must_be_committed_together() -> None:
+    briefly(partial(InSqlite, is_atomic=True), lambda _: b"1")
+    with pytest.raises(CheckFailed, match=r"writes_are_atomic: after a kill at .*test_check.py"):
+        briefly(partial(InSqlite, is_atomic=False), lambda _: b"1")
+
+
+@pytest.mark.parametrize(
+    ("error", "report"),
+    [
+        (NameError, partial(pytest.raises, CheckFailed, match="names_are_defined")),
+        (raft.Refused, partial(pytest.raises, CheckFailed, match="refusal_changes_nothing")),
+        (KeyError, partial(pytest.warns, UserWarning, match="every command ended with KeyError")),
+    ],
+)
+def test_an_apply_that_always_raises_is_reported(error: type[Exception], report: partial) -> None:
+    def apply(state: list, command: object) -> None:
+        state.append(command)
+        raise error
+
+    with report():
+        briefly(lambda _: raft.JsonMachine(apply, []), lambda _: [])
 
 
 def test_what_a_machine_raised_is_the_cause() -> None:

@@ -1,0 +1,53 @@
+"""Lets the users of a node follow its committed commands.
+
+A reader is only a position in the log. It has no queue, and does not hold up compaction. It never passes the
+applied index, so what it has read cannot be replaced by another leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import Final
+
+from raft.core.errors import Compacted
+from raft.core.log import RaftLog
+from raft.core.types import EntryKind, LogIndex
+from raft.runtime.proposals import ORIGIN_BYTES
+from raft.runtime.state_machine import Command
+
+READ_BYTES_MAX: Final = 128 * 1024
+"""How much a reader takes from the log before it yields to the event loop."""
+
+
+class CommittedCommands:
+    def __init__(self, log: RaftLog) -> None:
+        self._log = log
+        self._changed = asyncio.Event()
+        self.is_awaited = False
+
+    def notify(self) -> None:
+        """Wake the readers: more was applied, or the node no longer serves."""
+        self.is_awaited = False
+        self._changed.set()
+        self._changed.clear()
+
+    async def follow(self, after: LogIndex, check_serving: Callable[[], object]) -> AsyncIterator[Command]:
+        log = self._log
+        while True:
+            check_serving()
+            if after + 1 < log.first_index:
+                raise Compacted(
+                    f"the log no longer has entry {after + 1}: it begins at {log.first_index}. What to do: "
+                    "read the state, and follow from its applied_index. To retain more, raise log_bytes_max"
+                )
+            if after >= log.applied_index:
+                self.is_awaited = True
+                await self._changed.wait()
+                continue
+            entries = log.entries(after + 1, log.applied_index + 1, READ_BYTES_MAX)
+            after = entries[-1].index
+            for index, term, kind, data in entries:
+                if kind == EntryKind.COMMAND and len(data) >= ORIGIN_BYTES:
+                    yield Command(index, term, data[ORIGIN_BYTES:])
+            await asyncio.sleep(0)

@@ -1,0 +1,59 @@
+"""Commands as JSON."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any, Final, TypeAlias
+
+CommandData: TypeAlias = bytes | list[Any] | tuple[Any, ...] | dict[str, Any]
+"""What can be proposed. All but bytes becomes JSON."""
+
+COMMAND_DEPTH_MAX: Final = 100
+"""How deep the lists and dicts of a command may be nested. Python's own limit depends on where a command is
+read, so one member could apply what another cannot."""
+
+_TOO_DEEP: Final = f"the command is nested deeper than {COMMAND_DEPTH_MAX} levels"
+_STRING_OR_BRACKET: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|[][{}]', re.DOTALL)
+
+
+def encode_command(command: object) -> bytes:
+    """Encode a command for the log: bytes as they are, a list or a dict as JSON. Raises TypeError,
+    ValueError."""
+    if isinstance(command, bytes | bytearray | memoryview):
+        return bytes(command)
+    if not isinstance(command, list | tuple | dict):
+        raise TypeError(f"a command is bytes, a list or a dict, not {type(command).__name__}")
+    try:
+        data = json.dumps(command, separators=(",", ":")).encode()
+    except RecursionError:
+        raise ValueError(_TOO_DEEP) from None
+    if _is_too_deep(data):
+        raise ValueError(_TOO_DEEP)
+    return data
+
+
+def decode_command(data: bytes) -> Any:
+    """Decode a command. Raises ValueError deterministically: at all members, or at none."""
+    if _is_too_deep(data):
+        raise ValueError(_TOO_DEEP)
+    try:
+        # Only as UTF-8. In UTF-16, which `json` also accepts, quotes are encoded differently, and the depth
+        # check would be wrong.
+        return json.loads(data.decode("utf-8-sig"))
+    except ValueError:
+        raise ValueError("the command is not JSON") from None
+
+
+def _is_too_deep(data: bytes) -> bool:
+    if data.count(b"[") + data.count(b"{") <= COMMAND_DEPTH_MAX:
+        return False
+    depth = 0
+    for token in _STRING_OR_BRACKET.findall(data):
+        if token in b"[{":
+            depth += 1
+            if depth > COMMAND_DEPTH_MAX:
+                return True
+        elif token in b"]}":
+            depth -= 1
+    return False

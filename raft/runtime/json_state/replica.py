@@ -1,0 +1,276 @@
+"""One member's copy of the state of a JsonMachine, and what the runtime needs to know about it.
+
+The state is in memory. Its image serves as the file on disk, as the snapshot for other members, and as the
+point to roll back to when a command fails halfway.
+
+A state that cannot be encoded does not stop the member: all members would stop at once, and again after each
+restart. The last image stays, and the log is kept from there on, until a command removes the value.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from threading import Lock
+from typing import Any, Final, Generic, TypeVar
+
+from raft.core.errors import Refused, StorageError, UpgradeRequired
+from raft.core.types import LogIndex
+from raft.runtime.applier import StateMachineError
+from raft.runtime.json_state.commands import decode_command
+from raft.runtime.json_state.encoding import SCALARS, UnsupportedState, encode_state
+from raft.runtime.json_state.files import Files, Image, Rebuild
+from raft.runtime.state_machine import Command, VersionedCommand
+from raft.storage.errors import os_reason
+
+logger = logging.getLogger(__name__)
+
+S = TypeVar("S")
+
+COMMAND_OVERHEAD_BYTES: Final = 256
+"""What a command costs besides its bytes: memory, and time to replay it."""
+
+KEPT_BYTES_MAX: Final = 1024 * 1024
+"""The limit for commands kept since the last image: at least 4,000 small ones. They are replayed at startup,
+and after a command fails. If the state is larger, they may reach twice its size, so that images remain the
+smaller part of the work."""
+
+
+class Replica(Generic[S]):
+    """See JsonMachine for the arguments. A `version` of 0 stands for none."""
+
+    rebuild: Rebuild | None
+    """Set while the state must be replaced by another member's."""
+
+    def __init__(
+        self,
+        apply: Callable[[S, Any], object],
+        state: S,
+        version: int,
+        command_version: Callable[[Any], int] | None,
+    ) -> None:
+        self._function = apply
+        self.version = version
+        self._command_version = command_version
+        self.files = Files("")
+        self._lock = Lock()
+        """Held while the state is changed, or written as JSON by the thread of `flush`."""
+        self._is_interrupted = False
+        """Whether `apply` was interrupted, for example by a MemoryError. The state then corresponds to no
+        index, and a `flush` that has waited for the lock must not write it."""
+        self._first_image = Image(0, encode_state(state))
+        self._flush_after_bytes = 1
+        self.inherited_index: LogIndex = 0
+        """Commands up to this index that failed did so in an earlier process."""
+        self._failed_before: frozenset[LogIndex] = frozenset()
+        self.use(self._first_image)
+
+    def load(self, path: str) -> None:
+        """Raises StorageError, UpgradeRequired."""
+        self.files = files = Files(path)
+        try:
+            image = files.read_image() or self._first_image
+            failures, rebuild = files.read_failures(), files.read_rebuild()
+        except OSError as error:
+            raise StorageError(f"the state cannot be read: {os_reason(error, path)}") from error
+        self._require_version(image.version)
+        self.use(image)
+        # A new member that has an image got it just before a crash.
+        self.rebuild = rebuild if rebuild and (rebuild.applied_index or not image.applied_index) else None
+        self._failed_before = frozenset(failures.indexes)
+        self.inherited_index = max(image.applied_index, failures.last_index)
+
+    def use(self, image: Image) -> None:
+        """Switch to an image that is on disk."""
+        self.state: S = image.state.decode()
+        self.applied_index = image.applied_index
+        self.failures = image.decode_failures()
+        self._state_version = image.version
+        self.needed_version = 0
+        """The version of a snapshot that was too new for this member."""
+        self.rebuild = None
+        self.last_digest: tuple[LogIndex, str] = (0, "")
+        self._digest_index: LogIndex = 0
+        self._set_image(image)
+
+    def _set_image(self, image: Image) -> None:
+        self._image = image
+        self._kept: list[bytes] = []
+        """The commands since the image that were not rolled back."""
+        self._kept_bytes = self._retry_after_bytes = 0
+        self.save_error = ""
+
+    @property
+    def image_bytes(self) -> int:
+        return len(self._image.state.text)
+
+    # Commands
+
+    def version_of(self, data: bytes) -> int:
+        """Return the version that members need in order to apply a command of this one."""
+        if self._command_version is None:
+            return self.version
+        version = self._command_version(decode_command(data))
+        if type(version) is not int or not 1 <= version <= self.version:
+            raise ValueError(f"command_version must return a whole number from 1 to {self.version}")
+        return version
+
+    def _require_version(self, version: int) -> None:
+        if version > self.version:
+            raise UpgradeRequired(f"the state needs version {version} of the program. What to do: upgrade it")
+
+    def apply(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:
+        results = []
+        with self._lock:
+            self._is_interrupted = True
+            for command in commands:
+                if 0 < self._digest_index < command.index:
+                    self._take_digest()
+                results.append(self._apply_one(command))
+            self.applied_index = applied_index
+            if 0 < self._digest_index <= applied_index:
+                self._take_digest()
+            self._is_interrupted = False
+        return results
+
+    def _apply_one(self, command: Command) -> object:
+        version = command.version if type(command) is VersionedCommand else 0
+        if version > self._state_version:
+            self._require_version(version)
+            self._state_version = version
+        try:
+            decoded = decode_command(command.data)
+        except ValueError as error:
+            return error
+        if 0 < version < self.version and self._is_newer(decoded, version):
+            self.failures.add(command.index)
+            return Refused(f"the command is unknown to version {version}, which proposed it")
+        try:
+            result = self._function(self.state, decoded)
+        except MemoryError:
+            raise  # the other members may have had more memory
+        except Refused as refusal:
+            result = refusal
+        except Exception as error:
+            self._roll_back(command.index)
+            return error
+        if isinstance(result, Exception):
+            self.failures.add(command.index)
+        elif command.index in self._failed_before:
+            self._roll_back(command.index)  # its caller was told that it failed
+            return Refused("the command failed when it was first applied")
+        # Refused commands are kept too. If one did change the state, a rollback must not undo that at only
+        # those members whose image is older.
+        self._kept.append(command.data)
+        self._kept_bytes += len(command.data) + COMMAND_OVERHEAD_BYTES
+        if type(result) in SCALARS or isinstance(result, Exception) or not command.is_awaited:
+            return result
+        try:
+            return copy.deepcopy(result)  # it may be a part of the state, which the next command changes
+        except Exception:  # never fatal: the other members do not copy this result, and keep running
+            kind = type(result).__name__
+            return TypeError(f"the command was applied, but its result, a {kind}, cannot be copied")
+
+    def _is_newer(self, command: object, version: int) -> bool:
+        try:
+            return self._command_version is not None and self._command_version(command) > version
+        except Exception:
+            return False  # a malformed command, which is for `apply` to judge
+
+    def _roll_back(self, index: LogIndex) -> None:
+        """Record that the command at `index` failed, and undo whatever it has changed."""
+        self.failures.add(index)
+        self.state = self._image.state.decode()
+        for data in self._kept:
+            with suppress(Refused):
+                self._function(self.state, decode_command(data))
+        if self._kept_bytes > max(self.image_bytes, self._retry_after_bytes):
+            self._renew_image(index)  # makes the next rollback faster
+
+    # Digests
+
+    def digest(self) -> str:
+        return hashlib.sha256(encode_state(self.state).text).hexdigest()
+
+    def request_digest(self, index: LogIndex) -> None:
+        """Set `last_digest` when the state is at `index`, unless it is past that."""
+        if index >= self.applied_index:
+            self._digest_index = index
+            if index == self.applied_index:
+                self._take_digest()
+
+    def _take_digest(self) -> None:
+        try:
+            self.last_digest = (self._digest_index, self.digest())
+        except UnsupportedState as error:
+            self._note_unsupported(error)
+        else:
+            self.save_error = ""
+        self._digest_index = 0
+
+    # Durability
+
+    def flush_wanted(self) -> bool:
+        return self._kept_bytes >= max(self._flush_after_bytes, 2 * self.image_bytes, self._retry_after_bytes)
+
+    def flush(self) -> LogIndex:
+        if not self.files.path or self.rebuild is not None:
+            return 0
+        image = self.take_image()
+        # The first flushes come early, to find out soon if the state cannot be saved.
+        self._flush_after_bytes = min(4 * self._flush_after_bytes, KEPT_BYTES_MAX)
+        self.files.stage_image("new", image)
+        self.files.commit_image("new")
+        return image.applied_index
+
+    def take_image(self) -> Image:
+        """Return an image of the current state, or the last one if the state cannot be encoded."""
+        with self._lock:
+            if self._is_interrupted:
+                raise StateMachineError("the state corresponds to no log index: a command was interrupted")
+            if self._image.applied_index != self.applied_index:
+                self._renew_image(self.applied_index)
+            return self._image
+
+    def _renew_image(self, index: LogIndex) -> None:
+        try:
+            self._set_image(
+                Image(index, encode_state(self.state), self._state_version, self.failures.encode())
+            )
+        except UnsupportedState as error:
+            self._retry_after_bytes = self._kept_bytes + max(self._kept_bytes // 4, self._flush_after_bytes)
+            self._note_unsupported(error)
+
+    def _note_unsupported(self, error: UnsupportedState) -> None:
+        text = f"{error}, so it cannot be saved. The log and the memory grow until a command changes that"
+        if text != self.save_error:
+            self.save_error = text
+            logger.error("%s", text)
+
+    # Replacing the state
+
+    def discard(self, rebuild: Rebuild) -> None:
+        """Durably record that the state must come from another member. Raises StorageError."""
+        self.rebuild = rebuild
+        self.files.write_rebuild(rebuild)
+
+    def discard_initial_state(self) -> None:
+        """At a new member: wait for the cluster's state, which may have begun with another one."""
+        if not self.applied_index:
+            self.discard(Rebuild("this member is new"))
+
+    def keep(self) -> None:
+        """Undo `discard`."""
+        self.files.remove_rebuild()
+        self.rebuild = None
+
+    def check_snapshot(self, image: Image) -> None:
+        """Raise UpgradeRequired or ValueError if this member cannot use a state that it has received."""
+        if image.version > self.version:
+            self.needed_version = image.version
+        self._require_version(image.version)
+        if self.rebuild is not None and not self.rebuild.accepts(image):
+            raise ValueError("it may have diverged in the same way as this member's")

@@ -1,0 +1,105 @@
+"""A program with a JsonMachine, beside members of 0.5.0 and on their directories."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from subprocess import PIPE
+
+import pytest
+
+import raft
+from tests.support.ports import free_ports
+from tests.support.releases import since
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = """
+import asyncio, json, sys, raft
+assert not hasattr(raft, "Refused")
+
+def apply(state, command):
+    state[command[0]] = command[1]
+    return len(state)
+
+async def main(path, address):
+    config = raft.NodeConfig(data_dir=path, node_id=1, members=raft.members_at(address))
+    node = await raft.Node.start(config, raft.JsonMachine(apply, {"initial": 0}))
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        method, arguments, options = json.loads(line)
+        try:
+            result = await getattr(node, method)(*arguments, **options)
+        except Exception as error:
+            result = type(error).__name__
+        print(json.dumps(result), flush=True)
+    await node.stop()
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+def apply(state: dict, command: list) -> int:
+    state[command[0]] = command[1]
+    return len(state)
+
+
+@asynccontextmanager
+async def released_member(root: Path, address: str) -> AsyncIterator[Callable[..., Awaitable[object]]]:
+    """Yield a function that calls a method of a node of 0.5.0."""
+    since("0.5.0")[0].unpack(root / "source")
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", PROGRAM, root / "1", address, cwd=root / "source", stdin=PIPE, stdout=PIPE
+    )
+
+    async def call(method: str, *arguments: object, **options: object) -> object:
+        process.stdin.write(json.dumps([method, arguments, options]).encode() + b"\n")
+        return json.loads(await process.stdout.readline())
+
+    try:
+        yield call
+    finally:
+        process.stdin.close()
+        await process.wait()
+
+
+async def test_new_members_join_an_old_one_which_is_upgraded_and_downgraded(tmp_path: Path) -> None:
+    first, second, third = (f"127.0.0.1:{port}" for port in free_ports(3))
+    async with AsyncExitStack() as stack:
+
+        async def join(name: str, address: str) -> raft.Node:
+            config = raft.NodeConfig(data_dir=str(tmp_path / name), peer_urls=(f"http://{address}",))
+            node = await raft.Node.join(config, raft.JsonMachine(apply, {}, version=1), first)
+            stack.push_async_callback(node.stop)
+            return node
+
+        async with released_member(tmp_path, first) as call:
+            assert await call("propose", [], timeout_s=60) == "IndexError"
+            assert await call("add_member", 2, [f"http://{second}"], is_learner=True, timeout_s=60) is None
+            node = await join("2", second)
+            await asyncio.gather(node.admit(third), join("3", third))
+            assert await node.propose(["versioned", 1], timeout_s=60) == 2
+            assert await call("propose", [], timeout_s=60) == "IndexError"
+            assert await call("propose", ["old", 1], timeout_s=60) == 3
+        upgraded = await join("1", first)
+        assert await upgraded.propose(["upgraded", 1], timeout_s=60) == 4
+        assert not upgraded.status().mismatched and not node.status().mismatched
+        await upgraded.stop()
+        async with released_member(tmp_path, first) as call:
+            assert await call("propose", ["downgraded", 1], timeout_s=60) == 5
+
+
+async def test_a_directory_that_an_integer_key_has_stopped_opens(tmp_path: Path) -> None:
+    async with released_member(tmp_path, f"127.0.0.1:{free_ports(1)[0]}") as call:
+        assert await call("propose", [7, "x" * 100], timeout_s=60) == 2
+        assert await call("wait_stopped") == "StateMachineError"
+    for _ in range(2):
+        machine = raft.JsonMachine(apply, {"initial": 0})
+        node = await raft.Node.start(raft.NodeConfig(data_dir=str(tmp_path / "1")), machine)
+        await node.read_barrier(timeout_s=60)
+        await node.stop()
+        await node.wait_stopped()
+        assert list(machine.state) == ["initial", 7]
