@@ -250,10 +250,10 @@ class Applier:
                 continue
             run_id, field = unpack(data)
             sequence = field & SEQUENCE_MAX if run_id == own_run_id else 0
-            command = (Command if sequence else UnawaitedCommand)(index, term, data[ORIGIN_BYTES:])
+            kind_of_command = Command if sequence else UnawaitedCommand
+            commands.append(kind_of_command(index, term, data[ORIGIN_BYTES:]))
             if field > SEQUENCE_MAX:
-                command = VersionedCommand.of(command, field >> VERSION_SHIFT)
-            commands.append(command)
+                commands[-1] = VersionedCommand.of(commands[-1], field >> VERSION_SHIFT)
             sequences.append(sequence)
         applied_index = entries[-1].index
         if entries[0].index != self._begun_index + 1:

@@ -111,9 +111,7 @@ def check(
         no_exception.X                  a method raised X, whose traceback shows where
 
     It finds nondeterminism from the order of a set, `hash()`, `id()`, random numbers, the time, the time
-    zone, the locale, the process, and how commands are grouped. It warns if every command was refused.
-
-    It does not find:
+    zone, the locale, the process, and how commands are grouped. It warns if every command was refused. It misses:
 
     * a missing sync. Its crashes are like kill -9, and keep what a power cut would lose;
     * a write that is not atomic, if it is in a snapshot's sink, in another thread, within one call of a C
@@ -128,41 +126,40 @@ def check(
         raise EnoughImported
     found: Counter[str] = Counter()
     runs: dict[int, list[Applied]] = {}
-    where = MEMORY_FILE_SYSTEM if os.access(MEMORY_FILE_SYSTEM, os.W_OK) else None
     outcomes: set[str] = set()
     for seed in seeds:
-        with tempfile.TemporaryDirectory(prefix="raft-check-", dir=where, ignore_cleanup_errors=True) as root:
+        with _temporary_directory() as root:
             run = _MachineRun(seed, steps, Path(root), machine_factory, draw_command, digest, trace)
-            result = run.run()
-            if not result.violation and not found:
-                _check_crash_points(seed, machine_factory, digest, run.applied, Path(root))
-        if result.violation:
-            raise CheckFailed(
-                f"seed {seed}: {result.violation}: {result.detail}\n"
-                f"see its events with check(..., seeds=[{seed}], trace=sys.stdout)"
-            ) from run.error
+            found = add_counts([found, run.run_or_raise()])
         outcomes |= run.outcomes
-        found = add_counts([found, result.counts])
-        if in_second_process:
+        if in_second_process or not runs:
             runs[seed] = run.applied
-    if outcomes and _SUCCESS not in outcomes:
-        warnings.warn(
-            f"check has tested little: every command ended with {' or '.join(sorted(outcomes))}", stacklevel=2
-        )
     if in_second_process:
         found["entries_repeated"] = _repeat(machine_factory, digest, runs)
+    _kill_within_calls(machine_factory, digest, runs)
+    _warn_if_all_failed(outcomes)
     return found
 
 
-def _check_crash_points(
-    seed: int, factory: Factory, digest: Digest | None, log: Sequence[Applied], root: Path
-) -> None:
-    try:
-        check_crash_points(factory, digest, log, root)
-    except Violation as violation:
-        raise CheckFailed(
-            f"seed {seed}: {violation}\nrepeat it with check(..., seeds=[{seed}])"
-        ) from violation
+def _temporary_directory() -> tempfile.TemporaryDirectory[str]:
+    where = MEMORY_FILE_SYSTEM if os.access(MEMORY_FILE_SYSTEM, os.W_OK) else None
+    return tempfile.TemporaryDirectory(prefix="raft-check-", dir=where, ignore_cleanup_errors=True)
+
+
+def _kill_within_calls(factory: Factory, digest: Digest | None, runs: dict[int, list[Applied]]) -> None:
+    """Check the crash points of the first run. Raises CheckFailed."""
+    for seed in list(runs)[:1]:
+        try:
+            with _temporary_directory() as root:
+                check_crash_points(factory, digest, runs[seed], Path(root))
+        except Violation as error:
+            raise CheckFailed(f"seed {seed}: {error}\nrepeat it with check(..., seeds=[{seed}])") from error
+
+
+def _warn_if_all_failed(outcomes: set[str]) -> None:
+    if outcomes and _SUCCESS not in outcomes:
+        names = " or ".join(sorted(outcomes))
+        warnings.warn(f"check has tested little: every command ended with {names}", stacklevel=3)
 
 
 def _repeat(factory: Factory, digest: Digest | None, runs: dict[int, list[Applied]]) -> int:
@@ -415,6 +412,16 @@ class _MachineRun(Simulation):
         self._reference = make_machine(factory, root / "reference")
         text = TextTrace(trace) if trace is not None else None
         super().__init__(seed, steps=steps, trace=text, profile=self._draw_profile(seed))
+
+    def run_or_raise(self) -> Counter[str]:
+        """Return the counts of the run's events. Raises CheckFailed."""
+        result = self.run()
+        if result.violation:
+            raise CheckFailed(
+                f"seed {result.seed}: {result.violation}: {result.detail}\n"
+                f"see its events with check(..., seeds=[{result.seed}], trace=sys.stdout)"
+            ) from self.error
+        return result.counts
 
     @property
     def applied(self) -> list[Applied]:

@@ -52,7 +52,7 @@ class _Recorder:
             content = self._read()
             # A second look, since a background thread of the machine may have been writing.
             if content and content not in self.contents and content == self._read():
-                self.contents[content] = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+                self.contents[content] = _line_of(frame)
         except FileNotFoundError:
             return  # such a thread has removed a file
 
@@ -67,6 +67,13 @@ class _Recorder:
             (path.relative_to(self._directory), path.read_bytes() if path.is_file() else None)
             for path in paths
         )
+
+
+def _line_of(frame: FrameType) -> str:
+    """Return the innermost line of the stack that is outside the standard library."""
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in sys.stdlib_module_names:
+        frame = frame.f_back
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
 def check_crash_points(factory: Factory, digest: Digest | None, log: Sequence[Applied], root: Path) -> None:

@@ -1,6 +1,6 @@
 """Members that run a JsonMachine compare their states, and stop serving if theirs is wrong (ADR 0041).
 
-Each member sends the others a StateReport once per election timeout, and at the next tick when it has news.
+Each member sends the others a StateReport once per election timeout, and sooner when it has news.
 A report is complete in itself, so any may be lost. The receiver judges only its own state:
 
     failures    At the first command on which the two disagree, the member where it failed has diverged.
@@ -40,6 +40,9 @@ logger = logging.getLogger(__name__)
 
 REPORT_LIFETIME_PERIODS: Final = 3
 """A period is an election timeout."""
+
+NEWS_INTERVAL_TICKS: Final = 4
+"""A stream of failed commands is saved and reported at most this often."""
 
 DIGEST_PERIODS_MIN: Final = 3
 DIGEST_BYTES_PER_PERIOD: Final = 100_000
@@ -84,7 +87,7 @@ class Comparison:
         self._stopped_serving = stopped_serving
         self._failed = failed
         self._peers: dict[NodeId, _Peer] = {}
-        self._ticks = self._digest_ticks = self._leader_ticks = 0
+        self._ticks = self._digest_ticks = self._leader_ticks = self._next_news_ticks = 0
         self._news: object = None
         self._saved_index: LogIndex = 0
         self._is_saving = False
@@ -116,13 +119,15 @@ class Comparison:
         if self._is_new:
             self._fetch_first_state()
         elif not self._snapshots.is_lost:
-            self._save_failures()
             self._begin_digest_round()
             self._compare_digests()
         replica, connected = self._replica, self._parts.transport.connected()
         news = (replica.failures.last_index, replica.last_digest, self._snapshots.is_lost, connected)
-        if is_periodic or news != self._news or self._is_new:
-            self._news = news
+        has_news = news != self._news and self._ticks >= self._next_news_ticks
+        if has_news:
+            self._news, self._next_news_ticks = news, self._ticks + NEWS_INTERVAL_TICKS
+        if has_news or is_periodic or self._is_new:
+            self._save_failures()
             self._send(connected)
 
     def received(self, report: StateReport) -> None:
@@ -233,7 +238,6 @@ class Comparison:
         membership = self._parts.members.view.committed
         best = max(groups.values(), key=lambda group: (len(group & membership.voters), -min(group)))
         if best is not groups[own] and (membership.has_quorum(best) or membership.voters <= answered):
-            self._send(self._peers)  # the others need this digest for their own decision
             self._diverge(f"its digest at index {index} does not match that of member {min(best):x}")
 
     def _note_mismatch(self, node_id: NodeId, reason: str) -> None:
@@ -251,6 +255,7 @@ class Comparison:
         replica = self._replica
         index = max(replica.applied_index, replica.inherited_index)
         replica.discard(Rebuild(reason, index, failed_index))
+        self._send(self._peers)  # a last report of this state, so that the others see the difference too
         self._snapshots.installer.lose_state()
         self._snapshots.may_ask = was_restarted
         advice = "It is fetching another member's state"

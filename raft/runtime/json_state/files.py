@@ -132,7 +132,7 @@ class Files:
 
     def read_failures(self) -> Failures:
         try:
-            return Failures.decode(read_json(self._disk, self.path, FAILURES_NAME)["failures"])
+            return Failures.decode(json.loads(read_json(self._disk, self.path, FAILURES_NAME)["failures"]))
         except FileNotFoundError:
             return Failures()
         except CorruptIdentity:
@@ -141,7 +141,7 @@ class Files:
 
     def write_failures(self, encoded: Sequence[int]) -> None:
         """Raises StorageError."""
-        self._write(FAILURES_NAME, {"failures": encoded})
+        self._write(FAILURES_NAME, {"failures": json.dumps(encoded)})  # an indented list is slow to write
 
     def read_rebuild(self) -> Rebuild | None:
         try:

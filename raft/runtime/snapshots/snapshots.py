@@ -140,7 +140,7 @@ class Snapshots:
         else:
             whom = others[turn // 2 % len(others)]
         if turn == 0:
-            logger.warning("this member has no usable state: asking the other members for a snapshot")
+            logger.warning("the state here is lost, or this member is new: asking the others for a snapshot")
         request = StateRequest(self._core.node_id, whom, self._core.term, self.needed_index)
         self._transport.send([request])
 

@@ -315,7 +315,7 @@ class Tally(Counter):
 
 
 def test_a_digest_may_be_the_state_itself() -> None:
-    check(lambda _: Tally(), draw_command, seeds=[1], steps=500, digest=lambda machine: machine.seen)
+    check(lambda _: Tally(), lambda _: b"1", seeds=[1], steps=500, digest=lambda machine: machine.seen)
 
 
 class InSqlite(Counter):
