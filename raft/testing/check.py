@@ -111,7 +111,7 @@ def check(
         no_exception.X                  a method raised X, whose traceback shows where
 
     It finds nondeterminism from the order of a set, `hash()`, `id()`, random numbers, the time, the time
-    zone, the locale, the process, and how commands are grouped. It warns if every command was refused. It misses:
+    zone, the locale, the process, and how commands are grouped. It warns if every command failed. It misses:
 
     * a missing sync. Its crashes are like kill -9, and keep what a power cut would lose;
     * a write that is not atomic, if it is in a snapshot's sink, in another thread, within one call of a C

@@ -16,7 +16,7 @@ from types import ModuleType
 import pytest
 
 import raft
-from raft.testing import reference
+from raft.testing import crash_points, reference
 from raft.testing.checkers import invariants
 from raft.testing.nodes import snapshots
 from tests.support.ports import free_ports
@@ -121,7 +121,7 @@ def test_check_explains_its_failures() -> None:
     """Except those of the library's own invariants, which no state machine can cause."""
     check = importlib.import_module("raft.testing.check")  # the module, not the function of that name
     named = set(re.findall(r"^ {8}([a-z_]+)  ", str(check.check.__doc__), re.M))
-    source = "".join(map(inspect.getsource, (check, reference, snapshots, invariants)))
+    source = "".join(map(inspect.getsource, (check, crash_points, reference, snapshots, invariants)))
     raised = set(re.findall(r'Violation\(\s*"(\w+)"', source))
     assert named <= raised, named - raised
     own = set(re.findall(r'Violation\(\s*"(\w+)"', inspect.getsource(check) + inspect.getsource(reference)))
