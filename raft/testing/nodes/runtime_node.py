@@ -370,7 +370,7 @@ class RuntimeNode(SimNode):
             proposals_waiting_max=random.choice((2, 1000, 1000)),
             proposal_batch_max=random.choice((1, 2, 4096)),
             proposal_window_bytes_min=1 if profile.network.bytes_per_tick else 1 << 20,
-            orders_proposals=self.node_id % 2 == 0,  # the library's default, and the store's setting
+            orders_proposals=False,  # as in the store: the clients are independent
             reads_waiting_max=random.choice((2, 1000, 1000)),
             high_water_interval_s=tick_s * random.choice((1, 3)),
             log_bytes_max=max(1, snapshots.log_bytes_max) if snapshots.compacts else LOG_BYTES_NEVER,
