@@ -30,6 +30,7 @@ From top to bottom:
     ports, listener, peer       bind addresses, accept connections, and tell who has connected
     names, racing               resolve host names, and try their addresses
     tcp_keepalive               keeps quiet connections open
+    forks                       keeps sockets out of forked children
     http1                       tells HTTP/1.1 from HTTP/2 on one port
     http_server                 an HTTP/1.1 server, with http_connection and http_messages
     plain_request               an HTTP/2 request that is not gRPC

@@ -204,6 +204,19 @@ class StateRequest(_Message):
 
 
 @message
+class StateReport(_Message):
+    """What members that run a JsonMachine compare. The driver handles this; the core drops it."""
+
+    applied_index: LogIndex
+    failures: tuple[int, ...]
+    """The encoded record of failed commands. Empty if the sender has no usable state."""
+    digest_index: LogIndex
+    digest: str
+    next_digest_index: LogIndex
+    """From the leader: the index at which the receiver should hash its state. 0 for none."""
+
+
+@message
 class TimeoutNow(_Message):
     """The receiver campaigns at once (dissertation 3.10)."""
 
@@ -302,6 +315,7 @@ Message: TypeAlias = (
     | LinkProbe
     | LinkReport
     | StateRequest
+    | StateReport
     | TimeoutNow
     | ReadIndex
     | ReadIndexReply

@@ -329,6 +329,16 @@ _ENCODERS: Final[dict[type, tuple[str, _Encoder]]] = {
     m.LinkProbe: ("link_probe", lambda x, _: pb.LinkProbe()),
     m.LinkReport: ("link_report", lambda x, _: pb.LinkReport(reached=x.reached)),
     m.StateRequest: ("state_request", lambda x, _: pb.StateRequest(index=x.index)),
+    m.StateReport: (
+        "state_report",
+        lambda x, _: pb.StateReport(
+            applied_index=x.applied_index,
+            failures=x.failures,
+            digest_index=x.digest_index,
+            digest=x.digest,
+            next_digest_index=x.next_digest_index,
+        ),
+    ),
     m.TimeoutNow: ("timeout_now", lambda x, _: pb.TimeoutNow(reason=x.reason)),
     m.ReadIndex: (
         "read_index",
@@ -589,6 +599,16 @@ _DECODERS: Final[dict[str, _Decoder]] = {
     "link_probe": lambda e, _: m.LinkProbe(e.sender, e.to, e.term),
     "link_report": _decode_link_report,
     "state_request": lambda e, x: m.StateRequest(e.sender, e.to, e.term, x.index),
+    "state_report": lambda e, x: m.StateReport(
+        e.sender,
+        e.to,
+        e.term,
+        x.applied_index,
+        tuple(x.failures),
+        x.digest_index,
+        x.digest,
+        x.next_digest_index,
+    ),
     "timeout_now": lambda e, x: m.TimeoutNow(e.sender, e.to, e.term, x.reason),
     "read_index": lambda e, x: m.ReadIndex(e.sender, e.to, e.term, x.position, x.run_id, x.confirms_leader),
     "read_index_reply": lambda e, x: m.ReadIndexReply(e.sender, e.to, e.term, x.position, x.run_id, x.index),
