@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Mapping
 from contextlib import aclosing
 from types import TracebackType
@@ -39,6 +40,9 @@ TIMEOUT_S = 5.0
 
 PAGE_KEYS = 1000
 """Keys in one page of `range_pages`."""
+
+_GIVEN_LEASES_MAX = 1024
+"""How many lease ids that the caller has chosen are remembered. Each revocation searches them."""
 
 _NO_ACKS_TEXT = "the server reports no acknowledgements: it is not quorumlog, or an old version"
 
@@ -97,6 +101,7 @@ class Client:
         self._connect_timeout_s = connect_timeout_s
         self._response_bytes_max = response_bytes_max
         self._exactly_once = exactly_once
+        self._given_leases: deque[int] = deque(maxlen=_GIVEN_LEASES_MAX)
         self._calls = Failover(
             self.endpoints,
             timeout_s=timeout_s,
@@ -462,13 +467,17 @@ class Client:
         """Grant a lease and return its id. It is not renewed automatically. If `lease_id` is 0, the id is
         random."""
         request = build(rpc_pb2.LeaseGrantRequest, TTL=ttl_s, ID=lease_id)
-        method = wire.LEASE_GRANT_GIVEN_ID if request.ID else wire.LEASE_GRANT
-        request.ID = request.ID or new_lease()
+        if request.ID:
+            method = wire.LEASE_GRANT_GIVEN_ID
+            self._given_leases.append(request.ID)
+        else:
+            method, request.ID = wire.LEASE_GRANT, new_lease()
         return (await self._write(method, request, timeout_s)).ID
 
     async def lease_revoke(self, lease_id: int, *, timeout_s: float | None = None) -> None:
         """Revoke a lease, which deletes its keys."""
-        await self._write(wire.LEASE_REVOKE, build(rpc_pb2.LeaseRevokeRequest, ID=lease_id), timeout_s)
+        method = wire.LEASE_REVOKE_GIVEN_ID if lease_id in self._given_leases else wire.LEASE_REVOKE
+        await self._write(method, build(rpc_pb2.LeaseRevokeRequest, ID=lease_id), timeout_s)
 
     async def lease_keep_alive(self, lease_id: int, *, timeout_s: float | None = None) -> int:
         """Renew a lease once. Return its new TTL in seconds, or 0 if it no longer exists."""

@@ -127,6 +127,7 @@ LEASE_KEEP_ALIVE: Final = Method(
 )
 LEASE_KEEP_ALIVE_STREAM: Final = replace(LEASE_KEEP_ALIVE, on_failover=_HEDGE)
 LEASE_GRANT_GIVEN_ID: Final = replace(LEASE_GRANT, marks_retries=False)
+LEASE_REVOKE_GIVEN_ID: Final = replace(LEASE_REVOKE, on_failover=_WAIT)
 """If a retry finds a lease with an id that the caller has chosen, that may be somebody else's."""
 WATCH: Final = Method("/etcdserverpb.Watch/Watch", rpc_pb2.WatchResponse, False, _INTERRUPT)
 AUTHENTICATE: Final = Method(

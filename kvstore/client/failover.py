@@ -398,7 +398,8 @@ class Failover:
                     waiting = [
                         each
                         for each, error in failed.items()
-                        if each not in running.values() and not isinstance(error, NoConnection)
+                        if each not in running.values()
+                        and not (isinstance(error, NoConnection) and each.has_failed)
                     ]
             errors += failed.values()
             self._look_for_other_members(errors)

@@ -15,10 +15,10 @@ loop."""
 
 APPLIED_KEY = "quorumlog-applied"
 RETRYABLE_KEY = "quorumlog-retryable"
-SESSION_KEY = "quorumlog-session"
 PROBE_KEY = "quorumlog-probe"
 RETRY_KEY = "quorumlog-retry"
 """Marks the retry of an idempotent write, of which an earlier attempt may have been applied."""
+SESSION_KEY = "quorumlog-session"
 """The metadata that names a write's session and sequence number (proto/kvstore/pb/session.proto)."""
 SLOW_TRAILERS: Trailers = (("quorumlog-slow", "true"),)
 """Tell our client that it would be served faster by another member."""

@@ -268,6 +268,8 @@ def replayed_json(replayed: ReplayedLog) -> dict[str, int | bool]:
     }
 
 
+_SAVE_ATTEMPTS: Final = 3
+"""Enough for two of five members to fail."""
 _ETCD: Final = "only quorumlog offers this; for etcd use `etcdctl snapshot save`"
 
 
@@ -282,18 +284,20 @@ def _print_saved(output: Output, path: str, summary: SnapshotSummary) -> None:
 
 
 async def _receive(client: Client, file: BinaryIO, *, old_format: bool) -> None:
-    """Write a backup to `file`. If its member fails midway, start over at the next endpoint."""
+    """Write a backup to `file`. If its member fails midway, start over at another."""
     from kvstore.client import Unavailable
 
-    for _ in client.endpoints[1:]:
+    failures = []
+    for _ in range(_SAVE_ATTEMPTS):
         try:
             return await _receive_once(client, file, old_format=old_format)
-        except Unavailable:
-            if not file.tell():  # the client has tried all endpoints
-                raise
-            file.seek(0)
-            file.truncate()
-    return await _receive_once(client, file, old_format=old_format)
+        except Unavailable as error:
+            failures.append(error)
+        if not file.tell():  # the client has tried all endpoints
+            break
+        file.seek(0)
+        file.truncate()
+    raise failures[0]
 
 
 async def _receive_once(client: Client, file: BinaryIO, *, old_format: bool) -> None:

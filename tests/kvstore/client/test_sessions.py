@@ -207,3 +207,6 @@ async def test_a_retry_does_not_claim_the_lease_of_somebody_else(server) -> None
         link.lose()
         with pytest.raises(OutcomeUnknown):
             await client.lease_grant(5, lease_id=7)
+        link.lose()
+        with pytest.raises(OutcomeUnknown):
+            await client.lease_revoke(7)
