@@ -361,7 +361,7 @@ class Leadership:
         successors, reason = placement.successors([member for member in voters if self._is_fit(member)])
         if successors and self.transfer is None and not self._membership.is_joint:
             target = max(successors, key=self._rank)
-            placement.back_off_from(target)
+            placement.back_off_from(target, reason)
             self.begin_transfer(target, reason)
 
     def _other_voters(self) -> list[NodeId]:

@@ -14,7 +14,8 @@ unfit, and a leader that cannot hands over whatever the priorities. The driver f
     any, if it has chosen this voter before     30, doubled with each further transfer
 
 The last row keeps leadership from flapping, whatever the cause: a member that keeps crashing, a transfer that
-keeps failing, or a load that slows down whoever leads. After an operator has moved the leader, priorities
+keeps failing, or a load that slows down whoever leads. Writes may fail while the ack policy is unmet, so only
+earlier transfers for the policy delay another one for it. After an operator has moved the leader, priorities
 wait for `OPERATOR_HOLD`.
 
 A member of priority 0 also campaigns later than the others. Nothing here affects who may get a vote: that
@@ -137,6 +138,7 @@ class Placement:
         "_fit_ticks",
         "_meeting_ticks",
         "_operator_ticks",
+        "_policy_transfers",
         "_priorities",
         "_quiet_ticks",
         "_transfers",
@@ -149,6 +151,8 @@ class Placement:
         self.speed = Speed(config)
         self._transfers: Counter[NodeId] = Counter()
         """How often this member has lately chosen each other one, or has relieved it because it was slow."""
+        self._policy_transfers: Counter[NodeId] = Counter()
+        """How many of those transfers were for the ack policy."""
         self._quiet_ticks = 0
         self._fit_ticks: dict[NodeId, int] = {}
         self.meets_policy: Mapping[NodeId, bool] = {}
@@ -175,6 +179,7 @@ class Placement:
         self._quiet_ticks += 1
         if self._quiet_ticks == FORGOTTEN_AFTER * self._config.election_timeout_ticks:
             self._transfers.clear()
+            self._policy_transfers.clear()
 
     def elected(self, reason: LeaderReason) -> None:
         """Begin a term as its leader."""
@@ -182,9 +187,11 @@ class Placement:
         is_requested = reason is LeaderReason.REQUESTED
         self._operator_ticks = OPERATOR_HOLD * self._config.election_timeout_ticks if is_requested else 0
 
-    def back_off_from(self, member: NodeId) -> None:
+    def back_off_from(self, member: NodeId, reason: LeaderReason) -> None:
         """Lengthen the hold time of `member`, and begin it anew."""
         self._transfers[member] += 1
+        if reason is LeaderReason.ACK_POLICY:
+            self._policy_transfers[member] += 1
         self._fit_ticks.pop(member, None)
         self._meeting_ticks.pop(member, None)
         self._quiet_ticks = 0
@@ -203,19 +210,19 @@ class Placement:
         meeting = [] if meets.get(self._config.node_id, True) else [one for one in fit if meets.get(one)]
         self._fit_ticks = {member: self._fit_ticks.get(member, 0) + 1 for member in fit}
         self._meeting_ticks = {member: self._meeting_ticks.get(member, 0) + 1 for member in meeting}
-        if due := self._held(self._meeting_ticks, ACK_POLICY_HOLD):
+        if due := self._held(self._meeting_ticks, ACK_POLICY_HOLD, self._policy_transfers):
             return due, LeaderReason.ACK_POLICY
         own, is_slow = self.own_priority, self.speed.is_slow
         if is_slow or not self._operator_ticks:
-            held = self._held(self._fit_ticks, HOLD if own else URGENT_HOLD)
+            held = self._held(self._fit_ticks, HOLD if own else URGENT_HOLD, self._transfers)
             due = [member for member in held if self.priority(member) > own]
         return due, LeaderReason.SLOW if is_slow else LeaderReason.PRIORITY
 
-    def _held(self, ticks: Mapping[NodeId, int], first_hold: int) -> list[NodeId]:
+    def _held(self, ticks: Mapping[NodeId, int], first_hold: int, transfers: Counter[NodeId]) -> list[NodeId]:
         """Return the members whose `ticks` have reached their hold time."""
         timeout_ticks = self._config.election_timeout_ticks
-        return [member for member in ticks if ticks[member] >= self._hold(member, first_hold) * timeout_ticks]
+        return [one for one in ticks if ticks[one] >= _hold(first_hold, transfers[one]) * timeout_ticks]
 
-    def _hold(self, member: NodeId, first_hold: int) -> int:
-        count = self._transfers[member]
-        return min(REPEATED_HOLD << count - 1, HOLD_MAX) if count else first_hold
+
+def _hold(first_hold: int, transfers: int) -> int:
+    return min(REPEATED_HOLD << transfers - 1, HOLD_MAX) if transfers else first_hold

@@ -1207,7 +1207,7 @@ class Raft:
             self.become_candidate()
             self._reason = message.reason
             if message.reason == LeaderReason.SLOW:
-                self.placement.back_off_from(message.sender)
+                self.placement.back_off_from(message.sender, LeaderReason.SLOW)
             self._request_votes(forced=True)
 
     def _tick_transfer(self, leadership: Leadership) -> None:

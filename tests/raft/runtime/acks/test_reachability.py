@@ -110,3 +110,11 @@ def test_a_cut_that_follows_the_leader_moves_it_less_and_less_often():
     for _ in range(120):
         leader, term = sites.wait(1, (leader, 3))
     assert term == 5
+
+
+def test_an_earlier_transfer_by_priority_does_not_delay_one_for_the_policy():
+    sites = Sites(1, 2, 0)
+    assert sites.wait(HOLD + 2) == (2, 2)
+    assert sites.wait(MOVES, (2, 3)) == (1, 3)
+    assert sites.wait(MOVES, (1, 3)) == (2, 4)
+    assert sites.wait(2 * MOVES, (2, 3)) == (2, 4)
