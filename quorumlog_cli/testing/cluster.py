@@ -409,6 +409,9 @@ class LocalCluster:
     def assert_linearizable(self, **options: Any) -> None:
         """Check the reads and writes of all recorded clients so far. This needs a leader.
 
+        Watches and the responses to lease calls are not checked. So this does not detect a missed event, a
+        lease that expires early, or a key that outlives its lease: assert those in the test.
+
         Raises NotLinearizable, or Inconclusive if there is no verdict. Both are AssertionErrors.
         """
         __tracebackhide__ = True

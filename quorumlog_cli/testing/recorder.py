@@ -20,6 +20,7 @@ from quorumlog_cli.history.messages import KeyRequest, Unsupported, request_from
 
 OPERATIONS_MAX: Final = 1_000_000
 """About a gigabyte with small values. A longer history is not checked."""
+SPARING_DELETE: Final = "a delete whose range includes the coordinator's records"
 
 
 class Recorder:
@@ -37,7 +38,10 @@ class Recorder:
         inner._calls = cast(Failover, _RecordingFailover(inner._calls, self))
 
     def operations(self) -> list[Operation]:
-        """Return the history so far. The calls in flight have an unknown outcome."""
+        """Return the history so far. The calls in flight have an unknown outcome.
+
+        A write whose error says that it was applied is `ok`, but may lack its result.
+        """
         with self._lock:
             return list(self._operations)
 
@@ -53,7 +57,7 @@ class Recorder:
             raise
         response, trailers = answer if isinstance(answer, tuple) else (answer, {})
         if trailers.get(SPARED_TRAILER):
-            self.omissions.add("a delete whose range includes the coordinator's records")
+            self.omissions.add(SPARING_DELETE)
         if leader_ack_from(trailers) is None:  # otherwise the write may still be lost
             is_historical = isinstance(operation.request, Range) and message.revision > 0
             revision = message.revision if is_historical else response.header.revision
@@ -80,8 +84,11 @@ class Recorder:
         revision = revision_in(error.message) if error.applied == "yes" else 0
         if error.applied == "no":
             self._end(operation, outcome="fail", error=str(error))
-        elif revision and is_answer_known(operation.request):
-            self._end(operation, outcome="ok", revision=revision, result=PutResult(), error=str(error))
+        elif revision:
+            result = PutResult() if is_answer_known(operation.request) else None
+            self._end(operation, outcome="ok", revision=revision, result=result, error=str(error))
+        elif error.applied == "yes":
+            self.omissions.add("a write that was reported as applied, but without its revision")
 
     def _end(self, operation: Operation, **fields: Any) -> None:
         with self._lock:

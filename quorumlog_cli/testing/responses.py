@@ -17,6 +17,7 @@ _DATA: Final = 0
 _HEADERS: Final = 1
 _END_STREAM: Final = 1
 _EMPTY_GRPC_MESSAGE: Final = bytes(5)
+_HEALTH_CHECK: Final = b"GET /v1/ready "
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
@@ -37,6 +38,8 @@ class ResponseMatcher:
         self._is_http2: bool | None = None
         self._sent = bytearray()
         self._received = bytearray()
+        self._head = b""
+        """The first bytes of the current HTTP/1.1 request."""
         self._tails: dict[int, bytes] = {}
         """By stream: the latest bytes of the request, since a pattern may span two chunks."""
         self._matches: dict[int, list[Loss]] = {}
@@ -56,6 +59,9 @@ class ResponseMatcher:
         for stream in self._answered_streams(data):
             self._tails.pop(stream, None)
             losses += self._matches.pop(stream, ())
+            if self._head == _HEALTH_CHECK:  # clients send it on their own, so it must not use up a loss
+                losses = [loss for loss in losses if loss.pattern or loss.repeats]
+            self._head = b""
         return losses
 
     def _request_chunks(self, data: bytes) -> Iterator[tuple[int, bytes]]:
@@ -66,6 +72,7 @@ class ResponseMatcher:
             self._is_http2 = self._sent.startswith(_PREFACE)
             self._sent = self._sent.removeprefix(_PREFACE)
         if not self._is_http2:
+            self._head = (self._head + self._sent)[: len(_HEALTH_CHECK)]
             yield 0, bytes(self._sent)
             self._sent.clear()
         for frame in _take_frames(self._sent):

@@ -10,20 +10,24 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import aclosing, suppress
-from typing import Final
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from typing import Final, TypeAlias
 
 from coordinator.storage.keys import PREFIX as COORDINATOR_PREFIX
 from kvstore.checking.describe import operation_text
-from kvstore.checking.history import Effects, Operation, Txn, is_in_range
+from kvstore.checking.history import Effects, Kv, Operation, Put, Txn, apply, is_in_range, kvs_of, update
 from kvstore.checking.revision_checker import Undecided, Violation, check_revisions, missing_revisions
 from kvstore.client import Client, ClientError, HistoryCompacted, WatchEvent
 from quorumlog_cli.history.messages import kv_from
 from quorumlog_cli.testing.control import TIMEOUT_S
-from quorumlog_cli.testing.recorder import Recorder
+from quorumlog_cli.testing.recorder import SPARING_DELETE, Recorder
 
 VIOLATIONS_SHOWN: Final = 3
+
+Changes: TypeAlias = Mapping[int, Sequence[WatchEvent]]
+"""The store's events of each revision that no response accounts for."""
 
 
 class NotLinearizable(AssertionError):
@@ -48,38 +52,49 @@ async def check(recorder: Recorder, client: Client) -> None:
             for number, read in enumerate(final_reads, len(calls)):
                 read.id = read.process = number
             changes = await _changes(client, missing_revisions([*calls, *final_reads]))
+            live_leases = set(await client.lease_list())
     except (ClientError, TimeoutError) as error:
         raise Inconclusive(f"cannot read the store: {str(error) or 'timeout'}") from None
     if recorder.omissions:
         raise Inconclusive(f"the checker does not support {', or '.join(sorted(recorder.omissions))}")
     if not any(call.outcome == "ok" for call in calls):
         raise Inconclusive("no call succeeded. Only those of `client()` and `async_client()` are recorded")
-    await asyncio.to_thread(_judge, calls, final_reads, changes)
+    await asyncio.to_thread(judge, calls, final_reads, changes, live_leases)
 
 
-async def _changes(client: Client, revisions: Sequence[int]) -> dict[int, list[WatchEvent]]:
-    """Return the events of these ascending revisions; nothing if the first of them is compacted."""
+async def _changes(client: Client, revisions: Sequence[int]) -> Changes | None:
+    """Return the events of those ascending revisions that the store has reached; None if one is compacted."""
+    current = (await client.range("any", count_only=True)).header.revision
+    revisions = [revision for revision in revisions if revision <= current]
     events: dict[int, list[WatchEvent]] = defaultdict(list)
     if revisions:
         watch = client.watch_prefix("", start_revision=revisions[0], prev_kv=True)
-        with suppress(HistoryCompacted):
+        try:
             async with asyncio.timeout(TIMEOUT_S), aclosing(watch):
                 async for event in watch:
                     events[event.revision].append(event)
                     if event.revision >= revisions[-1] and not event.has_more:
                         break
-    return {revision: events[revision] for revision in revisions if revision in events}
+        except HistoryCompacted:
+            return None
+    return {revision: events[revision] for revision in revisions} if events.keys() >= {*revisions} else None
 
 
-def _judge(
-    calls: Sequence[Operation], final_reads: Sequence[Operation], changes: Mapping[int, Sequence[WatchEvent]]
+def judge(
+    calls: Sequence[Operation],
+    final_reads: Sequence[Operation],
+    changes: Changes | None,
+    live_leases: Collection[int],
 ) -> None:
-    used = _UsedKeys(calls)
+    """Raises NotLinearizable and Inconclusive. `changes` is None if the store has compacted them."""
+    is_compacted, changes = changes is None, changes or {}
+    calls = _with_results(calls, changes)
+    used, lease_ends = _UsedKeys(calls), _lease_ends(calls, changes, live_leases)
     external: dict[int, Effects] = {}
     records: dict[int, dict[bytes, bytes | None]] = {}
     for revision, events in changes.items():
-        effects = {event.kv.key: kv_from(event.kv) if event.kind == "PUT" else None for event in events}
-        if _is_lease_end(events) or not any(key in used for key in effects):
+        effects = _effects(events)
+        if revision in lease_ends or not any(key in used for key in effects):
             external[revision] = effects
         else:
             records[revision] = {key: kv.value if kv else None for key, kv in effects.items()}
@@ -90,7 +105,7 @@ def _judge(
     if not violations:
         return
     text = "\n".join(_describe(each, calls[0].call_ns) for each in violations[:VIOLATIONS_SHOWN])
-    if not changes.keys() >= set(missing_revisions([*calls, *final_reads])):
+    if is_compacted:
         raise Inconclusive(f"the store has compacted the revisions that might explain this:\n{text}")
     if violations[0].kind == "gap":
         raise Inconclusive(
@@ -120,8 +135,62 @@ class _UsedKeys:
         return key in self._keys or any(is_in_range(key, *bounds) for bounds in self._ranges)
 
 
-def _is_lease_end(events: Sequence[WatchEvent]) -> bool:
-    return all(event.kind == "DELETE" and event.prev_kv and event.prev_kv.lease for event in events)
+def _with_results(calls: Sequence[Operation], changes: Changes) -> Sequence[Operation]:
+    """Fill in the results of the writes whose error said only that they were applied, and at which revision.
+
+    Such a write either made that revision, or ran after it and changed nothing. Replaying the history shows
+    which. The checker verifies the result like any other, and so finds a write that did neither.
+    """
+    known = [call for call in calls if call.outcome == "ok"]
+    pending: dict[int, list[Operation]] = defaultdict(list)
+    for call in known:
+        if call.result is None:
+            pending[call.revision].append(call)
+    writers = {call.revision: call for call in known if call.is_applied_write}
+    completed = {call.id: call for call in calls}
+    state: dict[bytes, Kv] = {}
+    for revision in range(1, max(pending, default=0) + 1):
+        if revision in writers:
+            update(state, apply(state, writers[revision].request, revision)[1])
+        elif revision in changes:
+            actual = _effects(changes[revision])
+            for call in pending[revision]:
+                result, effects = apply(state, call.request, revision)
+                if effects == actual and not _began_after_its_revision(call, known):
+                    completed[call.id] = replace(call, result=result)
+                    pending[revision].remove(call)
+                    break
+            update(state, actual)
+        for call in pending[revision]:
+            result, effects = apply(state, call.request, revision + 1)
+            if any(key.startswith(COORDINATOR_PREFIX.encode()) for key in effects):
+                raise Inconclusive(f"the checker does not support {SPARING_DELETE}")
+            completed[call.id] = replace(call, result=result)
+    return list(completed.values())
+
+
+def _began_after_its_revision(call: Operation, known: Iterable[Operation]) -> bool:
+    return any(other.revision >= call.revision and (other.return_ns or 0) < call.call_ns for other in known)
+
+
+def _lease_ends(calls: Iterable[Operation], changes: Changes, live_leases: Collection[int]) -> set[int]:
+    """Return the revisions that only delete keys of one lease, which is gone and was not seen afterwards."""
+    last_seen: dict[int, int] = defaultdict(int)
+    for call in calls:
+        for part in (call.request, *kvs_of(call.result)):
+            if isinstance(part, Put | Kv):
+                last_seen[part.lease] = max(last_seen[part.lease], call.revision)
+    ends: dict[int, int] = {}
+    for revision, events in sorted(changes.items()):
+        leases = {event.prev_kv.lease if event.kind == "DELETE" and event.prev_kv else 0 for event in events}
+        lease = leases.pop() if len(leases) == 1 else 0
+        if lease and lease not in live_leases and revision > last_seen[lease]:
+            ends[lease] = revision  # a lease ends only once
+    return set(ends.values())
+
+
+def _effects(events: Iterable[WatchEvent]) -> Effects:
+    return {event.kv.key: kv_from(event.kv) if event.kind == "PUT" else None for event in events}
 
 
 def _describe(violation: Violation, origin_ns: int) -> str:

@@ -42,3 +42,14 @@ def test_http1_the_final_response(chunk_bytes):
     assert matcher.response(b"HTTP/1.1 200 OK\r\n") == [loss]
     matcher.request(b"GET /query HTTP/1.1\r\n\r\n", [loss])
     assert matcher.response(b"HTTP/1.1 200 OK\r\n") == []
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 1000])
+@pytest.mark.parametrize(
+    ("loss", "matches"), [(Loss(b""), False), (Loss(b"/v1/"), True), (Loss(b"", repeats=True), True)]
+)
+def test_a_health_check_is_not_the_next_request(chunk_bytes, loss, matches):
+    matcher = after(b"GET /v1/ready HTTP/1.1\r\n\r\n", loss, chunk_bytes)
+    assert bool(matcher.response(b"HTTP/1.1 200 OK\r\n")) == matches
+    matcher.request(b"POST /v1/submit HTTP/1.1\r\n\r\n", [loss])
+    assert matcher.response(b"HTTP/1.1 200 OK\r\n") == [loss]

@@ -158,8 +158,12 @@ def test_zones_and_an_ack_policy(quorumlog_cluster):
     main, _, dr = cluster.nodes
     cluster.move_leader(main)
     cluster.force_snapshot(dr)
+    client = cluster.client(main, timeout_s=TIMEOUT_S)
     with pytest.raises(PolicyUnmet):
-        cluster.client(main, timeout_s=TIMEOUT_S).put("order", "paid")
+        client.put("order", "paid")
+    for _ in range(2):  # the second one changes nothing
+        with pytest.raises(PolicyUnmet):
+            client.delete("order")
     cluster.assert_linearizable()
 
 
