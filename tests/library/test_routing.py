@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import AsyncExitStack
 
 import pytest
@@ -57,8 +58,13 @@ async def nodes(monkeypatch):
             app = web.Application()
             app.router.add_route("*", "/{path:.*}", node.handle)
             await stack.enter_async_context(TestServer(app, host=node.address, port=port))
-            stack.callback(node.answers.set)
+        earlier = {*threading.enumerate()}
         yield nodes
+        for node in nodes:
+            node.answers.set()
+        for thread in {*threading.enumerate()} - earlier:  # a server that is closing leaks new connections
+            if thread.name == "quorumlog health check":
+                await asyncio.to_thread(thread.join)
 
 
 @pytest.fixture(params=[LoopIo, BlockingIo])
@@ -66,7 +72,7 @@ def ask(request, nodes):
     """Sends a request with a new client, and returns the address of the node that has answered."""
 
     async def send(urls, late_s: float) -> str:
-        client = Nodes(request.param(), urls or [node.url for node in nodes], "", 30)
+        client = Nodes(request.param(), urls or [node.url for node in nodes], "", 60)
         client.attempt_timeout_s = 30
         try:
             return (await client.post_native("/submit", "", late_s=late_s)).text

@@ -29,8 +29,8 @@ from .tls import ClientTls
 from .tracing import current_trace
 
 ANSWER_TIMEOUT_S: Final = 8.0
-"""The timeout of one attempt. A node that waits for a result responds before this that the transaction is
-still in progress."""
+"""The longest timeout of one attempt. A node that waits for a result responds before this that the
+transaction is still in progress."""
 LATE_S: Final = 0.5
 """When a response counts as late, so that its node gets health checks."""
 PROBE_TIMEOUT_S: Final = 1.0
@@ -83,6 +83,11 @@ def _is_definite(reply: Reply) -> bool:
     if reply.status == 404 and _UNKNOWN_PATH in reply.text:  # another node may have a newer version
         return False
     return 0 < reply.status < 500 and reply.status not in _RETRY_STATUSES
+
+
+def _is_node_failure(reply: Reply) -> bool:
+    """Return whether a reply counts against the node. A timeout in this client's own queue does not."""
+    return reply.status in _FAILURE_STATUSES and (reply.was_sent or reply.is_unreachable)
 
 
 def _may_have_had_effect(reply: Reply, path: str) -> bool:
@@ -139,7 +144,8 @@ class Nodes:
         self._headers = _JSON | ({"Authorization": f"Bearer {token}"} if token else {})
         self._router = Router(urls, partial(_is_ready, tls, self._headers))
         self._timeout_s = timeout_s
-        self.attempt_timeout_s = ANSWER_TIMEOUT_S
+        self.attempt_timeout_s = min(ANSWER_TIMEOUT_S, timeout_s / 2)
+        """Leaves time for a retry. Health checks use their own connections, and miss a lost response."""
         self._http = HttpClient(io, tls)
         self._participants = HttpClient(io)
         """Participants are not verified by the coordinator's CA, and do not see the client certificate."""
@@ -166,11 +172,7 @@ class Nodes:
 
     async def post(self, path: str, body: Mapping[str, Any]) -> Reply:
         """Post to DTM's API about the transaction `body["gid"]`. Raises Unavailable or OutcomeUnknown."""
-        # A branch of XA has less time than one whole attempt, and must still survive a lost response.
-        attempt_s = self._timeout_s / 2 if path == "registerBranch" else math.inf
-        return await self._request(
-            "POST", _API + path, body["gid"], current_trace(), attempt_s=attempt_s, body=json.dumps(body)
-        )
+        return await self._request("POST", _API + path, body["gid"], current_trace(), body=json.dumps(body))
 
     async def post_native(
         self, path: str, body: str, gid: str = "", trace: TraceContext | None = None, late_s: float = LATE_S
@@ -216,7 +218,6 @@ class Nodes:
         gid: str,
         trace: TraceContext | None = None,
         *,
-        attempt_s: float = math.inf,
         late_s: float = LATE_S,
         **content: Any,
     ) -> Reply:
@@ -226,7 +227,7 @@ class Nodes:
             replies: dict[Node, Reply] = {}
             while node := self._next_node(replies):
                 began = self._io.now()
-                timeout_s = min(deadline - began, attempt_s, self.attempt_timeout_s)
+                timeout_s = min(deadline - began, self.attempt_timeout_s)
                 if timeout_s <= 0:
                     raise attempts.error(
                         f"no definite answer before the timeout. Last error: {attempts.problem}"
@@ -247,7 +248,7 @@ class Nodes:
                     if len(replies) > 1:
                         self._router.prefer(node)
                     return reply
-                if reply.status in _FAILURE_STATUSES:
+                if _is_node_failure(reply):
                     self._router.note_failure(node)
                     # Its other connections may be dead too, or lead to the same node behind a load balancer.
                     await self._http.disconnect(*node)
