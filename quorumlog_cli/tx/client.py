@@ -99,6 +99,9 @@ class CoordinatorClient:
 
     Any node answers any request, so the first answer is enough. Reads and idempotent changes are hedged. A
     change goes first to a node that has passed a health check, and only there unless it is idempotent.
+
+    A node that hangs may carry out its copy of a request long after another node has answered. So a change
+    that overwrites a setting does not count as idempotent: that copy would undo a later change.
     """
 
     def __init__(self, urls: str, *, token: str, timeout_s: float, tls_files: Sequence[str] = ()) -> None:
@@ -155,7 +158,7 @@ class CoordinatorClient:
         if "message" in parameters:  # with an id, it is delivered once however often it is sent
             parameters = {"message_id": secrets.token_hex(12), **parameters}
         path = f"{_path(gid)}/{how}?{urlencode(parameters)}"
-        is_idempotent = how != "rerun" or "dry_run" in parameters
+        is_idempotent = how not in ("rerun", "redirect") or "dry_run" in parameters
         return self._ask("POST", path, wants="gid", body=body, is_idempotent=is_idempotent)
 
     def resume(self) -> Json:
@@ -176,7 +179,7 @@ class CoordinatorClient:
     def change_schedule(self, name: str, how: str) -> Json:
         """Pause, resume or remove a schedule, and return all schedules. Raises AskError."""
         path = f"/v1/schedules/{quote(name, safe='')}/{how}"
-        return self._ask("POST", path, wants="schedules", is_idempotent=how != "remove")
+        return self._ask("POST", path, wants="schedules", is_idempotent=False)
 
     def export(self, query: Query) -> Iterator[Json]:
         """Yield transactions as they arrive. Raises AskError, also if the stream breaks."""
@@ -220,31 +223,39 @@ class CoordinatorClient:
         delay_s = min(
             HEDGE_CHANGE_AFTER_S if is_change else HEDGE_READ_AFTER_S, self._timeout_s / len(addresses)
         )
-        unsettled: dict[_Address, AskError] = {}  # the attempts that may have changed something
+        in_flight: list[_Address] = []
+        unsettled: list[AskError] = []  # the failed attempts that may have changed something
+        retriable: set[_Address] = set()
         failures: dict[_Address, _NoAnswer] = {}
         refusal = None
 
         def send(address: _Address) -> HTTPResponse:
-            if is_change:
-                unsettled[address] = _outcome_unknown(f"{address} has not answered")
+            in_flight.append(address)
             return self._send(address, method, path, body, max(deadline - time.monotonic(), 0.001))
 
-        with closing(hedged(send, addresses, delay_s if is_idempotent else None, deadline)) as attempts:
+        attempts = hedged(
+            send, addresses, delay_s if is_idempotent else None, deadline, retriable.__contains__
+        )
+        with closing(attempts):
             for address, attempt in attempts:
-                unsettled.pop(address, None)
+                in_flight.remove(address)
                 try:
                     return self._accept(address, attempt.result(), method)
                 except _NoAnswer as error:
                     failures[address] = error
-                    if is_change and error.was_sent:
-                        unsettled[address] = _outcome_unknown(f"{address}: {error}")
+                    if error.was_sent:  # a wrong address fails at once
+                        retriable.add(address)
+                        if is_change:
+                            unsettled.append(_outcome_unknown(f"{address}: {error}"))
                 except AskError as error:
                     refusal = error
                     is_too_old = isinstance(error, _UnknownRoute) and path != _READY
                     if error.exit_status is Exit.UNKNOWN:
-                        unsettled[address] = error
-                    elif error.exit_status is not Exit.UNAVAILABLE and not is_too_old:
-                        if unsettled and error.exit_status is Exit.REFUSED:
+                        unsettled.append(error)
+                    if error.exit_status in (Exit.UNKNOWN, Exit.UNAVAILABLE):
+                        retriable.add(address)
+                    elif not is_too_old:
+                        if is_change and (unsettled or in_flight) and error.exit_status is Exit.REFUSED:
                             unknown = _outcome_unknown(f"an attempt got no answer, and the next was {error}")
                             raise _RepeatRefused(str(unknown), Exit.UNKNOWN) from None
                         raise
@@ -252,7 +263,7 @@ class CoordinatorClient:
                     break
         if len(self._given) == 1:
             self._addresses = self._given  # to look the name up again
-        raise next(iter(unsettled.values()), refusal) or _nobody_answers(failures)
+        raise next(iter(unsettled), refusal) or _nobody_answers(failures)
 
     def _accept(self, address: _Address, response: HTTPResponse, method: str) -> HTTPResponse:
         """Return a 200 response, and raise AskError for any other. Its node gets the next request first."""

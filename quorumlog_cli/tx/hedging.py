@@ -2,33 +2,75 @@
 
 from __future__ import annotations
 
-import time
+from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from http.client import HTTPResponse
+from math import inf
 from threading import Thread
-from typing import TypeVar
+from time import monotonic, sleep
+from typing import Final, TypeVar
 
 Node = TypeVar("Node")
 
+BACKOFF_S: Final = (0.1, 0.4, 1.0)
+"""The delay before each retry at the same node."""
+RESEND_AFTER_SHARE: Final = 0.5
+"""The share of the timeout after which a silent node gets the request again, on a new connection."""
+
 
 def hedged(
-    send: Callable[[Node], HTTPResponse], nodes: Sequence[Node], delay_s: float | None, deadline: float
+    send: Callable[[Node], HTTPResponse],
+    nodes: Sequence[Node],
+    delay_s: float | None,
+    deadline: float,
+    should_retry: Callable[[Node], bool],
 ) -> Generator[tuple[Node, Future[HTTPResponse]]]:
     """Yield each attempt when it ends. Close the generator once a response is good enough.
 
-    The next attempt begins when the caller asks for more, or after `delay_s` unless that is None, but not
-    after the deadline. `send` runs in a daemon thread, and must have a timeout.
+    The next node is tried when the caller asks for more, or after `delay_s`. A node is tried again if it
+    stays silent, or if `should_retry` says so after its attempt was yielded. If `delay_s` is None, each node
+    gets one attempt, and they never overlap.
+
+    Only the first attempt may begin after the deadline. `send` runs in a daemon thread, and must have a
+    timeout.
     """
-    untried = [*nodes[1:]]
-    pending = {_begin(send, nodes[0]): nodes[0]}
+    retries_max = 0 if delay_s is None else len(BACKOFF_S)
+    resend_after_s = (deadline - monotonic()) * RESEND_AFTER_SHARE
+    pending: dict[Future[HTTPResponse], Node] = {}
+    counts: Counter[Node] = Counter()
+    due = dict.fromkeys(nodes, inf)  # when each node gets its next attempt
+
+    def schedule_next_node(after_s: float) -> None:
+        if len(counts) < len(nodes):
+            node = nodes[len(counts)]
+            due[node] = min(due[node], monotonic() + after_s)
+
+    def begin(node: Node) -> None:
+        pending[_begin(send, node)] = node
+        counts[node] += 1
+        due[node] = monotonic() + resend_after_s if counts[node] <= retries_max else inf
+        schedule_next_node(inf if delay_s is None else delay_s)
+
+    begin(nodes[0])
     try:
-        while pending:
-            for attempt in wait(pending, delay_s if untried else None, FIRST_COMPLETED).done:
-                yield pending.pop(attempt), attempt
-            if untried and time.monotonic() < deadline:
-                node = untried.pop(0)
-                pending[_begin(send, node)] = node
+        while True:
+            node, now = min(due, key=due.__getitem__), monotonic()
+            wait_s = max(due[node] - now, 0) if max(due[node], now) < deadline else None
+            if ended := wait(pending, wait_s, FIRST_COMPLETED).done:
+                attempt = ended.pop()
+                node = pending.pop(attempt)
+                yield node, attempt
+                is_retried = counts[node] <= retries_max and should_retry(node)
+                due[node] = monotonic() + BACKOFF_S[counts[node] - 1] if is_retried else inf
+                if len(counts) < len(nodes):  # an untried node gets its turn first
+                    due[node] += delay_s or 0
+                schedule_next_node(0)
+            elif wait_s is None:
+                return
+            else:
+                sleep(0 if pending else wait_s)  # without attempts, `wait` has returned at once
+                begin(node)
     finally:
         for attempt in pending:
             attempt.add_done_callback(_discard)

@@ -49,6 +49,12 @@ from tests.support.resolver import NAME, NameServer
 Run = Callable[..., Outcome]
 
 
+@pytest.fixture(autouse=True)
+def one_attempt_per_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fake's failures are permanent. Retries are tested in test_tx_retries.py."""
+    monkeypatch.setattr("quorumlog_cli.tx.hedging.BACKOFF_S", ())
+
+
 @pytest.fixture
 def fake() -> Iterator[FakeCoordinator]:
     with FakeCoordinator() as fake:
@@ -757,13 +763,16 @@ UNSURE = (503, {"error": "timed out", "applied": "unknown", "retry": True})
     [
         ("/v1/transactions/a/rerun", lambda client: client.act("a", "rerun", {"step": "01"})),
         ("/v1/schedules/a/remove", lambda client: client.change_schedule("a", "remove")),
+        ("/v1/schedules/a/pause", lambda client: client.change_schedule("a", "pause")),
+        ("/v1/schedules/a/resume", lambda client: client.change_schedule("a", "resume")),
+        ("/v1/transactions/a/redirect", lambda client: client.act("a", "redirect", {"step": "01"})),
     ],
 )
-def test_a_change_that_is_not_idempotent_is_not_repeated(fake: FakeCoordinator, path: str, change) -> None:
+def test_a_change_that_is_unsafe_to_repeat_is_sent_once(fake: FakeCoordinator, path: str, change) -> None:
     with FakeCoordinator() as first, pytest.raises(AskError, match=r"outcome unknown.*before you retry"):
         first.failures[path] = UNSURE
         change(CoordinatorClient(f"{first.url},{fake.url}", token="", timeout_s=60))
-    assert "POST" not in dict(fake.requests)
+    assert [method for method, _ in first.requests + fake.requests].count("POST") == 1
 
 
 def test_a_message_is_repeated_with_the_same_id(fake: FakeCoordinator) -> None:
