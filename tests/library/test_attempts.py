@@ -18,7 +18,17 @@ URL = "http://127.0.0.1:1"
 """No test connects to it."""
 
 
-@pytest.mark.parametrize("timeout_s", [2, 8, 30])
+@virtually
+async def test_a_slow_response_may_take_all_of_a_short_timeout(monkeypatch) -> None:
+    async def request(*_, timeout_s: float, **__) -> Reply:
+        await asyncio.sleep(min(1.9, timeout_s))
+        return Reply(200, "done") if timeout_s > 1.9 else Reply(0, NO_ANSWER_IN_TIME)
+
+    monkeypatch.setattr(HttpClient, "request", request)
+    assert (await Nodes(LoopIo(), [URL], "", 2).post("submit", {"gid": "g"})).text == "done"
+
+
+@pytest.mark.parametrize("timeout_s", [10, 30])
 @pytest.mark.parametrize("before", [[], [Reply(425, "in progress")]], ids=["first attempt", "later attempt"])
 @virtually
 async def test_a_lost_response_leaves_time_for_a_retry(monkeypatch, before, timeout_s: float) -> None:

@@ -29,8 +29,8 @@ from .tls import ClientTls
 from .tracing import current_trace
 
 ANSWER_TIMEOUT_S: Final = 8.0
-"""The longest timeout of one attempt. A node that waits for a result responds before this that the
-transaction is still in progress."""
+"""The timeout of one attempt. A node that waits for a result responds before this that the transaction is
+still in progress."""
 LATE_S: Final = 0.5
 """When a response counts as late, so that its node gets health checks."""
 PROBE_TIMEOUT_S: Final = 1.0
@@ -144,8 +144,7 @@ class Nodes:
         self._headers = _JSON | ({"Authorization": f"Bearer {token}"} if token else {})
         self._router = Router(urls, partial(_is_ready, tls, self._headers))
         self._timeout_s = timeout_s
-        self.attempt_timeout_s = min(ANSWER_TIMEOUT_S, timeout_s / 2)
-        """Leaves time for a retry. Health checks use their own connections, and miss a lost response."""
+        self.attempt_timeout_s = ANSWER_TIMEOUT_S
         self._http = HttpClient(io, tls)
         self._participants = HttpClient(io)
         """Participants are not verified by the coordinator's CA, and do not see the client certificate."""
@@ -172,7 +171,11 @@ class Nodes:
 
     async def post(self, path: str, body: Mapping[str, Any]) -> Reply:
         """Post to DTM's API about the transaction `body["gid"]`. Raises Unavailable or OutcomeUnknown."""
-        return await self._request("POST", _API + path, body["gid"], current_trace(), body=json.dumps(body))
+        # A branch of XA has less time than one whole attempt, and must still survive a lost response.
+        attempt_s = self._timeout_s / 2 if path == "registerBranch" else math.inf
+        return await self._request(
+            "POST", _API + path, body["gid"], current_trace(), attempt_s=attempt_s, body=json.dumps(body)
+        )
 
     async def post_native(
         self, path: str, body: str, gid: str = "", trace: TraceContext | None = None, late_s: float = LATE_S
@@ -218,6 +221,7 @@ class Nodes:
         gid: str,
         trace: TraceContext | None = None,
         *,
+        attempt_s: float = math.inf,
         late_s: float = LATE_S,
         **content: Any,
     ) -> Reply:
@@ -227,7 +231,7 @@ class Nodes:
             replies: dict[Node, Reply] = {}
             while node := self._next_node(replies):
                 began = self._io.now()
-                timeout_s = min(deadline - began, self.attempt_timeout_s)
+                timeout_s = min(deadline - began, attempt_s, self.attempt_timeout_s)
                 if timeout_s <= 0:
                     raise attempts.error(
                         f"no definite answer before the timeout. Last error: {attempts.problem}"

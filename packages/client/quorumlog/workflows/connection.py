@@ -58,6 +58,7 @@ class HttpTransport:
     ) -> None:
         self._requests = nodes_at(LoopIo(), urls, token, TIMEOUT_S, tls)
         self._heartbeats = nodes_at(LoopIo(), urls, token, min(patience_s, TIMEOUT_S), tls)
+        self._heartbeats.attempt_timeout_s = min(patience_s / 2, self._heartbeats.attempt_timeout_s)
         self._is_first = True
         self._search: asyncio.Task[None] | None = None
         self._next_search_s = -inf
