@@ -85,6 +85,11 @@ def _is_definite(reply: Reply) -> bool:
     return 0 < reply.status < 500 and reply.status not in _RETRY_STATUSES
 
 
+def _is_node_failure(reply: Reply) -> bool:
+    """Return whether a reply counts against the node. A timeout in this client's own queue does not."""
+    return reply.status in _FAILURE_STATUSES and (reply.was_sent or reply.is_unreachable)
+
+
 def _may_have_had_effect(reply: Reply, path: str) -> bool:
     """Return whether a request that got no definite reply may have been carried out."""
     if reply.status == 503 and path.startswith(_API) and not reply.was_resent:  # others may be batches
@@ -247,7 +252,7 @@ class Nodes:
                     if len(replies) > 1:
                         self._router.prefer(node)
                     return reply
-                if reply.status in _FAILURE_STATUSES:
+                if _is_node_failure(reply):
                     self._router.note_failure(node)
                     # Its other connections may be dead too, or lead to the same node behind a load balancer.
                     await self._http.disconnect(*node)
