@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlencode
@@ -97,22 +98,24 @@ def test_calls_that_cannot_be_refused_are_retried_until_they_succeed(bank: Bank,
     assert bank.rows() == rows | {op}
 
 
-def test_a_confirm_runs_only_after_its_try(bank: Bank) -> None:
-    assert bank.call("confirm", kind="tcc").startswith("no: lost branch")
-    assert (bank.runs, bank.rows()) == (0, set())
-    assert run(bank, "try, confirm", kind="tcc") == ["answers 1", "answers 2"]
+def test_a_confirm_runs_unless_its_try_is_known_to_be_lost(bank: Bank) -> None:
+    assert bank.call("confirm", kind="tcc", gid="plain") == "answers 1"
+    query = {"gid": "g", "trans_type": "tcc", "branch_id": "01", "op": "confirm", "require_try": "1"}
+    with pytest.raises(Refused, match="lost branch"):
+        Barrier.from_query(query).call(bank.connect, lambda cursor: None)
+    assert bank.call("confirm", kind="tcc").startswith("no: lost branch"), "every process knows it now"
 
 
-@pytest.mark.parametrize(("tried", "confirmed"), [("a", "aa"), ("a", "ab"), ("ab", "b")])
+@pytest.mark.parametrize(("tried", "confirmed"), [("a", "b"), ("a", "aa"), ("a", "ab"), ("ab", "b")])
 def test_a_confirm_may_use_its_barrier_otherwise_than_the_try(
     tmp_path: Path, tried: str, confirmed: str
 ) -> None:
+    sources = {name: partial(sqlite3.connect, tmp_path / name) for name in "ab"}
     for op, databases in (("try", tried), ("confirm", confirmed)):
         barrier = Barrier("g", "tcc", "01", op)
         for name in databases:
-            with closing(sqlite3.connect(tmp_path / name)) as connection:
-                create_table(connection)
-                assert barrier.call(connection, lambda cursor: "done") == "done"
+            create_table(sources[name])
+            assert barrier.call(sources[name], lambda cursor: "done") == "done"
 
 
 @pytest.mark.parametrize(

@@ -75,10 +75,9 @@ def test_calls_in_any_order(shelf: Shelf, calls: str, last: str, free: int, rese
 
 
 def test_a_confirm_needs_its_reservation(shelf: Shelf) -> None:
-    assert shelf.call("confirm").startswith("no: lost branch")
     shelf.call("try")
     shelf.change("DELETE FROM quorumlog_reservations")
-    assert shelf.call("confirm") == "no: the reservation is missing in the table quorumlog_reservations"
+    assert shelf.call("confirm").startswith("no: lost branch: the reservation is missing")
 
 
 def test_nothing_is_lost_or_doubled(shelf: Shelf) -> None:

@@ -22,7 +22,7 @@ commit, or neither does.
     confirm, and the    not done                    runs the work                   done, with its result
     steps of a message  done                        returns the recorded result
                         the work refuses or fails   rolls back, fails               nothing: retry
-    confirm             no try                      refuses: the branch is lost     nothing
+    confirm             no try, but knows of one    refuses: the branch is lost     try lost
     confirm, cancel     the other one done          refuses: a conflict             nothing
     local transaction   as for an action            as for an action                as for an action
     of a message
@@ -46,10 +46,13 @@ commit waits for the standby, which gets the log in order, and it fails on a ser
 from __future__ import annotations
 
 import json
+import logging
 import time
 from collections.abc import Awaitable, Mapping
+from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
+from . import recent_tries
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
@@ -68,11 +71,15 @@ ANSWER_BYTES_MAX: Final = 65_535
 ACTION_DONE: Final = "action_done"
 """The query parameter with which a workflow says that a step's action has succeeded."""
 
+REQUIRE_TRY: Final = "require_try"
+"""The query parameter with which a confirm's URL says that its try has a barrier in the same database."""
+
 KEEP_S: Final = 90 * 24 * 3600
 
 _COMPENSATES: Final = {"compensate": "action", "cancel": "try", "rollback": "action"}
 _EXCLUDES: Final = {"confirm": "cancel", "cancel": "confirm"}
 _REFUSED: Final = "refused"
+_LOST: Final = "lost"
 _UNFINISHED: Final = "unfinished"
 _CREATE_TABLE: Final = (
     "If the table is missing, call create_table(...) once, when the service starts, or create it in a"
@@ -88,7 +95,8 @@ class _Row(NamedTuple):
 
     reason: str
     """The operation itself if it succeeded, or the operation that arrived first and blocks it. `refused` if
-    it was refused. `unfinished` while the work runs, which only its own transaction can see."""
+    it was refused. `unfinished` while the work runs, which only its own transaction can see. `lost` for a
+    try that the database has lost."""
     answer: str = "null"
     """The result in its stored form (`values/stored.py`), or the reason for a refusal as JSON."""
 
@@ -100,7 +108,7 @@ class Barrier:
     * A compensation whose action never ran succeeds, and does not run its work.
     * An action that arrives after its compensation is refused.
     * A cancel after a confirm is refused, and so is a confirm after a cancel.
-    * A confirm is refused if the database has no record of its try.
+    * A confirm is refused if the database is known to have lost its try.
 
     The records are rows of the table `dtm_barrier` in your own database, which `create_table` creates.
     Decorators such as `flask_participant` use a barrier for you. To use one directly:
@@ -133,6 +141,7 @@ class Barrier:
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
         self._is_action_done = action_done
+        self._requires_try = False
         self._calls = 0
         """The number of successful uses. A failed one may be retried under the same number."""
         self.has_worked = False
@@ -157,7 +166,9 @@ class Barrier:
         gid, trans_type, branch_id, op = (
             parameter(query, name) for name in ("gid", "trans_type", "branch_id", "op")
         )
-        return cls(gid, trans_type, branch_id, op, action_done=parameter(query, ACTION_DONE) == "1")
+        barrier = cls(gid, trans_type, branch_id, op, action_done=parameter(query, ACTION_DONE) == "1")
+        barrier._requires_try = parameter(query, REQUIRE_TRY) == "1"
+        return barrier
 
     def call(self, connection: Source, work: Work) -> Any:
         """Run `work` in a new database transaction and commit, unless the barrier says to skip it.
@@ -176,7 +187,7 @@ class Barrier:
 
         Raises:
             Refused: `work` refused, now or the first time, or the compensation or the opposite decision
-                arrived first, or a confirm lacks its try. Respond with 409, and the message in the body.
+                arrived first, or the try is lost. Respond with 409, and the message in the body.
             Exception: Anything else that `work` or the database raises. Respond with 500: the coordinator
                 retries, and nothing takes effect twice.
         """
@@ -188,8 +199,12 @@ class Barrier:
         row = await transact(database, lambda database: self._apply(database, work, returns))
         if row.reason == _REFUSED:
             raise Refused(json.loads(row.answer))
+        if row.reason == _LOST:
+            raise Refused(f"{LOST_BRANCH}: this database has lost the try")
         if row.reason != self._op:
             raise Refused(f"too late, after {row.reason}")
+        if self._op == "try":
+            recent_tries.add(database, self._key("try"))
         self._calls += 1
         return from_stored(row.answer, Any if returns is UNKNOWN else returns)
 
@@ -302,6 +317,8 @@ class Barrier:
             raise Refused(NO_RECORD)
         await database.restart()  # if one of these rows appears meanwhile, it cannot be inserted
         await database.limit_lock_waits()
+        if self._op == "confirm" and await self._detect_lost_try(database, rows.get("try")):
+            return _Row(_LOST)
         if self._op == "cancel" and "confirm" not in rows:
             await self._insert(database, "confirm", _Row(self._op))
         action = _COMPENSATES.get(self._op)
@@ -314,22 +331,20 @@ class Barrier:
             await self._insert(database, self._op, _Row(self._op))
             return _Row(self._op)
         await self.begin(database)
-        if (self._trans_type, self._op) == ("tcc", "confirm") and "try" not in rows and not self._calls:
-            await self._require_try(database)  # after the insert, which a replica that only lags rejects
         self.has_worked, self.action_result = True, rows[action].answer if action else "null"
         row = await self._run(database, work, returns)
         await self.end(database, row)
         return row
 
-    async def _require_try(self, database: Database) -> None:
-        """Raise Refused unless the try has used this database, in any of its uses of the barrier."""
-        if not await database.select(
-            "SELECT 1 FROM dtm_barrier WHERE gid = ? AND branch_id = ? AND op = 'try'",
-            *(self._gid, self._branch_id),
-        ):
-            raise Refused(
-                f"{LOST_BRANCH}: this database has lost the try, or the try ran without a barrier in it"
-            )
+    async def _detect_lost_try(self, database: Database, row: _Row | None) -> bool:
+        """Return whether the try is known to be lost. Record that, so that all processes refuse a retry."""
+        if row is not None:
+            return row.reason == _LOST
+        if not (self._requires_try or recent_tries.has(database, self._key("try"))):
+            _warn_of_missing_try()
+            return False
+        await self._insert(database, "try", _Row(_LOST))  # which a replica that only lags rejects
+        return True
 
     async def _run(self, database: Database, work: Work, returns: Any) -> _Row:
         await database.set_savepoint()
@@ -389,6 +404,15 @@ class Barrier:
             f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){on_conflict}",
             *(*self._key(op), self._trans_type, *row, int(time.time())),
         )
+
+
+@cache  # once in a process: a program whose tries have no barrier gets here with every confirm
+def _warn_of_missing_try() -> None:
+    logging.getLogger("quorumlog.client").warning(
+        "a TCC confirm runs although its database has no record of the try. If the try has a barrier there,"
+        " the database has lost it. To refuse such confirms, add ?%s=1 to their URL",
+        REQUIRE_TRY,
+    )
 
 
 def conflict(op: str, earlier: str) -> Refused:

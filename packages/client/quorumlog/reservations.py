@@ -44,6 +44,7 @@ from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, overload
 
+from ._protocol.answers import LOST_BRANCH
 from .amounts import Key, NotUnique, Place, Row
 from .barrier import Json, check_name, parameter
 from .databases import AsyncSource, Database, Source, UnstorableText, is_wrong_type, transact, use
@@ -133,7 +134,9 @@ class Column:
             tried = ("branch_id = ? AND gid = ? AND amount = ?", branch_id, gid, request.amount)
             found = await _select(row, request.key, *tried) or await _select_in_any_spelling(row, *tried)
             if not await _end(row, found, is_returned=op == "cancel"):
-                raise Refused("the reservation is missing in the table quorumlog_reservations")
+                raise Refused(
+                    f"{LOST_BRANCH}: the reservation is missing in the table quorumlog_reservations"
+                )
         else:
             raise Refused(f"{op} is not something that a reservation can do")
 

@@ -67,9 +67,11 @@ async def succeeds_once_healed(pair: Pair, request: Any, is_waiting: Callable[[]
 
 @pairs(PostgresPair, MysqlPair)
 async def test_after_a_failover_each_call_is_in_the_ledger_or_reported_as_lost(pair: Pair) -> None:
-    old = pair.primary.connect
+    def connect() -> Any:
+        return pair.primary.connect()
+
     for gid in ("xa", "undone"):
-        assert (await call(old, "xa", "action", gid)).status == 200
+        assert (await call(connect, "xa", "action", gid)).status == 200
     for retry, *request in (
         (call, "saga", "action"),
         (check_back, "saga", "compensate"),
@@ -80,26 +82,25 @@ async def test_after_a_failover_each_call_is_in_the_ledger_or_reported_as_lost(p
     ):
         pair.cut()
         pair.set_synchronous(False)  # as if the wait of the first attempt had been interrupted
-        await call(old, *request)
+        await call(connect, *request)
         pair.set_synchronous(True)
-        before = outcomes(old)
-        await succeeds_once_healed(pair, retry(old, *request), pair.waiting)
-        assert outcomes(old) == before
+        before = outcomes(connect)
+        await succeeds_once_healed(pair, retry(connect, *request), pair.waiting)
+        assert outcomes(connect) == before
 
     pair.cut()
     pair.set_synchronous(False)  # as after the timeout of semi-sync
     for kind, op in (("tcc", "try"), ("xa", "action")):
-        assert (await call(old, kind, op, f"lost-{kind}")).status == 200
+        assert (await call(connect, kind, op, f"lost-{kind}")).status == 200
     lagging = await call(pair.standby.connect, "xa", "commit", "lost-xa")
     assert (lagging.status, "read-only" in lagging.body) == (503, True)
     with pytest.raises(Exception, match="read-only"):
         await call(pair.standby.connect, "tcc", "confirm", "lost-tcc")
 
     pair.fail_over()
-    new = pair.primary.connect
     for kind, op in (("tcc", "confirm"), ("xa", "commit")):
-        assert (await call(new, kind, op)).status == 200
-        lost = await call(new, kind, op, f"lost-{kind}")
+        assert (await call(connect, kind, op)).status == 200
+        lost = await call(connect, kind, op, f"lost-{kind}")
         assert (lost.status, LOST_BRANCH in lost.body) == (409, True)
     assert ledger(pair) == [
         "msg msg",

@@ -54,6 +54,8 @@ class Database(ABC):
     """The cursor, connection or session that the work gets. Each transaction may have another one."""
     reopen: Callable[[], Awaitable[Any]] | None = None
     """Gives the connection back to its source, and returns a new one. None if it was passed open."""
+    source: object = None
+    """Where the connection came from. Equal sources lead to the same database. None if it was passed open."""
     only_reads: bool = False
     """Whether the next transactions only read, so that `begin` does not wait for SQLite's write lock."""
     _has_limited_lock_waits: bool = False

@@ -120,7 +120,7 @@ def open_database(source: Source) -> tuple[AbstractAsyncContextManager[Database]
         return _kept(database), database.is_asynchronous
     opener = _opener(source)
     opened = opener()
-    return _reopenable(opened, opener), inspect.isawaitable(opened) or hasattr(opened, "__aenter__")
+    return _reopenable(source, opened, opener), inspect.isawaitable(opened) or hasattr(opened, "__aenter__")
 
 
 def join(handle: Any, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
@@ -159,7 +159,7 @@ async def _kept(database: Database) -> AsyncIterator[Database]:
 
 
 @asynccontextmanager
-async def _reopenable(opened: Any, opener: Callable[[], Any]) -> AsyncIterator[Database]:
+async def _reopenable(source: Source, opened: Any, opener: Callable[[], Any]) -> AsyncIterator[Database]:
     """Yield the adapter for what `opener` has returned. It can exchange that connection for a new one."""
     async with AsyncExitStack() as current:
 
@@ -169,7 +169,7 @@ async def _reopenable(opened: Any, opener: Callable[[], Any]) -> AsyncIterator[D
 
         connection = await current.enter_async_context(_connection(opened))
         database = _known(connection)
-        database.reopen = reopen
+        database.source, database.reopen = source, reopen
         database.disconnects |= connection is opened and not database.is_asynchronous
         async with _kept(database):
             yield database
