@@ -65,7 +65,7 @@ async def test_a_new_id_with_other_arguments_halts_the_replay(world: World, diar
             await outcome(world, order)
 
 
-@pytest.mark.parametrize("names", [("mail", "survey"), ("1", "2"), ("4711", "4712")])
+@pytest.mark.parametrize("names", [("mail", "survey"), ("shard1", "shard2"), ("20264711", "20264712")])
 @virtually
 async def test_an_id_from_the_code_or_the_journal_is_another_child(world: World, diary: Diary, names) -> None:
     async with paying(world, diary) as child:
@@ -77,8 +77,8 @@ async def test_an_id_from_the_code_or_the_journal_is_another_child(world: World,
 
             return order
 
-        await run_for(1, world, version(names), [4711, 4712])
-        await outcome(world, version(names[::-1]), [4711, 4712])
+        await run_for(1, world, version(names), [20264711, 20264712])
+        await outcome(world, version(names[::-1]), [20264711, 20264712])
     assert diary.lines == ["a", "a"]
 
 

@@ -177,6 +177,7 @@ async def test_a_function_cannot_catch_the_refusal_of_a_step_that_was_undone(wor
     await restore_after(approve, world, order)
     await approve(world)
     await assert_held(world, order, "was undone after the backup")
+    assert "It is rolled back" in (await act(world, "release?dry_run=true"))["effects"][0]
     assert shop.ledger == ["card", "undo card"]
 
 

@@ -27,6 +27,13 @@ class Node:
         self.neighbours = {self}
 
 
+class ObjectId:
+    __slots__ = ("__id",)
+
+    def __init__(self, number: int) -> None:
+        self.__id = number
+
+
 VALUES = {
     "string": lambda n: f"{n}.pdf",
     "date": lambda n: date(2026, 1, 1 + n),
@@ -37,6 +44,7 @@ VALUES = {
     "beside a time": lambda n: {"id": n, "at": next(TICKS)},
     "order": lambda n: [*permutations("abc")][n],
     "grid": lambda n: divmod(n, 2),
+    "slots": ObjectId,
     "cycle": Node,
     "large": lambda n: [*range(500), n],
 }

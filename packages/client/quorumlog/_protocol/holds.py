@@ -27,7 +27,7 @@ ROLLBACK_HELD: Final = "its rollback is held after a restore"
 _EFFECTS: Final = {
     CONTRADICTED: f"It goes on, although {CONTRADICTED}.",
     UNCHECKED: f"It goes on, although {UNCHECKED}.",
-    ROLLBACK_HELD: "It is rolled back. What it did after the backup may not be undone.",
+    ROLLBACK_HELD: "It is rolled back, unless it catches the error. What it did after the backup may stay.",
     "": "A later rollback will not wait for an operator.",
 }
 
@@ -56,7 +56,7 @@ def release(run: Run, attention: str) -> tuple[Decision, str]:
     reason = next(each for each in _EFFECTS if attention.startswith(each))
     if not reason and ROLLBACK not in run.holds:
         raise Conflict("it is not held after a restore")
-    hold = BARRIERS if reason and BARRIERS in run.holds else ROLLBACK
+    hold = BARRIERS if reason in (CONTRADICTED, UNCHECKED) else ROLLBACK
     run = run.without_hold(hold)
     decision = ask_owner(run, Entry("retry", type=hold)) if reason or run.process else Decision(run)
     return decision, _EFFECTS[reason]

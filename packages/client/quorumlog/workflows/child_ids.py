@@ -1,8 +1,9 @@
 """Keeps a replay from starting a child a second time under a new id, such as one from `uuid4()`.
 
 A call is identified by its child's id, and a deploy may add calls. So an unknown id means a new child, unless
-the journal has an unused start at the same place, and each of the two ids has a *generated* part: a number or
-a code that is neither in the other id, nor in the workflow's id, arguments, results or messages.
+the journal has an unused start at the same place, and each of the two ids has a *generated* part: eight or
+more hexadecimal digits that are neither in the other id, nor in the workflow's id, arguments, results or
+messages.
 
     the recorded start had                 the replay
     -------------------------------------  ---------------------------------------------
@@ -23,8 +24,7 @@ from typing import Final
 from .._protocol.entries import Entry
 from .signals import Halted
 
-_CODE: Final = re.compile(r"(?<![^\W_])(?:(?=[^\W_]*\d)[^\W_]{4,}|[a-f]{6,}(?![^\W_]))")
-"""Four or more letters and digits with a digit among them, or six or more hexadecimal digits."""
+_CODE: Final = re.compile("(?<![0-9a-z])[0-9a-f]{8,}(?![0-9a-z])", re.IGNORECASE)
 _UNCLEAR: Final = (
     "nondeterminism: it has started the workflow {recorded} here, and would now start {asked}, perhaps for"
     " the same work. Derive the id of a child from run.id, or take it from run.uuid()"

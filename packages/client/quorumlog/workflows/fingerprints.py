@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum
 from hashlib import blake2s
+from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple
 
 from .digests import Digest, field_names
@@ -75,8 +76,8 @@ def _parts(value: Any) -> list[tuple[Any, Any]]:
         return sorted(((_text_of_key(key), each) for key, each in [*value.items()]), key=lambda item: item[0])
     if issubclass(kind, CALLABLES):
         return [*enumerate(bound_to(value))]
-    attributes = _attributes(value)  # reading a field that an ORM has not loaded would query its database
-    return [(name, attributes.get(name) if attributes else getattr(value, name, None)) for name in names]
+    attributes = _attributes(value) if names else {}  # `getattr` could make an ORM query its database
+    return [(name, attributes.get(name)) for name in names]
 
 
 def _text_of_all(whole: Any) -> str:
@@ -94,11 +95,13 @@ def _text_of_key(key: Any) -> str:
 
 
 def _text_of_one(value: Any) -> str:
-    """An object of any other class is described by its public attributes, as far as they are scalars."""
+    """An object of any other class is described by its scalar attributes: the public ones, if it has any."""
     if (text := _scalar(value)) is not None:
         return text
-    public = [(name, _scalar(each)) for name, each in _attributes(value).items() if not name.startswith("_")]
-    return repr((type(value).__name__, sorted(public)))
+    kind = type(value)
+    attributes = {} if package_of(kind.__module__) == "quorumlog" else _attributes(value)
+    names = [name for name in attributes if not name.startswith("_")] or attributes
+    return repr((kind.__name__, [(name, _scalar(attributes[name])) for name in sorted(names)]))
 
 
 def _scalar(value: Any) -> str | None:
@@ -112,6 +115,13 @@ def _scalar(value: Any) -> str | None:
 
 
 def _attributes(value: Any) -> dict[str, Any]:
+    """Return what an object has in its `__dict__` and its slots, without calling any property."""
+    found = {}
     with suppress(Exception):  # it has none, or is a proxy without an object
-        return dict(object.__getattribute__(value, "__dict__"))
-    return {}
+        found = dict(object.__getattribute__(value, "__dict__"))
+    for base in type(value).__mro__:
+        for name, slot in vars(base).items() if "__slots__" in vars(base) else ():
+            if type(slot) is MemberDescriptorType:
+                with suppress(AttributeError):
+                    found[name] = slot.__get__(value)
+    return found

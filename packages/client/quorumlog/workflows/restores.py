@@ -64,8 +64,8 @@ async def check_barriers(execution: Execution, undone: Container[str]) -> None:
 
 def check_refusal(execution: Execution, step: Entry, refusal: Exception) -> None:
     """Raise Held if a barrier refuses a step because the original cluster has undone it."""
-    if ROLLBACK in execution.holds and step.type in ("transaction", "post") and COMPENSATED in str(refusal):
-        raise _contradiction(execution, step, "undone")
+    if step.type in ("transaction", "post") and COMPENSATED in str(refusal):
+        check_rollback(execution, f"{_named(step)}, {_FINDINGS['undone']}, and so is refused")
 
 
 def check_rollback(execution: Execution, reason: str) -> None:
