@@ -53,7 +53,7 @@ def _function_of(run: Run) -> str:
 
 def _line_of(run: Run) -> tuple[str, bool]:
     """Return the function of a workflow, and whether it may need a slot."""
-    return _function_of(run), not run.starts or machine.needs_slot(run)
+    return _function_of(run), not (run.starts or run.is_aborting) or machine.needs_slot(run)
 
 
 class Service:

@@ -232,6 +232,20 @@ async def test_a_workflow_that_had_not_begun_is_held_too(world: World, shop: Sho
 
 
 @virtually
+async def test_its_rollback_does_not_wait_behind_a_full_queue(world: World) -> None:
+    async def order(run: Run) -> None:
+        await run.event("never")
+
+    async with running(world, order, at_once=1) as flow:
+        for gid in "321":
+            await flow.start(gid)
+        await world.restore(world.backup())
+        await cancel(world)
+        await asyncio.sleep(8)
+        assert "its rollback is held" in await world.attention("1")
+
+
+@virtually
 async def test_a_child_that_the_backup_lacks_is_held_like_its_parent(world: World, shop: Shop) -> None:
     async with running(world, shop.checkout, service="till") as child:
 

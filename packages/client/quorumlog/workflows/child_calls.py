@@ -245,7 +245,8 @@ class ChildCall:
                         raise
                     if isinstance(error, NeedsAttention):
                         self._flag(f"it waits for a child that has halted: {error}")
-                    await caller.wait_for_child(asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5)))
+                    with self._children.awaiting(""):  # nothing would wake it from a suspension
+                        await caller.wait_for_child(asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5)))
                     retries += 1
         finally:
             self._flag("")

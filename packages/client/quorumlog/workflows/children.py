@@ -33,7 +33,7 @@ class Children:
         self.handed_on: set[str] = set()
         """The children whose outcome an earlier round of `continue_as_new` has not received."""
         self.awaited: Counter[str] = Counter()
-        """The workflows that it is waiting for, also in steps. "" stands for those of other clusters."""
+        """The workflows that it is waiting for, also in steps. "" is one of another cluster, or a backoff."""
         self.random_ids: set[str] = set()
         """What looks random in the ids with which the function itself has called other workflows."""
         self.is_any_stopped = False
