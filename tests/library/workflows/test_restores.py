@@ -177,6 +177,7 @@ async def test_a_function_cannot_catch_the_refusal_of_a_step_that_was_undone(wor
     await restore_after(approve, world, order)
     await approve(world)
     await assert_held(world, order, "was undone after the backup")
+    assert "It is rolled back" in (await act(world, "release?dry_run=true"))["effects"][0]
     assert shop.ledger == ["card", "undo card"]
 
 
@@ -228,6 +229,20 @@ async def test_a_workflow_that_had_not_begun_is_held_too(world: World, shop: Sho
     await world.restore(world.backup())
     await cancel(world)
     await assert_held(world, shop.checkout, "its rollback is held")
+
+
+@virtually
+async def test_its_rollback_does_not_wait_behind_a_full_queue(world: World) -> None:
+    async def order(run: Run) -> None:
+        await run.event("never")
+
+    async with running(world, order, at_once=1) as flow:
+        for gid in "321":
+            await flow.start(gid)
+        await world.restore(world.backup())
+        await cancel(world)
+        await asyncio.sleep(8)
+        assert "its rollback is held" in await world.attention("1")
 
 
 @virtually
