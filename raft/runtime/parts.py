@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
+from ngrpc import forks
 from raft.core.errors import InvariantViolation, MemberRemoved, StorageError
 from raft.core.raft import Raft
 from raft.core.types import NO_NODE, NodeId
@@ -114,7 +115,7 @@ async def open_parts(
             closing.add(directory.close)
     finally:
         closing.add(machine.close)
-    directory.close_on_fork()
+    _keep_lock_from_children(directory, closing)
     name = f"{directory.identity.node_id:x}"
     log_worker, flush_worker = make_worker(f"raft log {name}"), make_worker(f"raft flush {name}")
     closing.add(flush_worker.stop)
@@ -161,6 +162,14 @@ async def open_parts(
         random_bits=factories.random_bits,
     )
     return config, parts
+
+
+def _keep_lock_from_children(directory: DataDirectory, closing: Closing) -> None:
+    """Close the lock in children that are forked while the node runs. Earlier ones share it, so that a
+    program may open the directory and then daemonize."""
+    if (descriptor := directory.lock_descriptor) is not None:
+        forks.close_on_fork(descriptor)
+        closing.add(partial(forks.forget, descriptor))
 
 
 async def _open_log(

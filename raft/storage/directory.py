@@ -33,7 +33,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
-from ngrpc import forks
 from raft.core.errors import ConfigError, StorageError
 from raft.core.membership_codec import decode_membership, encode_membership
 from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
@@ -354,11 +353,10 @@ class DataDirectory:
             f"What to do: repair the disk, then start the node again"
         )
 
-    def close_on_fork(self) -> None:
-        """Keep the lock from children that are forked from now on. Until a node starts they share it, so that
-        a program may open the directory and then daemonize."""
-        if self._lock is not None:
-            self._lock.close_on_fork()
+    @property
+    def lock_descriptor(self) -> int | None:
+        """The file descriptor that holds the lock, if there is one."""
+        return None if self._lock is None else self._lock.fileno()
 
     def close(self) -> None:
         """Release the lock."""
@@ -368,7 +366,7 @@ class DataDirectory:
 
 class DirectoryLock:
     """An flock on a file. It is released when the process exits, for whatever reason. A child that forks
-    without exec shares it, unless `close_on_fork` was called."""
+    without exec shares it, which a running node prevents."""
 
     def __init__(self, path: str) -> None:
         """Raises DataDirectoryLocked with the holder's process id, if it can be read; OSError."""
@@ -387,12 +385,11 @@ class DirectoryLock:
             os.ftruncate(self._descriptor, 0)
             os.pwrite(self._descriptor, f"{os.getpid()}\n".encode(), 0)
 
-    def close_on_fork(self) -> None:
-        forks.close_on_fork(self._descriptor)
+    def fileno(self) -> int:
+        return self._descriptor
 
     def release(self) -> None:
         if self._descriptor >= 0:
-            forks.forget(self._descriptor)
             os.close(self._descriptor)
             self._descriptor = -1
 
