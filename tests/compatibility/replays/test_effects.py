@@ -39,7 +39,9 @@ CHILDREN = (
         "A child that has rolled itself back was undone a second time, by its step.",
     ),
     Difference(
-        r"new .*\.child_with_a_random_id\.go", "do child, returns null", "A replay ran the child again."
+        r"new (restart|deploy|revert)\.child_with_a_random_id\.go",
+        "NeedsAttention, do child",
+        "A replay ran the child again.",
     ),
 )
 DIFFERENCES = {
@@ -63,9 +65,9 @@ DIFFERENCES = {
     "0.5.0": (
         *CHILDREN,
         Difference(
-            r"upgraded .*\.child_with_a_random_id\.go",
-            "NeedsAttention, do child",
-            "A replay ran the child again. The old journal does not say whether it is the same one.",
+            r"new suspension\.child_with_a_random_id\.go",
+            "do child, returns null",
+            "The parent was suspended, and its replay ran the child again.",
         ),
         Difference(r"new .*\.tasks_over_a_set\.go", OWN_RESULTS, "The tasks got each other's results."),
         Difference(

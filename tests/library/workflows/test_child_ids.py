@@ -1,9 +1,8 @@
-"""A child to which a replay gives a new id runs once."""
+"""A replay that gives a child a new id halts or starts it, and never takes another child for it."""
 
 from __future__ import annotations
 
 import asyncio
-from itertools import count
 from uuid import uuid4
 
 import pytest
@@ -11,8 +10,6 @@ import pytest
 from quorumlog import NeedsAttention, Run
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.world import World, outcome, run_for, running, virtually
-
-TICKS = count(1_800_000_000)
 
 
 def paying(world: World, diary: Diary):
@@ -35,51 +32,56 @@ CALLS = {
 }
 
 
+def ordering(child, how: str, lines: dict[str, str]):
+    async def order(run: Run, *_: object) -> list[str]:
+        return [await CALLS[how](run, child, f"pay-{name}", line) for name, line in lines.items()]
+
+    return order
+
+
 @pytest.mark.parametrize("how", CALLS)
-@pytest.mark.parametrize(("seconds", "make_id"), [(0.5, uuid4), (4, TICKS.__next__)], ids=["runs", "ended"])
+@pytest.mark.parametrize(("old", "new"), [("10000001", "10000002"), ("xQz", "Lkw")])
 @virtually
-async def test_a_replay_goes_on_with_the_recorded_children(world, diary, how: str, seconds, make_id) -> None:
+async def test_the_same_start_with_another_id_halts(world, diary, how: str, old: str, new: str) -> None:
     async with paying(world, diary) as child:
-
-        async def order(run: Run) -> list[str]:
-            paid = await asyncio.gather(*(CALLS[how](run, child, f"pay-{make_id()}", line) for line in "ab"))
-            await run.event("go")
-            return paid
-
-        await run_for(seconds, world, order)
-        await world.send("1", "go")
-        assert await outcome(world, order) == ["a!", "b!"]
-        await asyncio.sleep(3)
-    assert sorted(diary.lines) == ["a", "b"]
+        await run_for(1, world, ordering(child, how, {old: "a"}))
+        with pytest.raises(NeedsAttention, match=f"pay-{old} here, and would now start pay-{new}"):
+            await outcome(world, ordering(child, how, {new: "a"}))
+        await asyncio.sleep(5)
+        assert diary.lines == ["a"]
+        await run_for(60, world, ordering(child, how, {old: "a", new: "a"}))
+    assert diary.lines == ["a", "a"]
 
 
 @virtually
-async def test_a_new_id_with_other_arguments_halts_the_replay(world: World, diary: Diary) -> None:
+async def test_a_new_id_with_other_arguments_is_another_child(world: World, diary: Diary, caplog) -> None:
+    async with paying(world, diary) as child:
+        await run_for(1, world, ordering(child, "run", {"mail": "a"}))
+        assert await outcome(world, ordering(child, "run", {"survey": "b", "mail": "a"})) == ["b!", "a!"]
+    assert sorted(diary.lines) == ["a", "b"]
+    assert "had started pay-mail where its replay starts pay-survey" in caplog.text
+
+
+@pytest.mark.parametrize("names", [["mail", "survey"], [10000001, 10000002]], ids=str)
+@virtually
+async def test_an_id_from_the_journal_is_another_child(world: World, diary: Diary, names) -> None:
+    async with paying(world, diary) as child:
+        await run_for(1, world, ordering(child, "run", dict.fromkeys(names, "a")), names)
+        await outcome(world, ordering(child, "run", dict.fromkeys(names[::-1], "a")), names)
+    assert diary.lines == ["a", "a"]
+
+
+@virtually
+async def test_a_patch_may_add_an_equal_start(world: World, diary: Diary) -> None:
     async with paying(world, diary) as child:
 
         async def order(run: Run) -> None:
-            await child.run(str(uuid4()), "a", next(TICKS))
+            for name in ("new", "old") if await run.patched("twice") else ("old",):
+                await CALLS["run"](run, child, f"pay-{name}", "a")
 
-        await run_for(1, world, order)
-        with pytest.raises(NeedsAttention, match=r"take it from run\.uuid"):
-            await outcome(world, order)
-
-
-@pytest.mark.parametrize("names", [("mail", "survey"), ("shard1", "shard2"), ("20264711", "20264712")])
-@virtually
-async def test_an_id_from_the_code_or_the_journal_is_another_child(world: World, diary: Diary, names) -> None:
-    async with paying(world, diary) as child:
-
-        def version(names):
-            async def order(run: Run, numbers: list[int]) -> None:
-                for name in names:
-                    await child.run(f"pay-{name}", "a")
-
-            return order
-
-        await run_for(1, world, version(names), [20264711, 20264712])
-        await outcome(world, version(names[::-1]), [20264711, 20264712])
-    assert diary.lines == ["a", "a"]
+        await run_for(1, world, ordering(child, "run", {"old": "a"}))
+        await outcome(world, order)
+    assert diary.lines == ["a"]
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])

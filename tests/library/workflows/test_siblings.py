@@ -71,8 +71,8 @@ async def as_second_steps(run: Run, one, order):
     return await in_tasks(run, later, order)
 
 
-async def two_at_a_time(run: Run, one, order):
-    slots = asyncio.Semaphore(2)
+async def two_at_a_time(run: Run, one, order, limit=2):
+    slots = asyncio.Semaphore(limit)
 
     async def limited(n: int, run: Run):
         async with slots:
@@ -133,6 +133,57 @@ async def test_a_task_whose_result_has_gone_to_another_halts_the_workflow(world:
     await world.send("1", "go")
     with pytest.raises(NeedsAttention, match="have changed places"):
         await outcome(world, fetching(two_at_a_time, (12, 11, 10)))
+
+
+@pytest.mark.parametrize("source", ["date", "argument", "result"])
+@pytest.mark.parametrize("order", [(2, 4), (4, 2)], ids=str)
+@virtually
+async def test_another_order_halts_if_only_one_sibling_had_begun(world: World, source: str, order) -> None:
+    keys, make = ["2.pdf", "4.pdf"], VALUES["date" if source == "date" else "string"]
+
+    async def one_at_a_time(run: Run, one, order):
+        if source == "result":
+            await run.step(keys.copy)
+        await two_at_a_time(run, one, order, limit=1)
+
+    arguments = keys if source == "argument" else []
+    await run_for(1, world, fetching(one_at_a_time, (2, 4), make), arguments)
+    await world.send("1", "go")
+    replay = outcome(world, fetching(one_at_a_time, order, make), arguments)
+    if order == (2, 4):
+        assert await replay == [[2, 2], [4, 4]]
+    else:
+        with pytest.raises(NeedsAttention, match="have changed places"):
+            await replay
+
+
+def with_pool(order, tokens: str, kind: str):
+    pool = iter(tokens)
+    return fetching(in_tasks, order, lambda n: (VALUES[kind](n), next(pool)))
+
+
+@pytest.mark.parametrize(("kind", "keys"), [("date", []), ("string", ["0.pdf", "1.pdf"])])
+@pytest.mark.parametrize(("order", "tokens"), [((1, 0), "ab"), ((0, 1), "ba")])
+@virtually
+async def test_a_date_or_a_recorded_value_outranks_a_token(world: World, kind, keys, order, tokens) -> None:
+    await run_for(2, world, with_pool((0, 1), "ab", kind), keys)
+    await world.send("1", "go")
+    assert await outcome(world, with_pool(order, tokens, kind), keys) == [[0, 0], [1, 1]]
+
+
+@virtually
+async def test_values_that_identify_two_siblings_halt_the_workflow(world: World) -> None:
+    await run_for(2, world, with_pool((0, 1), "ab", "string"))
+    await world.send("1", "go")
+    with pytest.raises(NeedsAttention, match="have changed places"):
+        await outcome(world, with_pool((1, 0), "ab", "string"))
+
+
+@virtually
+async def test_a_task_without_siblings_may_get_another_recorded_token(world: World) -> None:
+    await run_for(1, world, fetching(in_tasks, [0], lambda _: "a"), ["a", "b"])
+    await world.send("1", "go")
+    assert await outcome(world, fetching(in_tasks, [0], lambda _: "b"), ["a", "b"]) == [[0, 0]]
 
 
 @virtually

@@ -51,10 +51,6 @@ _REUSED: Final = (
     "workflow %s has used the id %s before it continued as new, so that workflow does not run again. If it"
     " should, put the round into the id"
 )
-_NEW_ID: Final = (
-    "workflow %s gives its child %s another id in a replay, and goes on with the recorded one. Derive the id"
-    " from run.id, or take it from run.uuid()"
-)
 _RESENT: Final = (
     "workflow %s: a retry of the step %s sends a message without an id, which is dropped if an earlier"
     " attempt has sent an equal one. If the step resumes where it failed, pass `message_id=` with each"
@@ -86,8 +82,7 @@ class ChildCall:
         self._client = client
         self._client_loop = asyncio.get_running_loop()
         self._caller = caller
-        ids = caller.execution.child_ids
-        self._gid = ids.aliases.get(gid, gid) if ids else gid
+        self._gid = gid
         self._execution = caller.execution
         self._children = caller.execution.children
         self._is_local = client.is_in(caller.execution.home)
@@ -96,7 +91,7 @@ class ChildCall:
         self._description = ""
 
     async def start(self, call: Call) -> None:
-        call = self._as_recorded("start", call)
+        self._check_id("start", call)
 
         async def request(caller: Caller) -> None:
             await self._record(caller, "start")
@@ -105,7 +100,7 @@ class ChildCall:
         await self._perform("start", request)
 
     async def run(self, call: Call) -> Ended:
-        call = self._as_recorded("run", call)
+        self._check_id("run", call)
 
         async def request(caller: Caller) -> Ended:
             parent = await self._adopt(caller, "run")
@@ -154,8 +149,8 @@ class ChildCall:
 
     # --- who calls ------------------------------------------------------------------------------------------
 
-    def _as_recorded(self, verb: Verb, call: Call) -> Call:
-        """Return a start with the id that it had in the first run (`child_ids.py`). Raises Gone."""
+    def _check_id(self, verb: Verb, call: Call) -> None:
+        """Halt if the first run has made this start under another id (`child_ids.py`). Raises Gone."""
         caller, execution, start = self._caller, self._execution, None
         if isinstance(caller, Branch):
             self._description = describe_start(call.gid, call.name, call.arguments)
@@ -168,14 +163,9 @@ class ChildCall:
             start = Entry("request", caller.operation.id, verb, call.gid)
         if start is not None and execution.child_ids is not None:
             try:
-                self._gid = execution.child_ids.resolve(start)
+                execution.child_ids.check(start, execution.claimed["function"])
             except Halted as error:
                 execution.fail(error)
-        if self._gid == call.gid:
-            return call
-        warn_once(logger, (execution.claimed["function"], call.name), _NEW_ID, execution.gid, self._gid)
-        arguments = call.arguments.replace(f'"{call.gid}"', f'"{self._gid}"')
-        return call._replace(gid=self._gid, arguments=arguments)
 
     async def _await(self, verb: Verb, request: Request) -> Ended:
         ended = await self._perform(verb, request)

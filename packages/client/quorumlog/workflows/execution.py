@@ -191,12 +191,12 @@ class Execution:
         """Read the journal. Raises Gone."""
         legacy, recorded = await self.journal.open()
         recorded = recorded and self.actions.open(recorded)
-        self._siblings = Siblings(recorded)
+        arguments = self.claimed.get("arguments", "[[], {}]")
+        self._siblings = Siblings(recorded, arguments)
         if recorded:
-            arguments = self.claimed.get("arguments", "[[], {}]")
             self.children.receive(recorded)
             self.divergence = Divergence(recorded, arguments, self._siblings)
-            self.child_ids = ChildIds(recorded, [self.gid, arguments])
+            self.child_ids = ChildIds(recorded, self.gid, arguments)
         for entry in (*legacy.entries, *recorded):
             if entry.kind == "done":
                 self._bytes += len(entry.data)
@@ -729,6 +729,7 @@ class Execution:
             self.is_suspending, self.replay.is_paused = False, self.is_leaving or self.has_ended
             self.replay.schedule()
         if entries and not self.is_over:
+            self._siblings.receive(entries)
             self.replay.receive(entries)
         else:
             self.progressed()

@@ -6,14 +6,18 @@ differs in a replay, such as a rotated token, does not hide that the others are 
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from datetime import date
 from enum import Enum
 from hashlib import blake2s
 from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
+from .._protocol.entries import Entry
 from .digests import Digest, field_names
 from .sharing import package_of
 from .snapshots import CALLABLES, bound_to
@@ -23,6 +27,8 @@ FINGERPRINTS_MAX: Final = 64
 VISITS_MAX: Final = 10_000
 """How much of such a part is read. That blocks the event loop."""
 
+_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:[\d:.+Z-]+)?")
+_JSON_SCALAR: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?\d[\d.]*')
 _WITH_TEXT: Final = frozenset(
     ("datetime", "decimal", "fractions", "ipaddress", "pathlib", "pydantic", "pydantic_core", "uuid", "yarl")
 )
@@ -40,6 +46,26 @@ class Value(NamedTuple):
         return f"{self.input}.{blake2s(repr((salt, *self)).encode(), digest_size=4).hexdigest()}"
 
 
+class PublicValues:
+    """The values whose hashes reveal no secret: dates, and the strings and numbers that a journal has."""
+
+    def __init__(self, arguments: str, entries: Iterable[Entry]) -> None:
+        """`arguments` are those of the workflow, as JSON."""
+        self._unread = [arguments]
+        self._texts: set[str] = set()
+        self.add(entries)
+
+    def add(self, entries: Iterable[Entry]) -> None:
+        self._unread += [each.data for each in entries if each.kind in ("done", "event", "message")]
+
+    def __contains__(self, value: Value) -> bool:
+        if _DATE.fullmatch(value.text):
+            return True
+        while self._unread:
+            self._texts.update(each.strip('"') for each in _JSON_SCALAR.findall(self._unread.pop()))
+        return json.dumps(value.text).strip('"') in self._texts
+
+
 def input_of(fingerprint: str) -> int:
     return int(fingerprint.partition(".")[0])
 
@@ -53,13 +79,30 @@ def inputs_of(digest: Digest) -> dict[int, Any]:
 
 def values_in(number: int, whole: Any) -> Iterator[Value]:
     """Yield the values in the input with this number."""
+    for path, value in _split(whole):
+        yield Value(number, path, _text_of_all(value) if _parts(value) else _text_of_one(value))
+
+
+def scalars_left_out(digest: Digest) -> Iterator[Value]:
+    """Yield the strings, integers, dates and UUIDs in a step's arguments that its digest does not cover."""
+    covered = digest.values()
+    for number, argument in enumerate(digest.passed):
+        for path, value in _split(argument):
+            if issubclass(type(value), (str, int, date, UUID)):
+                if (text := _text_of_one(value)) and text not in covered:
+                    yield Value(number, path, text)
+
+
+def _split(whole: Any) -> Iterator[tuple[tuple[object, ...], Any]]:
+    """Yield the parts of an input that get a fingerprint each, with their paths."""
     pending: list[tuple[tuple[object, ...], Any, int]] = [((), whole, FINGERPRINTS_MAX)]
     for path, value, share in pending:
-        parts = _parts(value)
+        is_large = issubclass(type(value), (list, tuple, set, frozenset, dict)) and len(value) >= share
+        parts = [] if is_large else _parts(value)
         if 0 < len(parts) < share:
             pending += [((*path, key), part, (share - 1) // len(parts)) for key, part in parts]
         else:
-            yield Value(number, path, _text_of_all(value) if parts else _text_of_one(value))
+            yield path, value
 
 
 def _parts(value: Any) -> list[tuple[Any, Any]]:
