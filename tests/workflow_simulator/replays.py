@@ -26,7 +26,7 @@ class _Replay(Execution):
 
     def __init__(self, gid, entries, world):
         claimed = {"claim": 1, "appended": 0, "expiries": 0, "attention": "", "length": len(entries)}
-        super().__init__(gid, claimed | {"entries": entries}, self, world, 1)
+        super().__init__(gid, claimed | {"entries": entries, "function": "run"}, self, world, 1)
         self.home = CLUSTER
         self.observed = Observed()
         self.labels = {}

@@ -43,6 +43,11 @@ CHILDREN = (
         "NeedsAttention, do child",
         "A replay ran the child again.",
     ),
+    Difference(
+        r"new suspension\.child_with_a_random_id\.go",
+        "do child, returns null",
+        "The parent was suspended, and its replay ran the child again.",
+    ),
 )
 DIFFERENCES = {
     "0.4.0": (
@@ -64,11 +69,6 @@ DIFFERENCES = {
     ),
     "0.5.0": (
         *CHILDREN,
-        Difference(
-            r"new suspension\.child_with_a_random_id\.go",
-            "do child, returns null",
-            "The parent was suspended, and its replay ran the child again.",
-        ),
         Difference(r"new .*\.tasks_over_a_set\.go", OWN_RESULTS, "The tasks got each other's results."),
         Difference(
             r"\w+ deploy\.field_in_\w+\.cancel", "RolledBack, do 3, undo 3", "An added field halted the undo."
