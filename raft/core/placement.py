@@ -59,6 +59,7 @@ class LeaderReason(IntEnum):
     STALLED = 7
     SLOW = 8
     PRIORITY = 9
+    STATE_LOST = 10
 
     @classmethod
     def _missing_(cls, value: object) -> LeaderReason:
@@ -80,6 +81,7 @@ _EXPLANATIONS: Final = {
     LeaderReason.STALLED: "the previous leader's disk hung",
     LeaderReason.SLOW: "the previous leader was much slower than the other members",
     LeaderReason.PRIORITY: "it has a higher priority than the previous leader",
+    LeaderReason.STATE_LOST: "the previous leader had no usable state",
 }
 
 

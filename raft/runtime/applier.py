@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from raft.core.errors import InvariantViolation, RaftError
 from raft.core.types import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, LogIndex
-from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES, SEQUENCE_MAX, VERSION_SHIFT, version_of
+from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES, SEQUENCE_MAX, version_of
 from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, VersionedCommand, finish_write
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import Worker
@@ -248,13 +248,15 @@ class Applier:
                 # No member of this version proposes such entries. Every node skips them alike.
                 self._stats.commands_malformed += 1
                 continue
-            run_id, field = unpack(data)
-            sequence = field & SEQUENCE_MAX if run_id == own_run_id else 0
+            run_id, sequence = unpack(data)
+            if run_id != own_run_id:
+                sequence = 0
             kind_of_command = Command if sequence else UnawaitedCommand
             commands.append(kind_of_command(index, term, data[ORIGIN_BYTES:]))
-            if field > SEQUENCE_MAX:
-                commands[-1] = VersionedCommand.of(commands[-1], field >> VERSION_SHIFT)
             sequences.append(sequence)
+        if self._version:
+            commands = [_with_version(each, entries[each.index - entries[0].index]) for each in commands]
+            sequences = [sequence & SEQUENCE_MAX for sequence in sequences]
         applied_index = entries[-1].index
         if entries[0].index != self._begun_index + 1:
             raise InvariantViolation(f"entry {entries[0].index} is to be applied after {self._begun_index}")
@@ -299,6 +301,11 @@ class Applier:
         self._stats.entries_applied += len(entries)
         self._stats.apply_slices += 1
         return True
+
+
+def _with_version(command: Command, entry: Entry) -> Command:
+    version = version_of(entry.data)
+    return VersionedCommand.of(command, version) if version else command
 
 
 def _apply_unsliced(machine: StateMachine, commands: Sequence[Command], applied_index: LogIndex) -> _Work:

@@ -195,8 +195,9 @@ class Driver:
             acks=self.acks,
             stats=self.stats,
             propose=self._core.propose,
-            term=lambda: self._core.term,
+            leader_term=lambda: self._core.term if self._core.leader else 0,
             is_ordered=config.orders_proposals,
+            election_timeout_ticks=config.election_timeout_ticks,
             wake=self.wake,
             why_leaderless=self._why_leaderless,
         )
@@ -243,7 +244,7 @@ class Driver:
     def _make_comparison(self, parts: Parts) -> Comparison | None:
         if not isinstance(parts.machine, JsonMachine) or self.snapshots is None:
             return None
-        return Comparison(
+        comparison = Comparison(
             replica_of(parts.machine),
             parts,
             self.applier,
@@ -252,6 +253,8 @@ class Driver:
             stopped_serving=self._on_stopped_serving,
             failed=self._fail,
         )
+        self.proposals.command_version = comparison.version_of
+        return comparison
 
     def _make_snapshots(self, parts: Parts) -> Snapshots:
         return Snapshots(

@@ -46,7 +46,6 @@ from raft.runtime.acks.stats import AckStats
 from raft.runtime.config import NodeConfig
 from raft.runtime.driver import Driver
 from raft.runtime.factories import NodeFactories
-from raft.runtime.json_machine import JsonMachine, replica_of
 from raft.runtime.json_state.commands import CommandData, encode_command
 from raft.runtime.log_entries import LogEntry
 from raft.runtime.log_stalls import LogStalled
@@ -155,7 +154,6 @@ class Node:
         self._drain_task: asyncio.Task[None] | None = None
         self._shutdown_task: asyncio.Task[None] | None = None
         self._driver = self._make_driver()
-        self._replica = replica_of(parts.machine) if isinstance(parts.machine, JsonMachine) else None
         # These run in reverse order. If a snapshot is being installed, the state machine must switch to it
         # before the final flush.
         parts.closing.add(self._final_flush)
@@ -308,16 +306,8 @@ class Node:
         if not 0 <= patience_s <= PATIENCE_S_MAX:
             raise ValueError(f"patience_s must be from 0 to {PATIENCE_S_MAX}, not {patience_s}")
         due_s = self._loop.time() + timeout_s
-        version = 0 if self._replica is None else self._version_of(data)
         return driver.proposals.submit(
-            data,
-            due_s,
-            self._loop,
-            None,
-            patience_s,
-            waits_for_acks=waits_for_acks,
-            is_urgent=is_urgent,
-            version=version,
+            data, due_s, self._loop, None, patience_s, waits_for_acks=waits_for_acks, is_urgent=is_urgent
         )
 
     async def propose_acked(
@@ -337,8 +327,7 @@ class Node:
         if len(data) > self.config.command_bytes_max or not 0 < timeout_s <= TIMEOUT_S_MAX:
             self._refuse(data, timeout_s)
         due_s = self._loop.time() + timeout_s
-        request = _DEFAULT_ACK_REQUEST if ack is None else ack
-        return driver.proposals.submit(data, due_s, self._loop, request, version=self._version_of(data))
+        return driver.proposals.submit(data, due_s, self._loop, _DEFAULT_ACK_REQUEST if ack is None else ack)
 
     async def ack_barrier(self, *, timeout_s: float = TIMEOUT_S) -> AckedResult:
         """Wait until the ack policy is met for everything that this node has applied, whoever proposed it.
@@ -374,7 +363,9 @@ class Node:
         data = command if type(command) is bytes else encode_command(command)
         if len(data) > self.config.command_bytes_max or not 0 < timeout_s <= TIMEOUT_S_MAX:
             self._refuse(data, timeout_s)
-        return await acks.submit(data, self._loop.time() + timeout_s, self._loop, self._version_of(data))
+        comparison = self._driver.comparison
+        version = 0 if comparison is None else comparison.version_of(data)
+        return await acks.submit(data, self._loop.time() + timeout_s, self._loop, version)
 
     async def confirm_write(self, term: Term, index: LogIndex, *, timeout_s: float = TIMEOUT_S) -> WriteFate:
         """Return whether the entry that the leader of `term` appended at `index` was committed or lost.
@@ -386,13 +377,6 @@ class Node:
             raise ValueError(f"no entry has term {term} and index {index}")
         await self.read_barrier(timeout_s=timeout_s)
         return fate_of(self._core, term, index)
-
-    def _version_of(self, command: bytes) -> int:
-        """Return the version with which to propose a command. Raises Stopping unless this member serves."""
-        if self._replica is None:
-            return 0
-        self._serving()
-        return self._replica.version_of(command)
 
     def _refuse(self, command: bytes, timeout_s: float) -> None:
         """Raise the error for an invalid timeout or an oversized command. Callers check both inline, to save
@@ -410,7 +394,7 @@ class Node:
 
         Raises NoQuorum at the deadline, Overloaded, Stopping.
         """
-        driver = self._running() if self._replica is None else self._serving()
+        driver = self._running() if self._driver.comparison is None else self._serving()
         _check_timeout(timeout_s)
         await driver.reads.submit(self._loop.time() + timeout_s, self._loop)
 

@@ -26,8 +26,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from raft.core.errors import StateDiverged, Stopping, UpgradeRequired
+from raft.core.errors import StateDiverged, Stopping, TransferFailed, UpgradeRequired
 from raft.core.messages import StateReport
+from raft.core.placement import LeaderReason
 from raft.core.types import LogIndex, NodeId
 from raft.runtime.applier import Applier
 from raft.runtime.json_state.failures import Failures
@@ -43,6 +44,9 @@ REPORT_LIFETIME_PERIODS: Final = 3
 
 NEWS_INTERVAL_TICKS: Final = 4
 """A stream of failed commands is saved and reported at most this often."""
+
+HANDOVER_PERIODS: Final = 10
+"""The time between attempts to hand over. One that fails holds up writes for a period."""
 
 DIGEST_PERIODS_MIN: Final = 3
 DIGEST_BYTES_PER_PERIOD: Final = 100_000
@@ -88,6 +92,7 @@ class Comparison:
         self._failed = failed
         self._peers: dict[NodeId, _Peer] = {}
         self._ticks = self._digest_ticks = self._leader_ticks = self._next_news_ticks = 0
+        self._next_handover_ticks = 0
         self._news: object = None
         self._saved_index: LogIndex = 0
         self._is_saving = False
@@ -110,11 +115,19 @@ class Comparison:
         rebuild = self._replica.rebuild
         return rebuild is not None and not rebuild.applied_index
 
+    def version_of(self, command: bytes) -> int:
+        """Return the version with which to propose a command. Raises Stopping unless this member serves."""
+        if self.refusal is not None:
+            raise self.refusal()
+        return self._replica.version_of(command)
+
     def tick(self) -> None:
         self._ticks += 1
         is_periodic = self._ticks % self._period_ticks == 0
         if is_periodic:
             self._forget_absent()
+            if self._snapshots.is_lost and self._core.leadership is not None:
+                self._hand_over()
         self._check_version()
         if self._is_new:
             self._fetch_first_state()
@@ -273,6 +286,27 @@ class Comparison:
         self.refusal = refusal
         logger.error("this member stops serving: %s", refusal())
         self._stopped_serving(refusal)
+
+    def _hand_over(self) -> None:
+        """Transfer leadership to a voter with a state. Followers that are behind the log get a snapshot only
+        from the leader."""
+        voters = self._parts.members.view.effective.voters
+        successors = [
+            (peer.report.applied_index, node_id)
+            for node_id, peer in self._peers.items()
+            if node_id in voters
+            and peer.failures is not None
+            and not peer.has_diverged
+            and peer.report.applied_index + 1 >= self._core.log.first_index
+        ]
+        if not successors or self._ticks < self._next_handover_ticks:
+            return
+        self._next_handover_ticks = self._ticks + HANDOVER_PERIODS * self._period_ticks
+        _, successor = max(successors)
+        try:
+            self._core.transfer_leadership(successor, LeaderReason.STATE_LOST)
+        except TransferFailed as error:
+            logger.warning("this member leads without a usable state, and cannot hand over: %s", error)
 
     def _fetch_first_state(self) -> None:
         """Ask for a snapshot once the log has caught up. An earlier one would replace the log, whose old

@@ -12,9 +12,11 @@ from __future__ import annotations
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
+from hashlib import sha256
 from itertools import chain
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -69,14 +71,49 @@ def encode_state(state: object) -> Encoded:
     return Encoded(_dump(_tag(state, {}, 0)), is_tagged=True)
 
 
-def _dump(content: object) -> bytes:
-    return json.dumps(content, separators=(",", ":"), check_circular=False).encode()
+def digest_of(state: object) -> str:
+    """Hash a state by value. Which containers are shared does not count, since correct members differ in
+    that: a constant of the program is a copy after a restart. Raises UnsupportedState."""
+    text, is_tagged = encode_state(state)
+    if not is_tagged:
+        return sha256(text).hexdigest()
+    if _is_plain(state, allows_sharing=True):
+        with suppress(ValueError, RecursionError):  # a cycle, or a huge integer
+            return sha256(_dump(state, check_circular=True)).hexdigest()
+    return sha256(_dump(_hash_containers(json.loads(text), [], 0))).hexdigest()
 
 
-def _is_plain(state: object) -> bool:
+def _hash_containers(tagged: Any, seen: list[Any], depth: int) -> object:
+    """Replace each container, and each reference to it, by its hash. `seen` has the hash of each numbered
+    container, or its depth while it is being visited."""
+    if type(tagged) is not list:
+        return tagged
+    name, *contents = tagged
+    if name == "ref":
+        target = seen[contents[0]]
+        return ["ancestor", depth - target] if type(target) is int else target
+    if _TYPES[name] in _VALUES:
+        return tagged
+    number, is_numbered = len(seen), _TYPES[name] in _MUTABLE
+    if is_numbered:
+        seen.append(depth)
+    members = [_hash_containers(each, seen, depth + 1) for each in contents]
+    hashed = [name, sha256(ascii(members).encode()).hexdigest()]
+    if is_numbered:
+        seen[number] = hashed
+    return hashed
+
+
+def _dump(content: object, *, check_circular: bool = False) -> bytes:
+    return json.dumps(content, separators=(",", ":"), check_circular=check_circular).encode()
+
+
+def _is_plain(state: object, *, allows_sharing: bool = False) -> bool:
     seen: set[int] = set()
     level: list[Any] = [state]
     while level:
+        if allows_sharing:
+            level = list({id(value): value for value in level if id(value) not in seen}.values())
         count = len(seen) + len(level)
         seen.update(map(id, level))
         if len(seen) < count:

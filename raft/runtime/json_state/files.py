@@ -94,9 +94,12 @@ class Rebuild(NamedTuple):
     def accepts(self, image: Image) -> bool:
         if not self.applied_index:
             return True
+        if not image.failures or image.applied_index < self.applied_index:
+            return False
+        if not self.failed_index:
+            return True  # the next comparison judges it
         failures = image.decode_failures()
-        is_comparable = failures.origin < self.applied_index <= image.applied_index
-        return is_comparable and self.failed_index not in failures.indexes
+        return failures.origin < self.applied_index and self.failed_index not in failures.indexes
 
 
 class Files:

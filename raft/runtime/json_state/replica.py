@@ -10,7 +10,6 @@ restart. The last image stays, and the log is kept from there on, until a comman
 from __future__ import annotations
 
 import copy
-import hashlib
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -21,7 +20,7 @@ from raft.core.errors import Refused, StorageError, UpgradeRequired
 from raft.core.types import LogIndex
 from raft.runtime.applier import StateMachineError
 from raft.runtime.json_state.commands import decode_command
-from raft.runtime.json_state.encoding import SCALARS, UnsupportedState, encode_state
+from raft.runtime.json_state.encoding import SCALARS, UnsupportedState, digest_of, encode_state
 from raft.runtime.json_state.files import Files, Image, Rebuild
 from raft.runtime.state_machine import Command, VersionedCommand
 from raft.storage.errors import os_reason
@@ -94,7 +93,7 @@ class Replica(Generic[S]):
         self.rebuild = None
         self.last_digest: tuple[LogIndex, str] = (0, "")
         self._digest_index: LogIndex = 0
-        self._set_image(image)
+        self._set_image(image._replace(failures=self.failures.encode()))  # older releases have no record
 
     def _set_image(self, image: Image) -> None:
         self._image = image
@@ -193,7 +192,7 @@ class Replica(Generic[S]):
     # Digests
 
     def digest(self) -> str:
-        return hashlib.sha256(encode_state(self.state).text).hexdigest()
+        return digest_of(self.state)
 
     def request_digest(self, index: LogIndex) -> None:
         """Set `last_digest` when the state is at `index`, unless it is past that."""

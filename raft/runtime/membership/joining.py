@@ -87,9 +87,10 @@ async def admit(node: Node, urls: Sequence[str], *, is_learner: bool, due_s: flo
             return member.node_id
         else:
             node_id = member.node_id
-        raise NotYet(
-            f"it is a learner that has not finished Node.join. To give up, call remove_member({node_id:#x})"
-        )
+        reason = "it is a learner that has not finished Node.join"
+        if problem := node.status().state_problem:
+            reason += f". It needs a snapshot, which this member cannot send: {problem}"
+        raise NotYet(f"{reason}. To give up, call remove_member({node_id:#x})")
 
     return await _retry(attempt, due_s, f"the member at {urls[0]} has not joined")
 

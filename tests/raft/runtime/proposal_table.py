@@ -18,6 +18,7 @@ from raft.runtime.state_machine import Command
 from raft.runtime.stats import NodeStats
 
 RUN_ID = 4711
+ELECTION_TICKS = 20
 
 
 Answer: TypeAlias = Callable[[list[int]], Proposed]
@@ -26,7 +27,7 @@ Answer: TypeAlias = Callable[[list[int]], Proposed]
 class Table:
     def __init__(self, **limits: Any) -> None:
         self.stats = NodeStats()
-        self.term = 0
+        self.term = 1
         settings = {
             "count_max": 1000,
             "bytes_max": 1 << 20,
@@ -50,7 +51,8 @@ class Table:
             acks=self.acks,
             stats=self.stats,
             propose=self._propose,
-            term=lambda: self.term,
+            leader_term=lambda: self.term,
+            election_timeout_ticks=ELECTION_TICKS,
             wake=lambda: None,
             **settings,
         )

@@ -195,6 +195,23 @@ def test_shared_references_and_huge_integers_survive() -> None:
     assert JsonMachine(pay, [10**5000]).state == [10**5000]
 
 
+@pytest.mark.parametrize("rest", [None, {1: (2, timedelta(3))}, 1 << 70])
+def test_the_digest_ignores_shared_references(rest: object) -> None:
+    one, two = [1], [2]
+    states = ([rest, one, two, last] for last in (one, [1], two))
+    shared, copied, other = (JsonMachine(pay, state).digest() for state in states)
+    assert shared == copied != other
+
+
+def test_a_graph_with_many_cycles_has_a_digest() -> None:
+    users: list = [[] for _ in range(30)]
+    for friends in users:
+        friends += users
+    before = JsonMachine(pay, users).digest()
+    users[-1].reverse()
+    assert JsonMachine(pay, users).digest() != before
+
+
 def test_equal_sets_have_the_same_digest() -> None:
     assert list({0, 8}) != list(other := {8} | {0})
     assert JsonMachine(pay, [{0, 8}]).digest() == JsonMachine(pay, [other]).digest()

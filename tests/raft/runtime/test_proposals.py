@@ -20,8 +20,8 @@ from raft.core.errors import (
     Stopping,
 )
 from raft.core.ready import Proposed
-from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES, RETRY_WAIT_TICKS_MAX
-from tests.raft.runtime.proposal_table import RUN_ID, Table
+from raft.runtime.proposals import ORDER_WAIT_TIMEOUTS, ORIGIN, ORIGIN_BYTES
+from tests.raft.runtime.proposal_table import ELECTION_TICKS, RUN_ID, Table
 
 
 def outcome(future: asyncio.Future[object]) -> Any:
@@ -243,9 +243,23 @@ async def test_a_retry_waits_for_the_outcome_of_later_proposals(later: str) -> N
     if later == "applied":
         t.applied(2, None)
     else:
-        for _ in range(RETRY_WAIT_TICKS_MAX):
+        for _ in range(ORDER_WAIT_TIMEOUTS * ELECTION_TICKS + 1):
             t.expire(0)
     assert t.hand(1) == [3] and isinstance(outcome(first), NotLeader)
+
+
+async def test_an_unanswered_retry_in_a_handover_holds_up_the_queue_for_a_limited_time() -> None:
+    t = Table(is_ordered=True)
+    t.submit()
+    t.hand(1, ticket=1)
+    t.table.dropped(1, DropReason.TRANSFERRING)
+    t.table.retry_backlog()
+    t.hand(1, ticket=2)
+    t.submit()
+    for _ in range(ORDER_WAIT_TIMEOUTS * ELECTION_TICKS + 1):
+        assert t.offer() == []
+        t.expire(0)
+    assert t.hand(1) == [2]
 
 
 # Any order of events --------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from raft.runtime.json_state.encoding import encode_state
 from raft.runtime.json_state.failures import FAILURES_KEPT_MAX, Difference, Failures
 from raft.runtime.json_state.files import Image, Rebuild
 from tests.raft.runtime.job_cluster import Jobs, new, old
+from tests.raft.runtime.virtual_cluster import VirtualJobs
 from tests.support.raft.cluster import until
 
 SECOND = {"version": 2, "command_version": lambda command: 2 if command[0] == "urgent" else 1}
@@ -140,6 +141,55 @@ async def test_a_digest_mismatch_stops_only_a_versioned_member(
         await cluster.restart(wrong, old, version=version)
         assert await cluster.read(wrong) == ["mow"]
         await until(lambda: not right.status().mismatched, "the mismatch is gone")
+
+
+def test_a_constant_in_the_state_is_no_mismatch_after_a_restart(tmp_path: Path) -> None:
+    roles = ["reader"]
+
+    def add_user(users: list, _: list) -> None:
+        users.append({"roles": roles})
+
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.write(3, "add")
+        await cluster.restart(3, add_user)
+        await cluster.write(3, "add")
+        await compared(cluster)
+        assert not any(node.status().mismatched for node in cluster.nodes.values())
+
+    cluster = VirtualJobs(tmp_path)
+    cluster.make_machine = lambda _: raft.JsonMachine(add_user, [])
+    cluster.run(scenario)
+
+
+@pytest.mark.slow
+def test_a_diverged_leader_hands_over_to_a_member_that_can_send_snapshots(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.restart(2, new)
+        await cluster.stop(3)
+        while min(node.status().first_index for node in cluster.nodes.values()) < 10:
+            await cluster.write(1, "add", "x" * 1000)
+        await cluster.write(2, "urgent", "fire")
+        await cluster.problem(1)
+        await cluster.restart(3, new)
+        assert await cluster.read(3) == await cluster.read(2)
+        assert await cluster.leader() == 2
+
+    VirtualJobs(tmp_path, log_segment_bytes=4096, log_bytes_max=8192).run(scenario)
+
+
+@pytest.mark.slow
+def test_an_idle_member_is_rebuilt_from_a_state_of_an_older_release(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.write(1, "add", "mow")
+        await cluster.applied_everywhere()
+        for node_id, machine in cluster.machines.items():
+            state = encode_state(["stray" if node_id == 3 else "mow"])
+            replica_of(machine).use(Image(machine.applied_index, state))
+        assert "its digest" in await cluster.problem(3)
+        await cluster.restart(3, old, version=1)
+        assert await cluster.read(3) == ["mow"]
+
+    VirtualJobs(tmp_path, version=1).run(scenario)
 
 
 def test_a_digest_is_taken_at_its_index_however_commands_are_grouped() -> None:

@@ -12,6 +12,7 @@ import pytest
 
 import raft
 from tests.raft.runtime.job_cluster import Jobs, old
+from tests.raft.runtime.virtual_cluster import VirtualJobs
 from tests.support.ports import free_port
 from tests.support.raft.cluster import GrowingCluster, until, url
 
@@ -113,6 +114,17 @@ async def test_a_new_member_replays_the_log_if_no_state_is_left(tmp_path: Path) 
         await founder.remove_member(1, is_strict=False, timeout_s=60)
         await node.read_barrier(timeout_s=60)
         assert cluster.machines[2].state == ["mow"]
+
+
+def test_admit_says_if_the_state_cannot_be_sent(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.write(1, "add")
+        with pytest.raises(raft.JoinTimeout, match="unsupported type object"):
+            await cluster.nodes[1].admit(url(4), timeout_s=1)
+
+    cluster = VirtualJobs(tmp_path)
+    cluster.make_machine = lambda _: raft.JsonMachine(lambda jobs, _: jobs.append(object()), [])
+    cluster.run(scenario)
 
 
 async def test_bad_arguments_fail_at_once(tmp_path: Path) -> None:

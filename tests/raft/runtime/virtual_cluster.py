@@ -1,0 +1,73 @@
+"""The cluster of job_cluster.py on virtual time, with the default timeouts and a round trip of 40 ms."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import raft
+from raft.core.messages import Message
+from raft.runtime.factories import NodeFactories
+from raft.transport.memory_network import DROP
+from tests.raft.runtime.job_cluster import Jobs
+from tests.support.raft.cluster import steady
+from tests.support.virtual_loop import run_virtually
+
+ONE_WAY_S = 0.02
+
+
+class LoopWorker:
+    """Runs a node's disk jobs on the event loop."""
+
+    def submit(self, job: Callable, done: Callable) -> None:
+        asyncio.get_running_loop().call_soon(self._run, job, done)
+
+    def _run(self, job: Callable, done: Callable) -> None:
+        try:
+            result = job()
+        except Exception as error:
+            done(None, error)
+        else:
+            done(result, None)
+
+    async def stop(self) -> None:
+        await asyncio.sleep(0)
+
+
+class VirtualJobs(Jobs):
+    def __init__(self, path: Path, **settings: Any) -> None:
+        super().__init__(path, **{"tick_interval_s": 0.05, "election_timeout_ticks": 20, **settings})
+        self.drops: Callable[[Message], bool] = lambda _: False
+        self.network.fault = self._delay_s
+        self._random = random.Random(0)
+        self._arrival_s = 0.0
+
+    def run(self, scenario: Callable[[VirtualJobs], Awaitable[None]]) -> None:
+        """Run a scenario, which begins with member 1 as the leader."""
+
+        async def main() -> None:
+            async with self, asyncio.timeout(40):
+                await self.lead(1)
+                await scenario(self)
+
+        run_virtually(main())
+
+    async def start(self, node_id: int) -> raft.Node:
+        self.machines[node_id] = self.make_machine(node_id)
+        clock_s = asyncio.get_running_loop().time
+        self.nodes[node_id] = await raft.Node.start(
+            self.config(node_id),
+            self.machines[node_id],
+            transport=self.network.transport(node_id),
+            make_worker=lambda _: LoopWorker(),
+            factories=NodeFactories(random_bits=self._random.getrandbits, clock_s=clock_s),
+        )
+        return steady(self.nodes[node_id])
+
+    def _delay_s(self, message: Message) -> float:
+        now_s = asyncio.get_running_loop().time()
+        self._arrival_s = max(now_s + ONE_WAY_S, self._arrival_s + 1e-5)  # nothing overtakes
+        return DROP if self.drops(message) else self._arrival_s - now_s
