@@ -67,6 +67,7 @@ class LeaderReason(IntEnum):
     SLOW = 8
     PRIORITY = 9
     ACK_POLICY = 10
+    STATE_LOST = 11
 
     @classmethod
     def _missing_(cls, value: object) -> LeaderReason:
@@ -89,6 +90,7 @@ _EXPLANATIONS: Final = {
     LeaderReason.SLOW: "the previous leader was much slower than the other members",
     LeaderReason.PRIORITY: "it has a higher priority than the previous leader",
     LeaderReason.ACK_POLICY: "the previous leader could not reach the members that the ack policy requires",
+    LeaderReason.STATE_LOST: "the previous leader had no usable state",
 }
 
 
