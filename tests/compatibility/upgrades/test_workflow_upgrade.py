@@ -107,4 +107,14 @@ async def test_a_worker_outlives_a_cluster_that_loses_the_end_of_its_journals(sh
         return "restored from a backup" in (shop.directory / "new1.log").read_text()
 
     await wait_until(has_noticed, "the worker notices the other cluster", poll_s=0.2)
+
+    async def have_ended() -> bool:
+        """Release the held workflows: all that need attention here are meant to be rolled back."""
+        await shop.answer(is_strict=False)
+        options = "--attention", "--reason", "checked", "--yes", "--coordinator", shop.urls[0]
+        await run(program, "tx", "release", *options)
+        return not await shop.unfinished()
+
+    await wait_until(have_ended, "the released workflows have ended", poll_s=0.5)
+    assert "its rollback is held" in (shop.directory / "new1.log").read_text()
     await shop.verify(kept)
