@@ -40,7 +40,9 @@ def ordering(child, how: str, lines: dict[str, str]):
 
 
 @pytest.mark.parametrize("how", CALLS)
-@pytest.mark.parametrize(("old", "new"), [("10000001", "10000002"), ("xQz", "Lkw")])
+@pytest.mark.parametrize(
+    ("old", "new"), [("100001", "100002"), ("9f3c0a7e", "b41d22c8"), ("xQzRk7TmWv2LpYhN", "LkwZ5sGnUj8HqXoM")]
+)
 @virtually
 async def test_the_same_start_with_another_id_halts(world, diary, how: str, old: str, new: str) -> None:
     async with paying(world, diary) as child:
@@ -50,6 +52,18 @@ async def test_the_same_start_with_another_id_halts(world, diary, how: str, old:
         await asyncio.sleep(5)
         assert diary.lines == ["a"]
         await run_for(60, world, ordering(child, how, {old: "a", new: "a"}))
+    assert diary.lines == ["a", "a"]
+
+
+@pytest.mark.parametrize("how", ["run", "start"])
+@pytest.mark.parametrize(
+    ("old", "new"), [("eu", "us"), ("reminder1", "reminder2"), ("100001-a", "100001-b"), ("all", "100001")]
+)
+@virtually
+async def test_equal_starts_with_fixed_ids_may_be_added_or_reordered(world, diary, how, old, new) -> None:
+    async with paying(world, diary) as child:
+        await run_for(1, world, ordering(child, how, {old: "a"}))
+        assert await outcome(world, ordering(child, how, {new: "a", old: "a"})) == ["a!", "a!"]
     assert diary.lines == ["a", "a"]
 
 

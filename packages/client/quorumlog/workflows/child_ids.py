@@ -2,13 +2,11 @@
 
 A call is identified by its child's id, and a deploy may add calls. So an unknown id means a new child, and is
 never replaced by a recorded one. But the journal may have a start at the same place that the replay has not
-asked for. Then the first row that applies decides:
+asked for, of the same function. Then the replay logs a warning, and starts the child.
 
-    the two starts                                              the replay
-    ----------------------------------------------------------  -----------------------------
-    have ids that differ only in words that the journal has     starts the child
-    are one step, or have the same function and arguments       halts
-    have the same function, or the journal does not say         starts the child, and warns
+It halts instead if the two starts are one step or have the same arguments, and each id has a generated part
+that the other id and the journal lack. Ids such as `reminder-2` or `sync-eu` therefore never halt a replay,
+however a deploy or a set reorders them.
 """
 
 from __future__ import annotations
@@ -25,13 +23,17 @@ from .._protocol.entries import Entry
 from ..advice import warn_once
 from .signals import Halted
 
-_WORD: Final = re.compile(r"[^\W_]+")
+_GENERATED: Final = re.compile(r"[0-9A-Za-z]{16,}|[0-9a-f]{6,}|[0-9A-F]{6,}")
+"""The parts of UUIDs, timestamps, random numbers and tokens."""
 _REMEDY: Final = "Derive the id of a child from run.id, or take it from run.uuid()"
 _REPEATED: Final = (
     "nondeterminism: it has started the workflow {recorded} here, and would now start {asked}, perhaps for"
     f" the same work. Code that asks for the recorded id first can resume it. {_REMEDY}"
 )
-_NEW_ID: Final = f"workflow %s had started %s where its replay starts %s, so both run. {_REMEDY}"
+_NEW_ID: Final = (
+    "workflow %s had started %s where its replay starts %s, so both run. That is harmless if the starts have"
+    f" only changed their order. {_REMEDY}"
+)
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -62,27 +64,27 @@ class ChildIds:
         if recorded := self._starts.get(start.name):
             self._unused[_place(recorded)].pop(start.name, None)
             return
-        function, words = start.data.partition(" ")[2], _words(start.name)
+        function = start.data.partition(" ")[2]
         unused = self._unused.get(_place(start), {}).values()
-        others = [each for each in unused if (words ^ _words(each.name)) - self._recorded_words]
-        for other in others:
-            if start.kind != "call" or other.data == start.data:
+        for other in unused:
+            is_same_work = start.kind != "call" or other.data == start.data
+            if is_same_work and self._is_generated(start, other) and self._is_generated(other, start):
                 raise Halted(_REPEATED.format(recorded=other.name, asked=start.name))
-        for other in others:
+        for other in unused:
             if other.data.partition(" ")[2] in ("", function):
                 warn_once(logger, (parent, function), _NEW_ID, self._gid, other.name, start.name)
 
+    def _is_generated(self, start: Entry, other: Entry) -> bool:
+        parts = _GENERATED.findall(start.name)
+        return any(part not in other.name and part not in self._recorded_text for part in parts)
+
     @cached_property
-    def _recorded_words(self) -> set[str]:
+    def _recorded_text(self) -> str:
         results = (entry.data for entry in self._recorded if entry.kind in ("done", "event", "message"))
         text = " ".join([self._gid, self._arguments, *results])
-        return _words(text) | _words(text.replace("-", ""))  # as in `UUID.hex`
+        return f"{text} {text.replace('-', '')}"  # as in `UUID.hex`
 
 
 def _place(start: Entry) -> tuple[str, str, bool]:
     """The place of a start in a step is that step's id."""
     return start.type, start.place or start.id, start.kind == "call"
-
-
-def _words(text: str) -> set[str]:
-    return {*_WORD.findall(text)}
