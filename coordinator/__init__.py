@@ -2,7 +2,7 @@
 
 Every node accepts requests (`coordinator.coordinator`), and calls the participants of the transactions that
 it has accepted (`coordinator.execution`). Services use the library `quorumlog`, which imports nothing from
-here. docs/internals/coordinator.md has the design and defines its terms.
+here. design/coordinator.md has the design and defines its terms.
 """
 
 from typing import Final

@@ -1,4 +1,4 @@
-"""The command behind ./release.sh. docs/internals/releasing.md describes the whole procedure.
+"""The command behind ./release.sh. design/releasing.md describes the whole procedure.
 
 __main__.py      the steps, in order
 interpreters.py  finds each Python, or installs it from conda-forge

@@ -33,7 +33,7 @@ examples:
   ./release.sh
   ./release.sh --python python{SUPPORTED[0]} --python /opt/python/bin/python{SUPPORTED[-1]}
 
-It needs Linux, a C compiler and the headers of nghttp2. docs/internals/releasing.md has the whole procedure.
+It needs Linux, a C compiler and the headers of nghttp2. design/releasing.md has the whole procedure.
 """
 
 

@@ -1,4 +1,4 @@
-"""The values that are stored for a transaction: JSON with the fields in docs/internals/coordinator.md.
+"""The values that are stored for a transaction: JSON with the fields in design/coordinator.md.
 
 Nodes of two releases share these values during a rolling upgrade, so the names of the fields never change.
 Most are short forms of the attributes in `coordinator.transaction`. These differ:

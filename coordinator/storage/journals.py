@@ -1,4 +1,4 @@
-"""The journal of a workflow: one sequence of entries, which docs/internals/workflows.md describes.
+"""The journal of a workflow: one sequence of entries, which design/workflows.md describes.
 
     quorumlog/tx/g/GID/journal/POSITION    the entries that one write has appended, the first at POSITION
     quorumlog/tx/g/GID/event/NAME          a digest of the event with this name, to recognize duplicates

@@ -17,7 +17,7 @@
     legacy       workflows without a journal, and the workers of release 7a785aa
     dtm          workflows that are run by DTM's clients
 
-The state machine itself is in `quorumlog._protocol`. docs/internals/workflows.md has the design.
+The state machine itself is in `quorumlog._protocol`. design/workflows.md has the design.
 """
 
 from coordinator.workflows.requests import Start, Worker, Workflows

@@ -1,7 +1,7 @@
 """What an operator can do to a workflow besides a retry, a rollback and a stop.
 
 Each action is one write, which appends an entry to the journal and records the operator in the timeline. The
-workflow's owner then carries it out. docs/internals/workflows.md has the design.
+workflow's owner then carries it out. design/workflows.md has the design.
 """
 
 from __future__ import annotations

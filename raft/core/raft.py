@@ -1378,7 +1378,7 @@ class Raft:
         them: an entry applied that is not committed, one committed that is not in the log, a term that falls,
         a second vote. Comparing them takes a microsecond. What is found is a mistake of this program, and the
         process ends with the numbers (LogCabin does so; a dead member is better than a wrong answer). The
-        transitions check their own steps; this does not trust them. See docs/internals/invariants.md.
+        transitions check their own steps; this does not trust them. See design/invariants.md.
         """
         log, before = self.log, self._last_hard_state
         applied, applying, commit, last = (

@@ -10,7 +10,7 @@
     versions.py    raises the version after that
     data/VERSION/  what `record.py` wrote. Never edit it: a test that fails has found a breaking change
 
-The table of releases is in tests/support/releases.py. docs/internals/releasing.md says how to add one.
+The table of releases is in tests/support/releases.py. design/releasing.md says how to add one.
 """
 
 from pathlib import Path

@@ -1,1 +1,1 @@
-"""Runs real members in networks that are really cut. docs/internals/fault-matrix.md lists the cases."""
+"""Runs real members in networks that are really cut. tests/lab/README.md lists the cases."""

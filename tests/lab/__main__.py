@@ -6,7 +6,7 @@ results.
     python -m tests.lab --short         the rows of ./tests/run --all
 
 Exit status 1 at the first row that fails. Its data and history are then kept.
-docs/internals/fault-matrix.md explains the rows. Needs nft (nftables), libfaketime, and root or
+tests/lab/README.md explains the rows. Needs nft (nftables), libfaketime, and root or
 unprivileged user namespaces.
 """
 

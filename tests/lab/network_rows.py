@@ -1,6 +1,6 @@
 """The rows N1 to N11 of the fault matrix, which cut, lose or slow down the messages between members.
 
-One cluster of five members runs all of them in turn. docs/internals/fault-matrix.md explains the rows and
+One cluster of five members runs all of them in turn. tests/lab/README.md explains the rows and
 has the results.
 """
 

@@ -1,4 +1,4 @@
-"""Runs the example in docs/reference/ngrpc.md, and compares the list of options with the code."""
+"""Runs the example in ngrpc/README.md, and compares the list of options with the code."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OPTION = re.compile(r"^ {4}(n?grpc\.\w+)(?: {2,40}(\d+))?  ", re.MULTILINE)
 
 
 def test_the_example(tmp_path: Path) -> None:
-    page = Page.read("docs/reference/ngrpc.md")
+    page = Page.read("ngrpc/README.md")
     assert any(command.shown for command in page.commands())
     with reading(tmp_path) as reader:
         reader.follow([Command("source .venv/bin/activate"), *page.steps()])

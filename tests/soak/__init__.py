@@ -1,1 +1,1 @@
-"""Long runs with real processes, as commands. docs/internals/long-runs.md lists them."""
+"""Long runs with real processes, as commands. design/long-runs.md lists them."""

@@ -1,4 +1,4 @@
-"""docs/internals/fault-matrix.md agrees with the tree: its tests and commands exist, and it has every row
+"""tests/lab/README.md agrees with the tree: its tests and commands exist, and it has every row
 of the lab."""
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ ROWS = [
     *("P2", "P4", "P5", "P6", "P7"),
     *(f"A{number}" for number in range(1, 12)),
 ]
-PAGE = (ROOT / "docs" / "internals" / "fault-matrix.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "tests" / "lab" / "README.md").read_text(encoding="utf-8")
 LAB = {row.number for row in (*NETWORK_ROWS, *PROCESS_ROWS)}
 _ROW = re.compile(r"^\| ([ANP]\d+) \| (.+?) \| .+? \| (.*) \|$", re.MULTILINE)
 _BEARER = re.compile(r"`([^`]+)`")

@@ -1,4 +1,4 @@
-"""docs/internals/traps.md agrees with the tree: tests name each known trap, or it cannot occur."""
+"""tests/raft/known-bugs.md agrees with the tree: tests name each known trap, or it cannot occur."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from tests.support import ROOT
 
 TRAPS_COUNT = 47
-PAGE = (ROOT / "docs" / "internals" / "traps.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "tests" / "raft" / "known-bugs.md").read_text(encoding="utf-8")
 _SECTION = re.compile(r"^### (\d+)\. (.+?)$(.*?)(?=^##|\Z)", re.MULTILINE | re.DOTALL)
 _BEARER = re.compile(r"^\* `([^`]+)`$", re.MULTILINE)
 _NUMBERS = re.compile(r"\btraps? ((?:\d+(?: [a-d]\b)?(?:, and |, | and )?)+)", re.IGNORECASE)

@@ -41,7 +41,7 @@ class CoreBug:
     its consequences, since nobody has written an invariant for the next unknown bug."""
     node: type[CoreNode] = CoreNode
     traps: tuple[int, ...] = ()
-    """Numbers in the list of known traps (docs/internals/traps.md)."""
+    """Numbers in the list of known traps (tests/raft/known-bugs.md)."""
     conditions: Conditions | None = None
     tracker: type[AckTracker] = AckTracker
 

@@ -1,4 +1,4 @@
-"""docs/internals/coordinator.md lists all stored fields. This test fails after a change, as a reminder of
+"""design/coordinator.md lists all stored fields. This test fails after a change, as a reminder of
 older versions."""
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from coordinator.transaction import (
 )
 from tests.coordinator.samples import FULL
 
-PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "coordinator.md").read_text()
+PAGE = (Path(__file__).parents[3] / "design" / "coordinator.md").read_text()
 
 
 def rows(heading: str) -> dict[str, set[str]]:

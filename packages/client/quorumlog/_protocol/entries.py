@@ -1,4 +1,4 @@
-"""The entries of a workflow's journal. docs/internals/workflows.md lists their kinds."""
+"""The entries of a workflow's journal. design/workflows.md lists their kinds."""
 
 from __future__ import annotations
 

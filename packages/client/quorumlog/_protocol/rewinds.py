@@ -1,7 +1,7 @@
 """Decides what a rewind undoes and what it keeps, as pure functions of a workflow's journal.
 
 A rewind takes a workflow back to the position at which its function asked for a step. Everything that it has
-asked for since is undone, and its entries become void. docs/internals/workflows.md has the design.
+asked for since is undone, and its entries become void. design/workflows.md has the design.
 """
 
 from __future__ import annotations

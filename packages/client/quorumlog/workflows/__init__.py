@@ -1,7 +1,7 @@
 """Durable workflows: functions that resume after a crash, by replaying the recorded results of their steps.
 
 A *worker* is a process of your service that runs workflows. The coordinator keeps each workflow's *journal*,
-and decides which worker owns it. docs/internals/workflows.md has the design.
+and decides which worker owns it. design/workflows.md has the design.
 
 The API:
 

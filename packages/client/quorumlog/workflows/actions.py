@@ -1,6 +1,6 @@
 """What operators have asked of a workflow, as its journal says: to complete steps, and to rewind it.
 
-docs/internals/workflows.md has the design. `Execution` carries the requests out.
+design/workflows.md has the design. `Execution` carries the requests out.
 """
 
 from __future__ import annotations
