@@ -91,7 +91,7 @@ _BACKSLASHED: Final = r"\\\g<0>"
 
 _PEER_URLS: Final = ("--peer-urls", "http://HOST:PORT,...")
 
-_MEMBER_HELP = "name of the member, or its id in hexadecimal"
+_MEMBER_ARGUMENT_HELP = "name of the member, or its id in hexadecimal"
 
 
 def add_arguments(subparsers: Any) -> None:
@@ -114,21 +114,21 @@ def add_arguments(subparsers: Any) -> None:
     add.add_argument("--learner", action="store_true", help="add it without a vote, until it is promoted")
 
     remove = add_command(commands, "member remove", run_remove, "remove a member permanently", _REMOVE_HELP)
-    remove.add_argument("member", metavar="MEMBER", help=_MEMBER_HELP)
+    remove.add_argument("member", metavar="MEMBER", help=_MEMBER_ARGUMENT_HELP)
 
     update = add_command(commands, "member update", run_update, "change a member's peer URLs", _UPDATE_HELP)
-    update.add_argument("member", metavar="MEMBER", help=_MEMBER_HELP)
+    update.add_argument("member", metavar="MEMBER", help=_MEMBER_ARGUMENT_HELP)
     _add_peer_urls(update)
 
     promote = add_command(
         commands, "member promote", run_promote, "promote a learner to a voter", _PROMOTE_HELP
     )
-    promote.add_argument("member", metavar="MEMBER", help=_MEMBER_HELP)
+    promote.add_argument("member", metavar="MEMBER", help=_MEMBER_ARGUMENT_HELP)
 
     replace = add_command(
         commands, "member replace", run_replace, "replace a member by a new one", _REPLACE_HELP
     )
-    replace.add_argument("member", metavar="MEMBER", help=_MEMBER_HELP)
+    replace.add_argument("member", metavar="MEMBER", help=_MEMBER_ARGUMENT_HELP)
     replace.add_argument("name", metavar="NAME", help="name of the new member")
     _add_peer_urls(replace)
 
@@ -140,7 +140,7 @@ def add_arguments(subparsers: Any) -> None:
         _MOVE_HELP,
         _MOVE_EXAMPLES,
     )
-    move.add_argument("member", metavar="MEMBER", help=_MEMBER_HELP)
+    move.add_argument("member", metavar="MEMBER", help=_MEMBER_ARGUMENT_HELP)
 
 
 def _add_peer_urls(parser: argparse.ArgumentParser) -> None:
