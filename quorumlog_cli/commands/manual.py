@@ -33,9 +33,9 @@ examples:
 
 _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__))
 _FILES: Final = _PACKAGE if os.path.isdir(os.path.join(_PACKAGE, "docs")) else os.path.dirname(_PACKAGE)
-"""Where docs/, deploy/ and examples/ are: in this package once it is installed, beside it in a clone."""
+"""Where docs/, design/, deploy/ and examples/ are: in this package once installed, beside it in a clone."""
 
-_FOLDERS: Final = ("raft", "store", "transactions", "workflows", "operations", "reference", "internals")
+_FOLDERS: Final = ("raft", "store", "transactions", "workflows", "operations", "reference")
 _PATTERNS: Final = (
     ("docs", "*.md"),
     *(("docs", f"{folder}/*.md") for folder in _FOLDERS),
@@ -61,15 +61,26 @@ _FORMER_NAMES: Final = {
     "library": "raft/embedding",
     "on-call": "operations/web-page",
     "operations": "operations/deploy",
-    "plants": "internals/planted-bugs",
-    "proof": "internals/long-runs",
+    "plants": "design/long-runs",
+    "proof": "design/long-runs",
+    "planted-bugs": "design/long-runs",
+    "traps": "design/long-runs",
+    "fault-matrix": "design/long-runs",
+    "etcd-version": "design/long-runs",
+    "long-runs": "design/long-runs",
+    "invariants": "design/invariants",
+    "releasing": "design/releasing",
+    "internals/coordinator": "design/coordinator",
+    "internals/workflows": "design/workflows",
+    "ngrpc": "ngrpc/README",
     "services": "transactions/python-library",
     "stories": "operations/stuck-transactions",
     "store": "store/etcd-compatibility",
     "transactions": "transactions/sagas",
     "workflows": "workflows/writing",
 }
-"""Names of pages in earlier releases, which scripts and the messages of older members still use."""
+"""Names of pages in earlier releases, which scripts and the messages of older members still use. A name
+has its folder only if another folder had the same name."""
 
 
 def add_arguments(subparsers: Any) -> None:
@@ -100,12 +111,14 @@ def _find(page: str, pages: dict[str, str]) -> str:
     """Return the path of a page, given its name, a former name, or the target of a link to it."""
     name = page.partition("#")[0].lstrip("./")
     name = name.removeprefix("docs/").removeprefix("examples/").removesuffix(".md")
-    names = {os.path.basename(each): path for each, path in pages.items() if path.endswith((".md", ".json"))}
-    names |= pages
-    found = names.get(_FORMER_NAMES.get(name, name))
-    if found is None:
-        raise UsageError(f"no page {page!r}{did_you_mean(name, [*names, *_FORMER_NAMES])}")
-    return found
+    paths = pages | dict(_unlisted_pages())
+    names = {os.path.basename(each): each for each, path in pages.items() if path.endswith((".md", ".json"))}
+    names |= _FORMER_NAMES | {each: each for each in paths}
+    if name not in names and os.path.dirname(name) in (*_FOLDERS, "internals"):
+        name = os.path.basename(name)  # the page may have left that folder
+    if name not in names:
+        raise UsageError(f"no page {page!r}{did_you_mean(name, list(names))}")
+    return paths[names[name]]
 
 
 def _pages() -> Iterator[tuple[str, str]]:
@@ -114,6 +127,13 @@ def _pages() -> Iterator[tuple[str, str]]:
         place = os.path.join(_FILES, directory)
         for name in sorted(glob(pattern, root_dir=place, recursive=True)):
             yield name.removesuffix(".md"), os.path.join(place, name)
+
+
+def _unlisted_pages() -> Iterator[tuple[str, str]]:
+    """Yield the name and the path of the pages outside the manual to which links and former names lead."""
+    for name in glob("design/*.md", root_dir=_FILES):
+        yield name.removesuffix(".md"), os.path.join(_FILES, name)
+    yield "ngrpc/README", os.path.join(os.path.dirname(_PACKAGE), "ngrpc", "README.md")
 
 
 def _title(path: str) -> str:

@@ -10,16 +10,7 @@ import pytest
 from quorumlog_cli.commands import manual
 from tests.cli.helpers import quorumlog
 from tests.style.rules import ROOT, read_tree
-
-FLAT_NAMES = """
-ack-policy actions auth backup bench checkout children cli client concepts consistency coordinator
-coordinator.openapi.json databases disks etcd etcd-settings fault-injection fault-matrix histories
-history.schema.json install invariants library limits members migrating-from-etcd monitoring mysql ngrpc
-on-call operations outbox patterns patterns.zh plants proof records recovery security services signed-calls
-sizing store stories tables testing tls tour tracing transactions traps two-data-centres values workers
-workflows xa
-"""
-"""Every page that docs/ had before it had folders, from release 0.1.0 on."""
+from tests.support.page_names import RELEASED_PAGE_NAMES
 
 
 def test_the_list_names_every_page_and_example_file() -> None:
@@ -32,9 +23,7 @@ def test_the_list_names_every_page_and_example_file() -> None:
     files = [
         source.path
         for source in read_tree()
-        if re.match(
-            r"(docs/(?!images/|internals/adr/|reference/generate)|deploy/|examples/(?!\.))", source.path
-        )
+        if re.match(r"(docs/(?!images/|reference/generate)|deploy/|examples/(?!\.))", source.path)
     ]
     names = [re.sub(r"^(docs/examples|docs|deploy|examples)/|\.md$", "", file) for file in files]
     assert {"install", "operations/members", "shop.py", "saga/stock.py", "job_queue.py"} <= set(names)
@@ -44,12 +33,16 @@ def test_the_list_names_every_page_and_example_file() -> None:
 @pytest.mark.parametrize(
     ("name", "file"),
     [
-        ("tls", "docs/operations/tls.md"),
-        ("tls.md", "docs/operations/tls.md"),
-        ("operations/tls", "docs/operations/tls.md"),
-        ("docs/operations/tls.md", "docs/operations/tls.md"),
-        ("../operations/tls.md#clients", "docs/operations/tls.md"),
+        ("members", "docs/operations/members.md"),
+        ("members.md", "docs/operations/members.md"),
+        ("operations/members", "docs/operations/members.md"),
+        ("docs/operations/members.md", "docs/operations/members.md"),
+        ("../operations/members.md#anchor", "docs/operations/members.md"),
         ("workflows", "docs/workflows/writing.md"),
+        ("internals/workflows", "design/workflows.md"),
+        ("internals/coordinator", "design/coordinator.md"),
+        ("../../design/long-runs.md#results", "design/long-runs.md"),
+        ("reference/ngrpc", "ngrpc/README.md"),
         ("docs/examples/job_queue.py", "docs/examples/job_queue.py"),
         ("examples/saga/stock.py", "examples/saga/stock.py"),
     ],
@@ -58,15 +51,15 @@ def test_a_page_is_printed_as_it_is(name: str, file: str) -> None:
     assert quorumlog("manual", name).text == (ROOT / file).read_text()
 
 
-@pytest.mark.parametrize("name", FLAT_NAMES.split())
-def test_a_former_name_still_works(name: str) -> None:
-    path = manual._find(name, dict(manual._pages()))
-    assert manual._find(f"docs/{name}", dict(manual._pages())) == path
-    assert "/internals/" not in path or name in {"fault-matrix", "invariants", "plants", "proof", "traps"}
+def test_every_name_of_an_earlier_release_still_works() -> None:
+    pages = dict(manual._pages())
+    for name in RELEASED_PAGE_NAMES:
+        path = manual._find(name, pages)
+        assert Path(path).is_file() and manual._find(f"docs/{name}", pages) == path
 
 
 def test_no_page_hides_another_of_the_same_name() -> None:
-    names = [path.name for path in (ROOT / "docs").glob("*/*.md") if path.parent.name != "internals"]
+    names = [path.name for path in (ROOT / "docs").glob("*/*.md")]
     assert len(set(names)) == len(names)
 
 

@@ -14,7 +14,7 @@ def test_the_index_lists_every_page_once() -> None:
     rows = re.findall(r"^\| \[.*?\|", (DOCS / "README.md").read_text("utf-8"), re.MULTILINE)
     listed = re.findall(r"\]\((.+?)\)", "".join(rows))
     pages = {path.relative_to(DOCS) for pattern in ("*.md", "*.json") for path in DOCS.rglob(pattern)}
-    for_users = {page.as_posix() for page in pages if page.parts[0] not in ("internals", "README.md")}
+    for_users = {page.as_posix() for page in pages if page.name != "README.md"}
     assert sorted(listed) == sorted(for_users)
 
 

@@ -15,6 +15,7 @@ import pytest
 from release import LIBRARY, build
 from tests.cli.helpers import quorumlog
 from tests.support import ROOT
+from tests.support.page_names import RELEASED_PAGE_NAMES
 from tests.support.ports import port_block
 
 
@@ -70,6 +71,17 @@ def test_a_wheel_serves(tmp_path: Path, environment: Path) -> None:
     assert run(program, "manual", **there) == quorumlog("manual").text
     for path in "docs/operations/members.md", "docs/examples/job_queue.py", "examples/saga/order.py":
         assert run(program, "manual", path, **there) == (ROOT / path).read_text()
+
+
+@pytest.mark.slow
+def test_a_wheel_prints_the_pages_of_earlier_releases(tmp_path: Path, environment: Path) -> None:
+    program = """
+import sys
+from quorumlog_cli.main import main
+for name in sys.argv[1:]:
+    assert main(["manual", name]) == 0, name
+"""
+    assert run(environment / "bin/python", "-I", "-c", program, *RELEASED_PAGE_NAMES, cwd=tmp_path)
 
 
 @pytest.mark.slow
