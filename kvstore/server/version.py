@@ -15,7 +15,7 @@ from kvstore.storage.errors import StateError
 ETCD_SERIES: Final = "3.5"
 ETCD_PATCH: Final = 16
 """This release behaves as this patch release of the series. Before you raise it, check each entry of etcd's
-changelog that a client can observe, and add it to docs/internals/etcd-version.md."""
+changelog that a client can observe, and add it to the list in tests/kvstore/server/test_version.py."""
 FIRST_ETCD_PATCH: Final = 1
 """Reported by the releases that publish none."""
 

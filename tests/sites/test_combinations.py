@@ -12,7 +12,6 @@ from tests.sites.conditions import CONDITIONS
 from tests.sites.features import FEATURES, Trial
 from tests.sites.planted_bugs import PLANTED_BUGS
 from tests.sites.policies import POLICIES
-from tests.support import ROOT
 
 QUICK = {
     ("fail", "lost_site", True),
@@ -47,9 +46,3 @@ def test_a_planted_bug_is_found(tmp_path, name):
     with mock.patch(bug.target, bug.replacement), pytest.raises(ExceptionGroup) as caught:
         run_trial(tmp_path, bug.policy, bug.condition)
     assert caught.group_contains(Exception, match=bug.found_by), caught.value.exceptions
-
-
-def test_the_page_has_the_planted_bugs():
-    page = (ROOT / "docs" / "internals" / "planted-bugs.md").read_text()
-    for name, bug in PLANTED_BUGS.items():
-        assert f"| {name} | {bug.policy} | {bug.condition} |" in page

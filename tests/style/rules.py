@@ -265,7 +265,7 @@ def no_print_in_libraries(source: Source) -> Iterator[str]:
             yield f"{source.path}:{node.lineno}: a library prints"
 
 
-_NOT_INSTALLED = re.compile(r"\bdocs/[\w/-]+\.md|\bsetup\.sh\b|\b(bench|examples|tests)/\w")
+_NOT_INSTALLED = re.compile(r"\b(docs|design)/[\w/-]+\.md|\bsetup\.sh\b|\b(bench|examples|tests)/\w")
 
 
 def messages_name_what_is_installed(source: Source) -> Iterator[str]:

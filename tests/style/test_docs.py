@@ -18,7 +18,7 @@ PAGES = [source for source in TREE if source.path.endswith(".md")]
 TOP = {source.path.removeprefix("tests/").split("/")[0] for source in TREE if "/" in source.path} | {"tests"}
 _CODE_BLOCK = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\(([^)\s#]*)(?:#([^)\s]*))?\)")
-_CITED = re.compile(r"\bdocs/[\w/-]+\.md\b")
+_CITED = re.compile(r"\b(?:docs|design|tests)/[\w/-]+\.md\b")
 # Keys of the store begin with quorumlog/tx/.
 _PATH = re.compile(r"(?!quorumlog/tx/)[\w.-]+(?:/[\w.-]+)+/?|[\w.-]+/")
 

@@ -19,7 +19,6 @@ from tests.workflow_simulator.simulation import Simulation, simulate
 
 SEEDS_MAX = 5_000
 """A test stops at the first finding, and skips the seeds that lack what its bug needs."""
-PAGE = Path(__file__).parents[2] / "docs" / "internals" / "planted-bugs.md"
 
 SUSPENDS = "suspend_after_s"
 OUTBOX = "'outbox': True"
@@ -108,12 +107,6 @@ def test_the_actions_of_an_operator_break_no_invariant():
 @pytest.mark.parametrize("fault", ["snapshots", "late writes", "lost writes", "restore"])
 def test_workflows_meet_each_fault_of_the_store(fault):
     assert any(simulate(seed).counts[fault] for seed in range(SEEDS_MAX))
-
-
-def test_the_page_lists_each_planted_bug_with_its_symptoms():
-    page = PAGE.read_text(encoding="utf-8")
-    for name in PLANTS:
-        assert f"| `{name}` | {', '.join(SYMPTOMS[name][0].split())} |" in page
 
 
 @pytest.mark.slow

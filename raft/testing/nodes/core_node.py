@@ -12,10 +12,8 @@ crash leaves depends on its moment:
 log_writer.py writes the log, requests.py has the clients' calls, and snapshots.py sends and installs
 snapshots.
 
-These four files duplicate rules of the runtime, and are worth it. In a minute of CPU time core nodes
-found the ten bugs that only they find (docs/internals/planted-bugs.md) 58 times. Real nodes found them 15
-times, though their network also duplicated and reordered messages for this comparison, and one of the ten
-never. `check` runs users' state machines on core nodes, too.
+These four files duplicate rules of the runtime on purpose. For the same CPU time, core nodes find rare bugs
+of the protocol several times as often as real nodes. `check` runs users' state machines on core nodes, too.
 """
 
 from __future__ import annotations

@@ -6,7 +6,8 @@ There are two kinds, and all nodes of a cluster are of the same one:
     CoreNode       the real core and log, in a small loop of the simulator's own (core_node.py).
     RuntimeNode    raft.Node with all of its parts, on a virtual event loop (runtime_node.py).
 
-Each kind finds bugs that the other misses (docs/internals/planted-bugs.md).
+Each kind finds bugs that the other misses. Only real nodes run the runtime's code, and only core nodes
+get messages twice or out of order.
 
 Only the disk survives a crash. Everything else is gone: the core, queues, waiting calls, and whatever the
 state machine had not flushed. `life` counts starts and ends, so that actions which an earlier life left on

@@ -1,4 +1,38 @@
-"""The version of etcd that a member reports, and behaviour that it promises and no other test shows."""
+"""The version of etcd that a member reports, and behaviour that it promises and no other test shows.
+
+Members report 3.5.16, but the tests compare them with a real etcd 3.5.1. These are the changes in between
+that a client can observe, from etcd's CHANGELOG-3.5.md. quorumlog has each, unless the list says otherwise.
+
+    3.5.2   /health?exclude= ignores an alarm that several members have
+            a leader change need not reset a lease's TTL. Here it never does
+    3.5.3   /health?serializable=true needs no majority
+            a renewal finds a lease that another member has just granted
+    3.5.5   a cluster of one acknowledges only durable writes
+    3.5.6   a crash leaves no member with other data or another revision
+            users and roles are loaded after a restart and a snapshot
+            a refused watch has the id -1, and does not close watch 0
+    3.5.7   a CORRUPT alarm names no member. Here it names those that no majority agrees with
+            requests that add nothing pass while there is no space
+            a learner that has not started cannot be promoted
+    3.5.8   a watch does not go back in time when its member installs a snapshot
+            a requested progress notification never overtakes events, and needs all watches to be synced
+            a permission for an empty range is refused
+    3.5.9   LeaseTimeToLive lists keys only to a user who may read them
+    3.5.10  a token is ignored while authentication is disabled
+            Hash and HashKV have different JSON routes
+    3.5.11  /livez and /readyz
+    3.5.13  a deposed leader revokes no leases
+            a watch that has had no event gets progress notifications
+            a compaction makes no slow watch lose events silently
+    3.5.14  LeaseTimeToLive does not answer from a deposed leader
+            the revision does not decrease after a crash during a compaction
+            the metric etcd_disk_wal_write_duration_seconds. It is missing here
+    3.5.16  a delete at exactly the compacted revision is kept for watches. Here it is removed, and a watch
+            that needs it is cancelled as compacted
+
+Some comparing tests fail if QUORUMLOG_TEST_ETCD names Debian's 3.5.16. Its HashKV of an old revision can name
+an earlier compact_revision, its JSON gateway has other errors, and two tests expect 3.5.1.
+"""
 
 from __future__ import annotations
 

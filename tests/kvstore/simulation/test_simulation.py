@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from functools import partial
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -15,8 +14,6 @@ from raft.testing import Result
 from tests.kvstore.simulation.planted_bugs import PLANTED_BUGS
 from tests.kvstore.simulation.world import run_store_seed
 from tests.support.seeds import first_violation, run_until_counted
-
-PAGE = Path(__file__).parents[3] / "docs" / "internals" / "planted-bugs.md"
 
 
 def run_well(seed: int, **options: int) -> Result:
@@ -65,8 +62,6 @@ def test_a_planted_bug_is_found(name: str) -> None:
     run_well(result.seed)
 
 
-def test_the_page_has_the_planted_bugs() -> None:
-    page = PAGE.read_text(encoding="utf-8")
-    for name, bug in PLANTED_BUGS.items():
-        assert f"* {name}\n" in page
+def test_a_planted_bug_replaces_something_that_exists() -> None:
+    for bug in PLANTED_BUGS.values():
         assert bug.name in vars(bug.target)

@@ -1,21 +1,25 @@
-"""The simulators find each planted bug, and the page on planted bugs says so."""
+"""Mutation tests: the simulators find each bug of raft/testing/planted_bugs/catalog.py.
+
+A test tries one seed after another until it finds the bug. The same seed must then pass without the bug. All
+bugs share one generous limit (tests/support/seeds.py), so that none depends on a lucky seed.
+
+Some bugs lose no data, and show only as a lack of liveness: the cluster does not recover when the faults have
+ended for a majority of its members.
+"""
 
 from __future__ import annotations
 
 import importlib
 import inspect
 import pkgutil
-import re
 from functools import partial
-from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
 from raft.testing import planted_bugs
 from raft.testing.checkers.invariants import INVARIANTS
 from raft.testing.checkers.linearizability import RULES
-from raft.testing.planted_bugs.catalog import CORE_BUGS, RUNTIME_BUGS, CoreBug, RuntimeBug
+from raft.testing.planted_bugs.catalog import CORE_BUGS, RUNTIME_BUGS
 from raft.testing.planted_bugs.elections_and_reads import somebody_stays_deaf
 from raft.testing.runs.case import Case
 from raft.testing.runtime_simulator import RuntimeSimulation
@@ -117,53 +121,6 @@ def test_every_invariant_that_a_bug_ignores_exists() -> None:
     assert all(bug.direct <= known for bug in CORE_BUGS.values())
     direct = {name for name, bug in CORE_BUGS.items() if bug.direct}
     assert direct >= FOUND_DIRECTLY_ONLY
-
-
-# The page
-
-PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "planted-bugs.md").read_text(encoding="utf-8")
-CORE, RUNTIME = (
-    PAGE.split(f"\n## {title}")[1].split("\n## ")[0] for title in ("With core nodes", "In real nodes")
-)
-
-OTHERS = {"acknowledged_as_said", "liveness", "written_as_asked"}
-"""Findings that are neither an invariant nor a rule for answers."""
-
-
-class Row(NamedTuple):
-    traps: str
-    indirect: str
-    found_by: str
-
-
-def rows(text: str) -> dict[str, Row]:
-    cells = [line.strip("| ").split(" | ") for line in text.splitlines() if line.startswith("| ")][1:]
-    return {found[0]: Row(found[1], found[2] if len(found) > 3 else "-", found[-1]) for found in cells}
-
-
-def expected(name: str, bug: CoreBug | RuntimeBug) -> tuple[str, str]:
-    """Return the first two cells of a bug's row."""
-    return f"{name} \\*" if bug.conditions else name, ", ".join(map(str, bug.traps)) or "-"
-
-
-def test_the_page_lists_the_bugs_in_core_nodes() -> None:
-    assert {(name, row.traps, row.indirect) for name, row in rows(CORE).items()} == {
-        (*expected(name, bug), "yes" if name in FOUND_BY_CONSEQUENCES else "-")
-        for name, bug in CORE_BUGS.items()
-    }
-
-
-def test_the_page_lists_the_bugs_in_real_nodes() -> None:
-    bugs = {**RUNTIME_BUGS, **{name: CORE_BUGS[name] for name in ALSO_IN_REAL_NODES}}
-    listed = {(name, row.traps) for name, row in rows(RUNTIME).items()}
-    assert listed == {expected(name, bug) for name, bug in bugs.items()}
-
-
-def test_the_page_names_what_finds_each_bug() -> None:
-    known = {invariant.__name__ for invariant in INVARIANTS} | set(RULES) | OTHERS
-    for row in (*rows(CORE).values(), *rows(RUNTIME).values()):
-        named = re.findall(r"`(\w+)`", row.found_by)
-        assert named and set(named) <= known, row
 
 
 def test_at_least_fifteen_known_traps_are_planted() -> None:
