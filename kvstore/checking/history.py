@@ -12,7 +12,7 @@ The rules are those of etcd's robustness tests and of Jepsen:
 * Written values are unique, so that a value in the store identifies the write that put it there.
 
 Requests and results here are plain values, not protobuf messages: the checkers must not know how a
-history was obtained. docs/raft/histories.md explains this for users.
+history was obtained. docs/reference/fault-testing.md explains this for users.
 """
 
 from __future__ import annotations

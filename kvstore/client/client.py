@@ -169,7 +169,7 @@ class Client:
     ) -> acks.LeaderAck:
         """Set `key`, and return as soon as the leader has it on disk, before it is replicated.
 
-        The write may be lost: read docs/raft/semi-sync.md first. The server refuses this unless it runs with
+        The write may be lost: see docs/reference/replication.md. The server refuses this unless it runs with
         --unsafe-allow-leader-ack.
         """
         request = Put(key, value).to_request()

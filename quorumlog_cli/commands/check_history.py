@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
 _HELP = """\
 Check a history: a record of the requests that clients sent to a cluster, and of its responses (FILE, or - for
-standard input; see `quorumlog manual histories`). Is it linearizable? Is every acknowledged write there, and
-nothing that nobody wrote? Did watches receive every change, and did leases last as long as they should? With
-more evidence the check finds more:
+standard input; see `quorumlog manual fault-testing`). Is it linearizable? Is every acknowledged write there,
+and nothing that nobody wrote? Did watches receive every change, and did leases last as long as they should?
+With more evidence the check finds more:
 
   --log DIR        data directory of a stopped member, or a copy of it. It shows what became of writes whose
                    outcome was unknown. Give the directories of all members.

@@ -74,7 +74,7 @@ def add_arguments(subparsers: Any) -> None:
         type=word,
         choices=("leader",),
         help="leader: do not wait for a majority; print OK, a term and an index as soon as the leader has "
-        "the write. It may be lost: read `quorumlog manual semi-sync` first. Needs "
+        "the write. It may be lost: read `quorumlog manual replication` first. Needs "
         "`serve --unsafe-allow-leader-ack`",
     )
 

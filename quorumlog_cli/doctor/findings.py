@@ -26,7 +26,7 @@ class Section(Enum):
     RECOVERING = "operations/recovery.md", "A member lost the end of its log"
     DIFFERS = "operations/recovery.md", "A member's state differs"
     NO_SPACE = "operations/disks.md", "No space for new writes"
-    ALARMS = "store/etcd-compatibility.md", "Alarms"
+    ALARMS = "reference/store.md", "Alarms"
     ETCD_FAILURES = "operations/coordinator-on-etcd.md", "When something fails"
     DISK_HANGS = "operations/disks.md", "A disk hangs"
     ACKS = "raft/semi-sync.md", "When writes wait or fail"

@@ -87,7 +87,7 @@ class FaultControl:
             return failure(str(error))
         except (ValueError, OverflowError, RecursionError):
             return failure(
-                "not a request: one JSON object on one line, as `quorumlog manual partition-tests` shows"
+                "not a request: one JSON object on one line, as `quorumlog manual fault-testing` shows"
             )
         return self._state() | more
 

@@ -1,6 +1,6 @@
 """Breaks a cluster in several ways, and finds what each of its nodes can still do.
 
-The rows are those of docs/internals/availability.md. Requests to real processes decide each cell:
+The rows are those of docs/reference/replication.md. Requests to real processes decide each cell:
 
 * A write, a linearizable read or a change of the members gives `yes`, `no` (certainly not done) or
   `unknown`.
@@ -28,7 +28,7 @@ from tests.support.cluster import links
 from tests.support.cluster.cluster import ClusterError, LocalCluster, wait_until
 from tests.support.cluster.cuts import Link, apart, one_way
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "internals" / "availability.md"
+DOCUMENT = Path(__file__).parents[2] / "docs" / "reference" / "replication.md"
 OPERATIONS = ("put", "linearizable read", "serializable read", "member change", "status")
 HEAD = ("shape", "asked at", *OPERATIONS)
 SIZE = 5

@@ -1,4 +1,4 @@
-"""The availability table in docs/internals/availability.md: real processes must confirm each row."""
+"""The availability table in docs/reference/replication.md: real processes must confirm each row."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def test_the_table_is_what_is_found(make_cluster: MakeCluster) -> None:
     found: list[Row] = []
     for shape in SHAPES:
         found += await find_rows(cluster, shape, expected)
-    assert found == expected, f"docs/internals/availability.md says otherwise; found:\n{as_markdown(found)}"
+    assert found == expected, f"docs/reference/replication.md says otherwise; found:\n{as_markdown(found)}"
 
 
 def test_the_document_has_what_is_promised_in_each_row() -> None:

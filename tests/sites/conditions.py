@@ -118,7 +118,7 @@ async def lost_site(sites):
 
 
 def lock_ttl_s(sites):
-    """Return the shortest TTL with which docs/raft/semi-sync.md lets a holder keep its lock."""
+    """Return the shortest TTL with which docs/reference/replication.md lets a holder keep its lock."""
     return round(2 * timeout_s(sites)) if sites.policy.wait_point.value == "before_apply" else 3
 
 

@@ -24,6 +24,7 @@ from tests.support.ports import free_ports
 ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "docs" / "examples"
 PAGE = (ROOT / "docs/raft/embedding.md").read_text()
+REFERENCE = (ROOT / "docs/reference/raft-library.md").read_text()
 
 
 def load(name: str) -> ModuleType:
@@ -106,11 +107,11 @@ def test_an_example_uses_public_names_alone(path: Path) -> None:
 
 
 def test_the_page_names_only_what_exists() -> None:
-    names = set(re.findall(r"\braft\.([A-Za-z_]+)", PAGE)) - {"testing"}
+    names = set(re.findall(r"\braft\.([A-Za-z_]+)", PAGE + REFERENCE)) - {"testing"}
     assert names <= set(raft.__all__), names - set(raft.__all__)
-    for name in set(re.findall(r"\bnode\.([a-z_]+)\(", PAGE)):
+    for name in set(re.findall(r"\bnode\.([a-z_]+)\(", PAGE + REFERENCE)):
         assert hasattr(raft.Node, name), name
-    errors = re.findall(r"^\| `(\w+)` \| (yes|no|unknown) \| (yes|no) \|", PAGE, re.M)
+    errors = re.findall(r"^\| `(\w+)` \| (yes|no|unknown) \| (yes|no) \|", REFERENCE, re.M)
     assert len(errors) == 13
     for name, applied, retryable in errors:
         error = getattr(raft, name)
