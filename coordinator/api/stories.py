@@ -1,4 +1,4 @@
-"""The endpoint for a workflow's story (`coordinator.workflows.story`). See docs/reference/http-api.md."""
+"""The endpoint for a workflow's story (`coordinator.workflows.story`). The OpenAPI file has its fields."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ class Section(Enum):
     CONNECTIONS = "operations/deploy.md", "Connections and open files"
     TRANSACTIONS = "operations/stuck-transactions.md", "When a transaction needs attention"
     WORKERS = "workflows/workers.md", "See workers and queues"
-    RECORDS = "operations/records.md", "Repair a record"
+    RECORDS = "operations/stuck-transactions.md", "Repair a record"
     GROWING = "operations/members.md", "Add a member"
     SHRINKING = "operations/members.md", "Remove a member"
     MEMBER_LOST = "operations/members.md", "Replace a lost machine or disk"

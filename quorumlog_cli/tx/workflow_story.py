@@ -1,6 +1,6 @@
 """Describes the story of a workflow: its call, its waits, its steps and their failures.
 
-These are pure functions of the coordinator's JSON and its time. See docs/reference/http-api.md.
+These are pure functions of the coordinator's JSON and its time. See `Story` in the OpenAPI file.
 """
 
 from __future__ import annotations

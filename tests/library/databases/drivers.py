@@ -1,4 +1,4 @@
-"""Every driver of docs/transactions/databases.md, on each of its databases, alone and under SQLAlchemy."""
+"""Every driver of docs/reference/database-support.md, on its databases, alone and under SQLAlchemy."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 
 _, TABLE_GRANTS, XA_GRANTS, RECOVER, DECISIONS = (
     [line.removesuffix(";") for line in block.splitlines()]
-    for page in ("docs/transactions/tables.md", "docs/transactions/mysql.md")
+    for page in ("docs/transactions/databases.md", "docs/reference/database-support.md")
     for block in re.findall(r"```sql\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
 )
 GIVE = "UPDATE account SET balance = balance + 30"

@@ -27,8 +27,8 @@ site = sites.site
 CREATORS = (create_table, outbox.create_table, reservations.create_table)
 DATABASES = ("sqlite", "postgresql", "mariadb", "mysql")
 WITH_USERS = ("postgresql", "mysql")  # the MariaDB of the tests checks no privileges
-PAGE = Page.read("docs/transactions/tables.md")
-ALEMBIC_REVISION, ALEMBIC_ENV, DJANGO_MIGRATION = (text for kind, text in PAGE.blocks() if kind == "python")
+PAGE = Page.read("docs/transactions/databases.md")
+_, ALEMBIC_REVISION, ALEMBIC_ENV, DJANGO_MIGRATION = (text for kind, text in PAGE.blocks() if kind == "python")
 POSTGRES_GRANTS, MYSQL_GRANTS = (text.splitlines() for kind, text in PAGE.blocks() if kind == "sql")
 
 
