@@ -111,7 +111,7 @@ async def run_saga(screen: Screen) -> bool:
                     await shop.order_too_much()
         except (AskError, TransactionError) as error:
             raise ClusterError(str(error)) from error
-    screen.say("`quorumlog manual sagas` shows how to write such services.")
+    screen.say("`quorumlog manual python-library` shows how to write such services.")
     return shop.is_good
 
 

@@ -442,7 +442,7 @@ def create_table(connection: Source) -> Awaitable[None] | None:
 
     Raises:
         quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition cannot
-            work. If it exists, no privilege to create is needed. See docs/transactions/tables.md.
+            work. If it exists, no privilege to create is needed. See docs/transactions/databases.md.
     """
     return create(connection, BARRIER)
 

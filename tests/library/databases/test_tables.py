@@ -1,4 +1,4 @@
-"""`create_table` on each database, and the recipes and privileges of docs/transactions/tables.md."""
+"""`create_table` on each database, and the recipes and privileges of docs/transactions/databases.md."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ CREATORS = (create_table, outbox.create_table, reservations.create_table)
 DATABASES = ("sqlite", "postgresql", "mariadb", "mysql")
 WITH_USERS = ("postgresql", "mysql")  # the MariaDB of the tests checks no privileges
 PAGE = Page.read("docs/transactions/databases.md")
-_, ALEMBIC_REVISION, ALEMBIC_ENV, DJANGO_MIGRATION = (text for kind, text in PAGE.blocks() if kind == "python")
+_, ALEMBIC_REVISION, ALEMBIC_ENV, DJANGO_MIGRATION = (
+    text for kind, text in PAGE.blocks() if kind == "python"
+)
 POSTGRES_GRANTS, MYSQL_GRANTS = (text.splitlines() for kind, text in PAGE.blocks() if kind == "sql")
 
 

@@ -1,7 +1,7 @@
 """One interface to all supported database drivers, so that barriers, XA and the outbox are written once.
 
 A participant's work gets the handle that is usual for its driver: a cursor with the DB-API and Django, a
-connection or session with SQLAlchemy, and a connection with asyncpg. docs/transactions/databases.md has
+connection or session with SQLAlchemy, and a connection with asyncpg. docs/reference/database-support.md has
 the rules.
 
     base.py       `Database`, the interface

@@ -3,7 +3,7 @@
     for statement in tables.ddl("postgresql"):
         op.execute(statement)
 
-`python -m quorumlog tables postgresql` prints the same statements. See docs/transactions/tables.md.
+`python -m quorumlog tables postgresql` prints the same statements. See docs/transactions/databases.md.
 
     definitions.py  the tables, and their DDL for each database
     catalog.py      reads how an existing table is defined

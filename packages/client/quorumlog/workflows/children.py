@@ -1,6 +1,6 @@
 """What one execution knows about the workflows that it has called, and how it records those calls.
 
-`child_calls.py` makes the calls. docs/workflows/child-workflows.md says what becomes of a child when its
+`child_calls.py` makes the calls. docs/reference/workflow-api.md says what becomes of a child when its
 parent ends.
 """
 
