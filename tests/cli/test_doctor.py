@@ -372,22 +372,12 @@ def test_without_a_majority_the_advice_changes_no_members() -> None:
 
 
 def test_the_manual_has_each_section_and_each_section_its_state() -> None:
-    """Except for sections that explain a command or the last line of a dead member."""
+    """Except for the section that explains the last line of a dead member."""
     for section in Section:
         assert section.heading in headings(section.page), section
     explained = {section.heading for section in Section}
-    problems = (
-        headings("docs/operations/members.md")
-        | headings("docs/operations/recovery.md")
-        | headings("docs/operations/disks.md")
-    )
-    assert problems - explained == {
-        "Move the leader",
-        "A disk fails",
-        "A disk is an older copy",
-        "Two histories",
-        "Revisions after a recovery",
-    }
+    problems = headings("docs/operations/troubleshooting.md") - {"Ask doctor", "Symptoms", "Error messages"}
+    assert problems - explained == {"A disk fails"}
 
 
 def headings(page: str) -> set[str]:

@@ -71,7 +71,7 @@ def test_the_vector_of_the_manual(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time", lambda: 1_700_000_000.0)
     query = "gid=order%2F1&trans_type=saga&branch_id=01&op=action"
     headers = signed(Request("POST", "/stock/take", query, b'{"count":3}')).headers or {}
-    page = (ROOT / "docs/operations/signed-calls.md").read_text()
+    page = (ROOT / "docs/reference/signed-calls.md").read_text()
     assert all(text in page for text in (SECRET, query, *map(": ".join, headers.items())))
 
 

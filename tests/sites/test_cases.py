@@ -94,7 +94,7 @@ async def test_the_metrics_are_those_of_the_manual_and_the_alerts(sites, client)
     names = {re.sub("_(bucket|count|sum)$", "", name.split()[0]) for name in found}
     documented, alerted = (
         set(re.findall(r"quorumlog_(?:ack|replica)_\w+", (ROOT / path).read_text()))
-        for path in ("docs/operations/monitoring.md", "deploy/alerts.yaml")
+        for path in ("docs/reference/observability.md", "deploy/alerts.yaml")
     )
     assert alerted < documented == names
 

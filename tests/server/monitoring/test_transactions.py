@@ -18,7 +18,7 @@ from tests.support.coordinator.queues import queue
 from tests.support.coordinator.world import World, message, saga, saga_at, tcc, virtually
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs/operations/monitoring.md").read_text()
+PAGE = (ROOT / "docs/reference/observability.md").read_text()
 ALERTS = (ROOT / "deploy" / "alerts.yaml").read_text().partition("- name: distributed transactions")[2]
 PREFIX = "quorumlog_transactions_"
 
