@@ -376,7 +376,7 @@ def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable:
         commands = ", ".join(f"{cluster.program} replace {number}" for number in lost)
         raise ClusterError(
             f"the others refuse a node that has lost its data. If they are a majority: {commands}. If not, "
-            "see `quorumlog manual recovery`"
+            "see `quorumlog manual backup`"
         )
     if failed:
         raise ClusterError(

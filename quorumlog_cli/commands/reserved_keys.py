@@ -12,7 +12,7 @@ def add_repair_option(parser: argparse.ArgumentParser) -> None:
         "--repair",
         action="store_true",
         help="allow changes to the coordinator's records, the keys that begin with quorumlog/tx/. The member "
-        "logs this. Read `quorumlog manual records` first",
+        "logs this. Read `quorumlog manual stuck-transactions` first",
     )
 
 

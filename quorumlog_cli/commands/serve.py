@@ -142,7 +142,7 @@ def _lost_help(config: ServeConfig) -> str:
     """Return the commands for a member that has lost its data."""
     return (
         f". In one step: {_as_new_member('replace', config)}. If the others have no majority, see `quorumlog "
-        "manual recovery`"
+        "manual backup`"
     )
 
 

@@ -25,9 +25,9 @@ _OTHER_WORDS: Final = {
     "endpoint": ("status",),
     "health": ("status",),
     "alarm": ("doctor",),
-    "auth": ("manual auth",),
-    "user": ("manual auth",),
-    "role": ("manual auth",),
+    "auth": ("manual security",),
+    "user": ("manual security",),
+    "role": ("manual security",),
     "backup": ("snapshot save",),
     "restore": ("snapshot restore",),
 }

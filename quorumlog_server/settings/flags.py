@@ -201,7 +201,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             is_switch=True,
         ),
     ),
-    "TLS restrictions (see `quorumlog manual tls`)": RESTRICTION_OPTIONS,
+    "TLS restrictions (see `quorumlog manual access-control`)": RESTRICTION_OPTIONS,
     "requests and history": (
         Option("max-request-bytes", "1572864", "size limit of a client's request", "BYTES"),
         Option("max-txn-ops", "128", "maximum number of operations in a `txn` request", "COUNT"),
@@ -340,7 +340,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "MS",
         ),
     ),
-    "distributed transactions (see `quorumlog manual coordinator`)": (
+    "distributed transactions (see `quorumlog manual deploy`)": (
         Option(
             "listen-coordinator-urls",
             "",

@@ -49,7 +49,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             f"file with the password of --store-user (default: the password in {PASSWORD_VARIABLE})",
         ),
     ),
-    "distributed transactions (see `quorumlog manual coordinator`)": (
+    "distributed transactions (see `quorumlog manual deploy`)": (
         Option(
             "listen-coordinator-urls",
             COORDINATOR_URL,

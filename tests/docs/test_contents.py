@@ -11,7 +11,7 @@ DOCS = ROOT / "docs"
 
 
 def test_the_index_lists_every_page_once() -> None:
-    rows = re.findall(r"^\| \[.*?\|", (DOCS / "README.md").read_text("utf-8"), re.MULTILINE)
+    rows = re.findall(r"^\|.*", (DOCS / "README.md").read_text("utf-8"), re.MULTILINE)
     listed = re.findall(r"\]\((.+?)\)", "".join(rows))
     pages = {path.relative_to(DOCS) for pattern in ("*.md", "*.json") for path in DOCS.rglob(pattern)}
     for_users = {page.as_posix() for page in pages if page.name != "README.md"}

@@ -1,4 +1,4 @@
-"""Authentication on three members, managed with the original etcdctl as in docs/operations/auth.md."""
+"""Authentication on three members, managed with the original etcdctl as in docs/operations/security.md."""
 
 from __future__ import annotations
 

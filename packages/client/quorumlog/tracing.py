@@ -1,4 +1,4 @@
-"""The current trace context, and spans. The only module aware of OpenTelemetry (docs/operations/tracing.md).
+"""The current trace context, and spans. The only module aware of OpenTelemetry.
 
 Whoever begins a transaction, a workflow or an outbox message sends `current_trace`, and it is stored with
 that. Whoever does the work later calls `resume_trace`, in any process and after any crash.

@@ -1,4 +1,4 @@
-"""Signs calls to participants, and verifies them. docs/operations/signed-calls.md is the specification.
+"""Signs calls to participants, and verifies them. docs/reference/signed-calls.md is the specification.
 
 Standard Webhooks signs an id, a timestamp and the body. But what a call means is in its URL: the transaction,
 the branch and the operation are query parameters, and the path selects the work. So the id is made of two
