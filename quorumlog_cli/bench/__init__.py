@@ -1,8 +1,12 @@
 """`quorumlog bench`, and the load generator that it shares with the programs in bench/ of the source tree.
 
-    run               sets up the temporary cluster of `quorumlog bench`, and cleans up
-    suite             its measurements
-    report            their results as text and as JSON
+    run               runs the rounds of `quorumlog bench` on temporary clusters, and cleans up
+    plan              what it measures, and in which order
+    suite             its measurements on one cluster
+    results           their results, by round and in total
+    comparison        the differences between them, and which are significant
+    report            all this as text and as JSON
+    chart             the results as an SVG image
     conditions        the machine, disk and versions of a measurement
     cpu               the CPU time of the measured processes
     driver            sends key-value requests over gRPC

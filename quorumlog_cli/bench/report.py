@@ -1,59 +1,116 @@
-"""The output of `quorumlog bench`: a table that grows by a row with each measurement, or one JSON object."""
+"""The output of `quorumlog bench`: a table of results and tables of differences, or one JSON object."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from itertools import groupby
 from typing import Any, Final
 
+from quorumlog_cli.bench.comparison import ROUNDS_MIN, Change, compare
 from quorumlog_cli.bench.conditions import MEMORY_FILE_SYSTEMS
-from quorumlog_cli.bench.suite import Result, Settings
+from quorumlog_cli.bench.plan import Settings, Step, shortest_duration_s
+from quorumlog_cli.bench.results import Result, Row
 
 SCHEMA: Final = "quorumlog-bench-suite/1"
 
-_ROW: Final = "{:<13}  {:>9}  {:>10}  {:>8}  {:>8}  {:>6}  {:>13}"
+_ROW: Final = "{:<13}  {:>9}  {:>10}  {:>16}  {:>7}  {:>7}  {:>6}  {:>13}"
 HEADER: Final = _ROW.format(
-    "WORKLOAD", "IN FLIGHT", "REQUESTS/S", "P50 MS", "P99 MS", "ERRORS", "GENERATOR CPU"
+    "WORKLOAD", "IN FLIGHT", "REQUESTS/S", "RANGE OF ROUNDS", "P50 MS", "P99 MS", "ERRORS", "GENERATOR CPU"
 )
+_DIFFERENCE: Final = "{:<13}  {:>9}  {:<34}  {}"
 
 
 def introduction(settings: Settings, conditions: dict[str, Any]) -> list[str]:
     """Return the lines above the table: what is measured, and on which machine."""
     disk = conditions["disk"]
     return [
-        f"cluster: {_plural(settings.nodes, 'temporary node')} on loopback, {settings.value_bytes:,}-byte "
-        f"values, {settings.duration_s:g} s per row",
+        f"cluster: {', '.join(map(str, settings.topologies))}; temporary, on loopback",
+        f"load:    {settings.value_bytes:,}-byte values, {_plural(settings.rounds, 'round')} of "
+        f"{round(settings.round_s, 3):g} s per row",
         f"machine: {_plural(conditions['cores'], 'core')} ({conditions['cpu']}), load average "
         f"{conditions['load_before'][0]:.1f}, Python {conditions['versions']['python']}",
         f"disk:    {disk['file_system']}, median fsync {disk['sync_us']['p50'] / 1000:.2f} ms",
     ]
 
 
-def row(result: Result) -> str:
-    """Return a row of the table. A star marks it if the load generator was the bottleneck."""
-    latencies = result.latencies
-    percentiles = (f"{latencies.quantile(q) / 1000:,.1f}" if latencies.count else "-" for q in (0.5, 0.99))
+def table(settings: Settings, rows: Sequence[Row]) -> Iterator[str]:
+    """Yield the lines below HEADER. If there are several clusters, each gets a heading."""
+    for topology, group in groupby(rows, lambda row: row.step.topology):
+        if len(settings.topologies) > 1:
+            yield from ("", f"{topology}:")
+        yield from map(_line, group)
+
+
+def _line(row: Row) -> str:
+    total, latencies = row.total, row.total.latencies
+    rates = [result.throughput_per_s for result in row.rounds]
     cells = (
-        f"{result.throughput_per_s:,.0f}",
-        *percentiles,
-        result.errors.total(),
-        f"{result.driver_cores:.0%}",
+        f"{total.throughput_per_s:,.0f}",
+        f"{min(rates):,.0f} to {max(rates):,.0f}" if len(rates) > 1 else "-",
+        *(f"{latencies.quantile(q) / 1000:,.1f}" if latencies.count else "-" for q in (0.5, 0.99)),
+        total.errors.total(),
+        f"{total.driver_cores:.0%}",
     )
-    return _ROW.format(*result.step, *cells) + (" *" if result.is_driver_bound else "")
+    return _ROW.format(row.step.workload, row.step.in_flight, *cells) + _star(row)
 
 
-def notes(settings: Settings, results: Sequence[Result]) -> Iterator[str]:
-    """Yield the lines below the table, which say how to read it."""
+def _star(*rows: Row) -> str:
+    """Return a mark if the load generator was the bottleneck in any of the rows."""
+    return " *" if any(row.total.is_driver_bound for row in rows) else ""
+
+
+def differences(rows: Sequence[Row]) -> Iterator[str]:
+    """Yield a table for each kind of comparison, and then the rule that tells differences from noise."""
+    if not (comparisons := compare(rows)):
+        return
+    if len(rows[0].rounds) < ROUNDS_MIN:
+        yield from ("", f"The rows are not compared: estimating the noise takes {ROUNDS_MIN} or more rounds.")
+        return
+    for title, group in groupby(comparisons, lambda one: one.title):
+        yield from ("", f"{title}:", _DIFFERENCE.format("WORKLOAD", "IN FLIGHT", "REQUESTS/S", "P50 LATENCY"))
+        for one in group:
+            step = one.row.step
+            cells = _verdict(one.throughput, "{:+,.1%}"), _verdict(one.p50_ms, "{:+,.2f}", " ms")
+            yield _DIFFERENCE.format(step.workload, step.in_flight, *cells) + _star(one.row, one.baseline)
+    yield ""
+    yield "In parentheses is the 99% confidence interval of the change, from a paired t-test over the rounds."
+    yield '"Within noise" means that it includes zero. To detect smaller changes, raise --rounds.'
+
+
+def _verdict(change: Change | None, number: str, unit: str = "") -> str:
+    """Describe a change, with `number` as the format. Its mean is shown only if it is significant."""
+    if change is None:
+        return "unknown (a round failed)"
+    mean, low, high = map(number.format, change)
+    return f"{mean + unit if change.is_significant else 'within noise'} ({low} to {high}{unit})"
+
+
+def notes(settings: Settings) -> Iterator[str]:
+    """Yield the lines below the tables that say what was measured."""
+    workloads = {step.workload for step in settings.steps}
     yield "A put is acknowledged when a majority of the nodes has synced it to disk. Gets are linearizable."
-    if settings.nodes > 1:
+    if "semi-sync put" in workloads:
         yield "A semi-sync put is acknowledged when every node has synced it."
-    yield "A saga has two steps, which call a service that does no work."
+    if "saga" in workloads:
+        yield "A saga has two steps, which call a service that does no work."
+    if delay_ms := settings.delay_ms:
+        yield f"The node that is {delay_ms} ms away is a follower. A round trip takes {2 * delay_ms} ms."
+
+
+def caveats(rows: Sequence[Row], warned: Sequence[str]) -> Iterator[str]:
+    """Yield the lines that must accompany the figures, as text or as a chart."""
     yield "The nodes and the load generator share this machine's CPUs (100% is one core)."
-    if any(result.is_driver_bound for result in results):
+    if len({row.step.topology.nodes for row in rows}) > 1:
+        yield "Additional nodes compete for these CPUs and for one disk. On separate machines they do not."
+    if _star(*rows):
         yield "* The load generator was saturated or busier than any node, and so probably the bottleneck."
+    yield from (f"WARNING: {warning}" for warning in warned)
 
 
-def warnings(conditions: dict[str, Any], results: Sequence[Result], why_grpcio: str | None) -> Iterator[str]:
+def warnings(
+    settings: Settings, conditions: dict[str, Any], rows: Sequence[Row], why_grpcio: str | None
+) -> Iterator[str]:
     """Yield the reasons not to trust the figures. `why_grpcio` is `ngrpc.WHY_GRPCIO`."""
     file_system = conditions["disk"]["file_system"]
     if file_system in MEMORY_FILE_SYSTEMS:
@@ -63,39 +120,66 @@ def warnings(conditions: dict[str, Any], results: Sequence[Result], why_grpcio: 
         )
     if why_grpcio:
         yield f"gRPC runs on grpcio, which is several times slower than the built-in ngrpc: {why_grpcio}"
-    for result in results:
-        at = f"{result.step.workload}, {result.step.in_flight} in flight"
-        for reason, count in result.errors.items():
-            yield f"{at}: {count:,} failed: {reason}"
-        if not result.ok:
-            yield f"{at}: no request succeeded within the measured time"
+    if settings.duration_s < (needed_s := shortest_duration_s(settings.rounds, settings.delay_ms)):
+        yield f"with this delay, such short rounds make throughput inaccurate. Use --duration {needed_s:g}s"
+    elif any(row.total.p50_ms / 1000 > settings.round_s / 2 for row in rows):
+        yield "some requests take over half a round, which makes throughput inaccurate. Raise --duration"
+    for row in rows:
+        for reason, count in row.total.errors.items():
+            yield f"{row.step}: {count:,} failed: {reason}"
+        if empty := sum(result.is_empty for result in row.rounds):
+            yield f"{row.step}: no request succeeded within the measured time of {_plural(empty, 'round')}"
 
 
 def as_json(
-    settings: Settings, conditions: dict[str, Any], results: Sequence[Result], warned: Sequence[str]
+    settings: Settings, conditions: dict[str, Any], rows: Sequence[Row], warned: Sequence[str]
 ) -> dict[str, Any]:
     """Return the whole report. The names are API: bench/README.md documents them."""
     runs = [
+        {**_step_json(row.step), **_result_json(row.total), "rounds": list(map(_result_json, row.rounds))}
+        for row in rows
+    ]
+    comparisons = [
         {
-            **result.step._asdict(),
-            "seconds": round(result.seconds, 3),
-            "ok": result.ok,
-            "throughput_per_s": round(result.throughput_per_s, 1),
-            "latency_us": result.latencies.summary(),
-            "errors": dict(result.errors),
-            "server_cores": [round(cores, 2) for cores in result.server_cores],
-            "driver_cores": round(result.driver_cores, 2),
-            "driver_bound": result.is_driver_bound,
+            "run": _step_json(one.row.step),
+            "baseline": _step_json(one.baseline.step),
+            "throughput_change": _change_json(one.throughput),
+            "p50_change_ms": _change_json(one.p50_ms),
         }
-        for result in results
+        for one in compare(rows)
     ]
     return {
         "schema": SCHEMA,
         "conditions": conditions,
-        "settings": asdict(settings),
+        "settings": {"nodes": settings.sizes[0], **asdict(settings)},
         "runs": runs,
+        "comparisons": comparisons,
         "warnings": list(warned),
     }
+
+
+def _step_json(step: Step) -> dict[str, Any]:
+    return {"workload": step.workload, "in_flight": step.in_flight, **step.topology._asdict()}
+
+
+def _result_json(result: Result) -> dict[str, Any]:
+    return {
+        "seconds": round(result.seconds, 3),
+        "ok": result.ok,
+        "throughput_per_s": round(result.throughput_per_s, 1),
+        "latency_us": result.latencies.summary(),
+        "errors": dict(result.errors),
+        "server_cores": [round(cores, 2) for cores in result.server_cores],
+        "driver_cores": round(result.driver_cores, 2),
+        "driver_bound": result.is_driver_bound,
+    }
+
+
+def _change_json(change: Change | None) -> dict[str, Any] | None:
+    if change is None:
+        return None
+    bounds = {name: round(value, 4) for name, value in change._asdict().items()}
+    return {**bounds, "significant": change.is_significant}
 
 
 def _plural(count: int, noun: str) -> str:

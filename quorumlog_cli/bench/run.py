@@ -1,4 +1,4 @@
-"""Runs `quorumlog bench`: starts the temporary cluster, shows progress and results, and cleans up."""
+"""Runs `quorumlog bench`: starts the temporary clusters, shows progress and results, and cleans up."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 import tempfile
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -14,11 +14,13 @@ import uvloop
 
 import ngrpc
 from kvstore.client import ClientError
-from quorumlog_cli.bench import report
+from quorumlog_cli.bench import chart, report
 from quorumlog_cli.bench.conditions import MEMORY_FILE_SYSTEMS, Conditions, mount_of
 from quorumlog_cli.bench.cpu import MemberDied
 from quorumlog_cli.bench.driver import DriverError
-from quorumlog_cli.bench.suite import Result, Settings, Suite
+from quorumlog_cli.bench.plan import Settings
+from quorumlog_cli.bench.results import Result, Row
+from quorumlog_cli.bench.suite import Suite
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.scratch import scratch_directory
 from quorumlog_cli.cluster.temporary import Nodes
@@ -37,12 +39,12 @@ _PROGRESS_DELAY_S: Final = 0.25
 """`Progress` shows nothing during its first 0.2 s."""
 
 
-def run(settings: Settings, directory: Path | None, output: Output) -> Exit:
+def run(settings: Settings, directory: Path | None, chart_file: Path | None, output: Output) -> Exit:
     """Run the benchmark with its data below `directory`, and return the exit status."""
     raise_limit()  # each saga in flight takes up to four file descriptors
     try:
         parent = directory or first_on_disk([Path(tempfile.gettempdir()), _ON_DISK])
-        results = uvloop.run(_run(settings, parent, output))
+        rows = uvloop.run(_run(settings, parent, chart_file, output))
     except asyncio.CancelledError:
         complain(_COMMAND, "interrupted; the temporary cluster and its data are removed")
         return Exit.INTERRUPTED
@@ -51,7 +53,7 @@ def run(settings: Settings, directory: Path | None, output: Output) -> Exit:
     except (ClusterError, ClientError, DriverError, MemberDied, OSError) as error:
         complain(_COMMAND, f"the benchmark could not finish: {error}")
         return Exit.REFUSED
-    return Exit.OK if all(result.ok and not result.errors for result in results) else Exit.REFUSED
+    return Exit.OK if all(row.total.ok and not row.total.errors for row in rows) else Exit.REFUSED
 
 
 def first_on_disk(directories: Sequence[Path]) -> Path:
@@ -62,7 +64,7 @@ def first_on_disk(directories: Sequence[Path]) -> Path:
     return directories[0]
 
 
-async def _run(settings: Settings, parent: Path, output: Output) -> list[Result]:
+async def _run(settings: Settings, parent: Path, chart_file: Path | None, output: Output) -> list[Row]:
     def show(*lines: str) -> None:
         if not output.is_json:
             for line in lines:
@@ -70,24 +72,40 @@ async def _run(settings: Settings, parent: Path, output: Output) -> list[Result]
             output.flush()
 
     _cancel_on_signals()
-    results = []
-    with scratch_directory(parent) as directory, Nodes(directory, settings.nodes) as nodes:
+    with scratch_directory(parent) as directory:
         conditions = Conditions(directory)
-        show(*report.introduction(settings, conditions.report()), "")
-        suite = Suite(settings, nodes)
-        await _with_progress("starting the nodes", suite.start())
-        show(report.HEADER)
-        for number, step in enumerate(settings.steps, 1):
-            text = f"measuring {number} of {len(settings.steps)}: {step.workload}, {step.in_flight} in flight"
-            results.append(await _with_progress(text, suite.measure(step)))
-            show(report.row(results[-1]))
+    introduction = report.introduction(settings, conditions.report())
+    show(*introduction, "")
+    rows = await _measure(settings, parent, on_started=lambda: show(report.HEADER))
     final = conditions.report()
-    warnings = list(report.warnings(final, results, ngrpc.WHY_GRPCIO))
-    show("", *report.notes(settings, results), *(f"WARNING: {warning}" for warning in warnings))
+    warnings = list(report.warnings(settings, final, rows, ngrpc.WHY_GRPCIO))
+    caveats = list(report.caveats(rows, warnings))
+    show(*report.table(settings, rows), *report.differences(rows), "", *report.notes(settings), *caveats)
     if output.is_json:
-        output.json(report.as_json(settings, final, results, warnings))
+        output.json(report.as_json(settings, final, rows, warnings))
         output.flush()
-    return results
+    if chart_file:  # last, so that a full disk does not cost the figures
+        svg = chart.as_svg(settings, rows, [*introduction, *caveats])
+        await asyncio.to_thread(chart_file.write_text, svg, encoding="utf-8")
+    return rows
+
+
+async def _measure(settings: Settings, parent: Path, on_started: Callable[[], None]) -> list[Row]:
+    """Run all rounds, with one cluster at a time. Call `on_started` when the first one serves requests."""
+    steps = settings.steps
+    results: list[list[Result]] = [[] for _ in steps]
+    for round_index in range(settings.rounds):
+        at = f"round {round_index + 1} of {settings.rounds}"
+        for topology, indices in settings.schedule(round_index).items():
+            with scratch_directory(parent) as directory, Nodes(directory, topology.nodes) as nodes:
+                suite = Suite(settings, nodes)
+                await _with_progress(f"{at}: starting {topology}", suite.start(topology))
+                if not any(results):
+                    on_started()
+                for index in indices:
+                    step = steps[index]
+                    results[index].append(await _with_progress(f"{at}: {step}", suite.measure(step)))
+    return [Row(step, rounds) for step, rounds in zip(steps, results, strict=True)]
 
 
 def _cancel_on_signals() -> None:

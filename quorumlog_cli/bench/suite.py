@@ -1,7 +1,7 @@
-"""The measurements of `quorumlog bench`: four workloads, each at several levels of concurrency.
+"""The measurements of `quorumlog bench` on one cluster.
 
-All of them are closed loops from this one process. Puts and gets go to the leader. Sagas go to all nodes,
-since each node executes the transactions that it accepts.
+All of them are closed loops from this one process. Puts and gets go to the leader. Sagas go to all nodes
+except a distant replica, since each node executes the transactions that it accepts.
 """
 
 from __future__ import annotations
@@ -10,84 +10,30 @@ import asyncio
 import itertools
 import time
 from collections import Counter
-from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from typing import Final, Literal, NamedTuple, TypeAlias, get_args
+from typing import Final, TypeAlias
 
-from kvstore.client import AckSettings, Client
+from kvstore.client import Client
 from quorumlog_cli.bench import driver, transactions
 from quorumlog_cli.bench.cpu import MemberDied, cpu_s
-from quorumlog_cli.bench.figures import DRIVER_BUSY_SHARE, Options
+from quorumlog_cli.bench.figures import Options
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.idle_participant import IdleParticipant
 from quorumlog_cli.bench.loops import Tally
+from quorumlog_cli.bench.plan import Settings, Step, Topology
+from quorumlog_cli.bench.results import Result
 from quorumlog_cli.bench.workload import Mix, ValueSize
+from quorumlog_cli.cluster import faults
+from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.temporary import Nodes
 
-Workload: TypeAlias = Literal["put", "get", "semi-sync put", "saga"]
 _Counts: TypeAlias = tuple[float, int, Histogram, Counter[str]]
 """`seconds`, `ok`, `latencies` and `errors` of a Result."""
 
-WARMUP_S: Final = 0.3
-"""Load before each measurement, which is not counted."""
 SETUP_TIMEOUT_S: Final = 60.0
 _DRIVER: Final = "ngrpc"
-
-
-class Step(NamedTuple):
-    """One measurement, and one row of the table."""
-
-    workload: Workload
-    in_flight: int
-
-
-@dataclass(frozen=True, slots=True)
-class Settings:
-    nodes: int
-    in_flight: Sequence[int]
-    duration_s: float
-    """The measured time of each step."""
-    value_bytes: int
-    timeout_s: float
-    """The timeout of a put or get."""
-
-    @property
-    def steps(self) -> list[Step]:
-        """The measurements in their order. A single node has no followers, and so no semi-sync."""
-        workloads = [one for one in get_args(Workload) if one != "semi-sync put" or self.nodes > 1]
-        return [Step(workload, in_flight) for workload in workloads for in_flight in self.in_flight]
-
-    def ack_policy(self, workload: Workload) -> AckSettings:
-        """Return the ack policy for a workload. Semi-sync waits for all followers, and fails rather than
-        degrades: a degraded policy would be measured as if it were met."""
-        return AckSettings(replicas=self.nodes - 1 if workload == "semi-sync put" else 0, on_timeout="fail")
-
-
-@dataclass(frozen=True, slots=True)
-class Result:
-    step: Step
-    seconds: float
-    ok: int
-    latencies: Histogram
-    """Of the requests that succeeded."""
-    errors: Counter[str]
-    """Requests that failed or whose outcome is unknown, by reason. Includes those of the warm-up."""
-    driver_cores: float
-    """The cores that the load generator kept busy, on average."""
-    server_cores: Sequence[float]
-    """The same for each node."""
-
-    @property
-    def throughput_per_s(self) -> float:
-        return self.ok / self.seconds
-
-    @property
-    def is_driver_bound(self) -> bool:
-        """Whether the load generator, which has one thread, was the bottleneck. Where cores are scarce it
-        never gets a whole one, so it also counts as the bottleneck if it was busier than every node."""
-        return self.driver_cores > min(DRIVER_BUSY_SHARE, max(self.server_cores))
 
 
 class Suite:
@@ -97,28 +43,57 @@ class Suite:
         self._settings = settings
         self._nodes = nodes
         self._saga_numbers = itertools.count()
+        self._distant: Node | None = None
 
-    async def start(self) -> None:
-        """Start the nodes, and wait until all serve requests. Raises ClusterError."""
-        indices = range(self._settings.nodes)
-        for index in indices:
+    async def start(self, topology: Topology) -> None:
+        """Start the nodes, write every key once, and delay a follower if the topology says so.
+
+        Raises ClusterError, DriverError.
+        """
+        for index in range(topology.nodes):
             self._nodes.start(index)
-        # One wait per node, so that a node that exits is reported at once, not its peers after the timeout.
-        await asyncio.gather(*(self._nodes.wait_serving([index], SETUP_TIMEOUT_S) for index in indices))
+        await self._wait_caught_up()
+        leader = await self._leader()
+        options = self._options(Step(topology, "put", 1), leader.endpoint)
+        await driver.preload(replace(options, timeout_s=SETUP_TIMEOUT_S), _DRIVER)
+        if topology.delay_ms:
+            self._distant = next(node for node in self._nodes.members if node != leader)
+            await self._delay(self._distant, topology.delay_ms)
 
     async def measure(self, step: Step) -> Result:
-        """Run one step. Raises ClusterError, ClientError, DriverError, MemberDied."""
-        leader = self._nodes.members[await self._nodes.leader()].endpoint
+        """Run one round of a step. Raises ClusterError, ClientError, DriverError, MemberDied."""
+        leader = (await self._leader()).endpoint
         async with Client(leader, timeout_s=SETUP_TIMEOUT_S) as client:
-            await client.ack_set(self._settings.ack_policy(step.workload))
+            await client.ack_set(step.ack_policy)
+        await self._wait_caught_up()  # otherwise this step would pay for the backlog of the previous one
         options = self._options(step, leader)
-        if step.workload == "get":
-            await driver.preload(replace(options, timeout_s=SETUP_TIMEOUT_S), _DRIVER)
         begun_s, before = time.monotonic(), self._cpu_times()
         counts = await (self._sagas(step) if step.workload == "saga" else _puts_or_gets(options))
         elapsed_s = time.monotonic() - begun_s
         cores = [(end - start) / elapsed_s for end, start in zip(self._cpu_times(), before, strict=True)]
-        return Result(step, *counts, driver_cores=cores[0], server_cores=cores[1:])
+        if self._distant:
+            await self._leader()  # fails if the distant replica was elected meanwhile
+        return Result(*counts, driver_cores=cores[0], server_cores=cores[1:])
+
+    async def _wait_caught_up(self) -> None:
+        """Wait until every node answers a linearizable read. Raises ClusterError."""
+        # One wait per node, so that a node that exits is reported at once, not its peers after the timeout.
+        indices = range(len(self._nodes.members))
+        await asyncio.gather(*(self._nodes.wait_serving([index], SETUP_TIMEOUT_S) for index in indices))
+
+    async def _leader(self) -> Node:
+        leader = self._nodes.members[await self._nodes.leader()]
+        if leader == self._distant:
+            raise ClusterError(
+                "the distant replica was elected leader. Try again when the machine is less busy"
+            )
+        return leader
+
+    async def _delay(self, node: Node, delay_ms: int) -> None:
+        requests = faults.slow(self._nodes.record, node, str(delay_ms))
+        answer = (await asyncio.to_thread(faults.ask, requests, SETUP_TIMEOUT_S)).get(node, "it has exited")
+        if not isinstance(answer, dict) or not answer.get("ok"):
+            raise ClusterError(f"the messages of {node.name} could not be delayed: {answer}")
 
     def _options(self, step: Step, leader: str) -> Options:
         settings = self._settings
@@ -127,8 +102,8 @@ class Suite:
             mix=Mix.parse("get" if step.workload == "get" else "put"),
             value_size=ValueSize(settings.value_bytes, settings.value_bytes),
             in_flight=step.in_flight,
-            duration_s=settings.duration_s,
-            warmup_s=WARMUP_S,
+            duration_s=settings.round_s,
+            warmup_s=settings.warmup_s,
             timeout_s=settings.timeout_s,
         )
 
@@ -145,13 +120,13 @@ class Suite:
     async def _sagas(self, step: Step) -> _Counts:
         participant = await asyncio.get_running_loop().create_server(IdleParticipant, "127.0.0.1", 0)
         port = participant.sockets[0].getsockname()[1]
-        coordinators = [node.coordinator_port for node in self._nodes.members]
+        coordinators = [node.coordinator_port for node in self._nodes.members if node != self._distant]
         client = transactions.Client(transactions.saga(f"http://127.0.0.1:{port}"))
         run_for = partial(transactions.keep_in_flight, step.in_flight, client.run, self._saga_numbers)
         with closing(participant), closing(client):
             await client.connect(coordinators, port, step.in_flight)
-            warmup = await run_for(WARMUP_S)
-            outcome = await run_for(self._settings.duration_s)
+            warmup = await run_for(self._settings.warmup_s)
+            outcome = await run_for(self._settings.round_s)
         return outcome.seconds, outcome.latencies.count, outcome.latencies, warmup.errors + outcome.errors
 
 

@@ -1,4 +1,4 @@
-"""bench: measures the throughput and latency of a temporary cluster on this machine."""
+"""bench: measures the throughput and latency of temporary clusters on this machine, and compares them."""
 
 from __future__ import annotations
 
@@ -13,16 +13,24 @@ from quorumlog_cli.cluster.numbering import SIZE_MAX
 from quorumlog_cli.console.arguments import add_command, count, duration_s
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.console.output import Output
+from quorumlog_server.faults.client import delay_ms
 
 IN_FLIGHT_MAX: Final = 1024
 """Beyond this, one load generator adds only queueing delay."""
 VALUE_BYTES_MAX: Final = 64 * 1024
 """Larger values would fill gigabytes of disk within a run."""
+ROUNDS_MAX: Final = 100
+"""Each round of each row keeps a histogram in memory."""
+DELAY_MS_MAX: Final = 200
+"""Reaches any place on earth, and keeps a round trip well below the election timeout."""
+
+_WORKLOADS: Final = {"put": "put", "get": "get", "semi-sync": "semi-sync put", "saga": "saga"}
 
 _HELP: Final = """\
-Measure throughput and latency on this machine, and print a table. This takes about 30 seconds.
+Measure throughput and latency on this machine, and show what more nodes, a distant replica and semi-sync
+cost. Without options, this takes less than a minute. Comparing clusters takes a few minutes.
 
-The command starts a temporary cluster on free loopback ports, and removes it afterwards, also after Ctrl-C.
+The command starts temporary clusters on free loopback ports, and removes them afterwards, also after Ctrl-C.
 It never connects to a cluster of yours, which can keep running meanwhile.
 
 workloads:
@@ -34,11 +42,17 @@ workloads:
 Each workload runs as a closed loop: a fixed number of requests is in flight, and each response triggers the
 next request. The load generator is one Python process that shares the CPUs with the nodes. The table marks
 the rows in which it was the bottleneck.
+
+Each round measures every row on a new cluster. Rows that are compared take turns in alternating order. A
+change is reported only if its 99% confidence interval (a paired t-test over the rounds) excludes zero.
+Otherwise it is "within noise". More rounds detect smaller changes.
 """
 
 _EXAMPLES: Final = """\
 examples:
   quorumlog bench
+  quorumlog bench --nodes 3,5 --chart nodes.svg           # what do five nodes cost?
+  quorumlog bench --delay 10ms --workload put,semi-sync   # what does semi-sync cost with a distant replica?
   quorumlog bench --nodes 5 --in-flight 64 --duration 10s
   quorumlog bench --value-bytes 4096 --directory /mnt/ssd -o json
 
@@ -53,9 +67,22 @@ def add_arguments(subparsers: Any) -> None:
     parser.add_argument(
         "--duration",
         type=duration_s,
-        default=2.0,
         metavar="TIME",
-        help="how long each row is measured, e.g. 10, 10s, 500ms (default: 2 s)",
+        help="how long each row is measured in all rounds together, e.g. 10, 10s, 500ms (default: 0.5 s per "
+        "round, or 20 round trips of --delay if that is longer)",
+    )
+    parser.add_argument(
+        "--rounds",
+        type=_between(1, ROUNDS_MAX),
+        metavar="N",
+        help="how often each row is measured; comparisons need 3 (default: 4, or 8 with several clusters)",
+    )
+    parser.add_argument(
+        "--workload",
+        type=_workloads,
+        default=tuple(_WORKLOADS.values()),
+        metavar="NAME,...",
+        help=f"the workloads to measure (default: {','.join(_WORKLOADS)})",
     )
     parser.add_argument(
         "--in-flight",
@@ -71,12 +98,27 @@ def add_arguments(subparsers: Any) -> None:
         metavar="N",
         help=f"size of the values of puts and gets, up to {VALUE_BYTES_MAX} (default: 256)",
     )
+    _add_cluster_arguments(parser)
+    parser.add_argument(
+        "--chart", type=_svg_file, metavar="FILE.svg", help="also draw the results as a chart"
+    )
+
+
+def _add_cluster_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--nodes",
-        type=_between(1, SIZE_MAX),
-        default=3,
-        metavar="N",
-        help=f"size of the cluster, 1 to {SIZE_MAX} (default: 3)",
+        type=_sizes,
+        default=[3],
+        metavar="N,...",
+        help=f"cluster sizes, 1 to {SIZE_MAX}; the others are compared with the first (default: 3)",
+    )
+    parser.add_argument(
+        "--delay",
+        type=_delay_ms,
+        default=0,
+        metavar="MS",
+        help="also measure each size with a distant replica: a follower whose messages take this long in "
+        f"each direction, e.g. 10 or 10ms, up to {DELAY_MS_MAX}",
     )
     parser.add_argument(
         "--directory",
@@ -90,11 +132,25 @@ def add_arguments(subparsers: Any) -> None:
 def run_bench(args: argparse.Namespace) -> int:
     if args.endpoints is not None:  # ignoring it would pass off our figures as those of that cluster
         raise UsageError("--endpoints does not apply: bench measures only a temporary cluster of its own")
+    if args.nodes == [1] and (args.delay or args.workload == ("semi-sync put",)):
+        raise UsageError(
+            f"{'--delay' if args.delay else 'semi-sync'} needs a follower: use --nodes 2 or more"
+        )
+    from quorumlog_cli.bench.plan import Settings, default_duration_s
     from quorumlog_cli.bench.run import run
-    from quorumlog_cli.bench.suite import Settings
 
-    settings = Settings(args.nodes, args.in_flight, args.duration, args.value_bytes, args.timeout)
-    return run(settings, args.directory, Output(args.output or "table", is_hex=False))
+    rounds = args.rounds or (8 if args.delay or len(args.nodes) > 1 else 4)
+    settings = Settings(
+        sizes=args.nodes,
+        in_flight=args.in_flight,
+        rounds=rounds,
+        duration_s=args.duration or default_duration_s(rounds, args.delay),
+        value_bytes=args.value_bytes,
+        timeout_s=args.timeout,
+        delay_ms=args.delay,
+        workloads=args.workload,
+    )
+    return run(settings, args.directory, args.chart, Output(args.output or "table", is_hex=False))
 
 
 def _between(low: int, high: int) -> Callable[[str], int]:
@@ -109,6 +165,41 @@ def _between(low: int, high: int) -> Callable[[str], int]:
 
 def _levels(text: str) -> list[int]:
     return [_between(1, IN_FLIGHT_MAX)(word.strip()) for word in text.split(",")]
+
+
+def _sizes(text: str) -> list[int]:
+    sizes = [_between(1, SIZE_MAX)(word.strip()) for word in text.split(",")]
+    if len(set(sizes)) < len(sizes):
+        raise argparse.ArgumentTypeError(f"{text!r} has the same size twice")
+    return sizes
+
+
+def _workloads(text: str) -> tuple[str, ...]:
+    chosen = {_WORKLOADS.get(word, word) for word in map(str.strip, text.split(","))}
+    if unknown := chosen.difference(_WORKLOADS.values()):
+        raise argparse.ArgumentTypeError(f"{min(unknown)!r} is not one of {', '.join(_WORKLOADS)}")
+    return tuple(workload for workload in _WORKLOADS.values() if workload in chosen)
+
+
+def _delay_ms(text: str) -> int:
+    with suppress(ValueError):
+        if (delay := delay_ms(text)) <= DELAY_MS_MAX:
+            return delay
+    raise argparse.ArgumentTypeError(
+        f"{text!r} is not a whole number of milliseconds from 0 to {DELAY_MS_MAX}"
+    )
+
+
+def _svg_file(text: str) -> Path:
+    """Check the chart's path now, rather than after minutes of measuring."""
+    path = Path(text)
+    if path.suffix.lower() != ".svg":
+        raise argparse.ArgumentTypeError(f"{text!r} does not end in .svg, which is the format of the chart")
+    if not os.path.exists(path):
+        _writable_directory(str(path.parent))
+    elif path.is_dir() or not os.access(path, os.W_OK):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a file that you can write to")
+    return path
 
 
 def _writable_directory(text: str) -> Path:

@@ -70,7 +70,7 @@ async def nodes_once_measuring(process: asyncio.subprocess.Process, directory: P
 async def test_the_command_measures_every_workload_and_leaves_the_users_cluster_alone(
     shared: LocalCluster, tmp_path: Path
 ) -> None:
-    words = ("--duration", "1.5", "--in-flight", "4", "--timeout", "60", "-o", "json")
+    words = ("--rounds", "1", "--duration", "1.5", "--in-flight", "4", "--timeout", "60", "-o", "json")
     async with Rpc(shared.members[0].endpoint) as rpc:
         before = (await rpc.read_all()).header.revision
         async with bench(tmp_path, *words, QUORUMLOG_ENDPOINTS=",".join(shared.endpoints)) as process:
@@ -83,6 +83,23 @@ async def test_the_command_measures_every_workload_and_leaves_the_users_cluster_
         assert one["ok"] > 0
         assert (one["in_flight"], one["errors"], len(one["server_cores"])) == (4, {}, 3)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.ours
+@pytest.mark.slow
+async def test_the_command_compares_sizes_and_a_distant_replica(tmp_path: Path) -> None:
+    words = ("--nodes", "1,3", "--delay", "25ms", "--workload", "put,semi-sync", "--in-flight", "2")
+    words += ("--rounds", "2", "--timeout", "60", "--chart", "chart.svg", "-o", "json")
+    async with bench(tmp_path, *words) as process:
+        out, err = await process.communicate()
+    assert (process.returncode, err) == (0, b""), out
+    report = json.loads(out)
+    runs = {(one["nodes"], one["delay_ms"], one["workload"]): one for one in report["runs"]}
+    assert (len(runs), len(report["comparisons"]), report["settings"]["nodes"]) == (5, 5, 1)
+    for one in runs.values():
+        assert [len(result["server_cores"]) for result in one["rounds"]] == [one["nodes"]] * 2
+    assert runs[3, 25, "semi-sync put"]["latency_us"]["min"] > 45_000, "each waits for a round trip"
+    assert [file.name for file in tmp_path.iterdir()] == ["chart.svg"]
 
 
 @pytest.mark.ours

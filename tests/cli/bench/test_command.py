@@ -1,16 +1,21 @@
-"""`quorumlog bench` without a cluster: its arguments, its steps and its report."""
+"""`quorumlog bench` without a cluster: its arguments, its steps, its comparisons and its report."""
 
 from __future__ import annotations
 
+import random
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
-from quorumlog_cli.bench import report, run
+from quorumlog_cli.bench import chart, report, run
+from quorumlog_cli.bench.comparison import Change, compare
 from quorumlog_cli.bench.conditions import Conditions
 from quorumlog_cli.bench.histogram import Histogram
-from quorumlog_cli.bench.suite import Result, Settings, Step
+from quorumlog_cli.bench.plan import Settings, Step, Topology
+from quorumlog_cli.bench.results import Result, Row
 from quorumlog_cli.commands.cluster import subcommands as cluster
 from quorumlog_cli.main import main
 from tests.support.bench_fields import undocumented
@@ -18,8 +23,22 @@ from tests.support.bench_fields import undocumented
 ON_DISK = {"disk": {"file_system": "ext4"}}
 
 
-def settings(nodes: int = 3) -> Settings:
-    return Settings(nodes, in_flight=[1, 32], duration_s=2.0, value_bytes=256, timeout_s=5.0)
+def settings(*sizes: int, **others) -> Settings:
+    usual = Settings(list(sizes or [3]), [1, 32], rounds=4, duration_s=2.0, value_bytes=256, timeout_s=5.0)
+    return replace(usual, **others)
+
+
+def row(*rounds: Result, nodes: int = 3) -> Row:
+    return Row(Step(Topology(nodes), "put", 32), rounds)
+
+
+def line(*rounds: Result) -> str:
+    (text,) = report.table(settings(), [row(*rounds)])
+    return " ".join(text.split())
+
+
+def rows_of(plan: Settings) -> list[Row]:
+    return [Row(step, [result(10), result(11), result(12)]) for step in plan.steps]
 
 
 def result(ok: int = 100, errors: int = 0, driver: float = 0.1, nodes=(0.5, 0.2)) -> Result:
@@ -27,7 +46,7 @@ def result(ok: int = 100, errors: int = 0, driver: float = 0.1, nodes=(0.5, 0.2)
     latencies = Histogram()
     for number in range(ok):
         latencies.record(1000 * (number + 1))
-    return Result(Step("put", 32), 2.0, ok, latencies, +Counter({"UNAVAILABLE: x": errors}), driver, nodes)
+    return Result(2.0, ok, latencies, +Counter({"UNAVAILABLE: x": errors}), driver, nodes)
 
 
 @pytest.mark.parametrize(
@@ -38,6 +57,14 @@ def result(ok: int = 100, errors: int = 0, driver: float = 0.1, nodes=(0.5, 0.2)
         (["--in-flight", "1,,2"], "'' is not a whole number from 1 to 1024"),
         (["--in-flight", "1,1025"], "'1025' is not a whole number from 1 to 1024"),
         (["--value-bytes", "1k"], "'1k' is not a whole number from 0 to 65536"),
+        (["--nodes", "3,5,3"], "has the same size twice"),
+        (["--rounds", "0"], "'0' is not a whole number from 1 to 100"),
+        (["--delay", "1s"], "'1s' is not a whole number of milliseconds from 0 to 200"),
+        (["--delay", "5", "--nodes", "1"], "--delay needs a follower"),
+        (["--workload", "semi-sync", "--nodes", "1"], "semi-sync needs a follower"),
+        (["--workload", "put,scan"], "'scan' is not one of put, get, semi-sync, saga"),
+        (["--chart", "chart.png"], "does not end in .svg"),
+        (["--chart", f"{__file__}/chart.svg"], "is not a directory that you can write to"),
         (["--duration", "0"], "'0' is not a time above 0"),
         (["--directory", __file__], "is not a directory that you can write to"),
         (["--endpoints", "127.0.0.1:1"], "only a temporary cluster of its own"),
@@ -49,8 +76,8 @@ def test_a_bad_argument_is_one_line_and_starts_nothing(
     monkeypatch.setattr(run, "run", lambda *_: pytest.fail("the benchmark was started"))
     with pytest.raises(SystemExit, match="2"):
         raise SystemExit(main(["bench", *words]))
-    (line,) = capsys.readouterr().err.splitlines()
-    assert problem in line
+    (message,) = capsys.readouterr().err.splitlines()
+    assert problem in message
 
 
 def test_cluster_sh_passes_its_options_on_and_needs_no_cluster(
@@ -60,23 +87,85 @@ def test_cluster_sh_passes_its_options_on_and_needs_no_cluster(
     monkeypatch.setattr(run, "run", lambda settings, *_: started.append(settings) or 0)
     monkeypatch.setenv("QUORUMLOG_CLUSTER_DIR", str(tmp_path / "cluster"))
     assert cluster.main(["bench", "--nodes", "5", "--in-flight", "1,32"], "./cluster.sh") == 0
-    assert started == [settings(nodes=5)]
+    assert started == [settings(5)]
     assert not list(tmp_path.iterdir())
 
 
 def test_only_semi_sync_puts_wait_for_followers() -> None:
-    five = settings(nodes=5)
-    policies = {step.workload: five.ack_policy(step.workload).replicas for step in five.steps}
+    five = settings(5)
+    policies = {step.workload: step.ack_policy.replicas for step in five.steps}
     assert policies == {"put": 0, "get": 0, "semi-sync put": 4, "saga": 0}
 
 
 def test_a_single_node_has_no_semi_sync() -> None:
-    assert {step.workload for step in settings(nodes=1).steps} == {"put", "get", "saga"}
+    assert {step.workload for step in settings(1).steps} == {"put", "get", "saga"}
 
 
-def test_a_row_has_throughput_percentiles_and_errors() -> None:
-    assert report.row(result(errors=3)).split() == ["put", "32", "50", "50.0", "99.1", "3", "10%"]
-    assert report.row(result(ok=0)).split() == ["put", "32", "0", "-", "-", "0", "10%"]
+def test_whatever_is_compared_alternates_between_rounds() -> None:
+    plan = settings(1, 3, 5, delay_ms=10, in_flight=[1])
+    first, second = (
+        [plan.steps[index] for indices in plan.schedule(number).values() for index in indices]
+        for number in range(2)
+    )
+    assert sorted(first) == sorted(second) == sorted(plan.steps)
+    assert plan.topologies == [(1, 0), (3, 0), (3, 10), (5, 0), (5, 10)]
+    for one in compare(rows_of(plan)):
+        a, b = one.row.step, one.baseline.step
+        assert (first.index(a) < first.index(b)) != (second.index(a) < second.index(b))
+
+
+def test_rows_are_compared_if_they_differ_in_one_respect() -> None:
+    rows = rows_of(settings(3, 5, delay_ms=10, in_flight=[1], workloads=["put"]))
+    assert [one.title for one in compare(rows)] == [
+        "5 nodes compared with 3 nodes",
+        "5 nodes (one 10 ms away) compared with 3 nodes (one 10 ms away)",
+        "3 nodes (one 10 ms away) compared with 3 nodes",
+        "5 nodes (one 10 ms away) compared with 5 nodes",
+    ]
+    (one,) = compare(rows_of(settings(in_flight=[1])))
+    assert (one.row.step.workload, one.baseline.step.workload) == ("semi-sync put", "put")
+
+
+@pytest.mark.parametrize("rounds", [3, 4, 8, 20])
+def test_noise_passes_for_a_difference_once_in_a_hundred(rounds: int) -> None:
+    source = random.Random(0)
+    changes = (Change.estimate([source.gauss() for _ in range(rounds)]) for _ in range(3000))
+    assert 10 <= sum(change.is_significant for change in changes) <= 55
+
+
+@pytest.mark.parametrize(
+    ("five", "verdict"),
+    [
+        ([result(50), result(100), result(200)], "-50.0% (-50.0% to -50.0%)"),  # although the ranges overlap
+        ([result(70), result(190), result(320)], "within noise (-66.3% to +94.8%)"),
+        ([result(50), result(100), result(200, errors=1)], "unknown"),
+        ([result(50), result(100), result(0)], "unknown"),
+        ([result(50), result(100)], "not compared"),
+    ],
+)
+def test_a_change_is_shown_only_if_the_rounds_agree(five: list[Result], verdict: str) -> None:
+    three = [result(100), result(200), result(400)][: len(five)]
+    assert verdict in "\n".join(report.differences([row(*three), row(*five, nodes=5)]))
+
+
+def test_a_row_has_throughput_spread_percentiles_and_errors() -> None:
+    assert line(result(errors=3)) == "put 32 50 - 50.0 99.1 3 10%"
+    assert line(result(ok=0)) == "put 32 0 - - - 0 10%"
+    assert line(result(errors=1), result(20, errors=2)) == "put 32 30 10 to 50 40.1 99.1 3 10%"
+
+
+def test_different_leaders_do_not_make_the_generator_the_bottleneck() -> None:
+    assert "*" not in line(result(driver=0.5, nodes=[0.7, 0.1]), result(driver=0.5, nodes=[0.1, 0.7]))
+
+
+def test_the_chart_has_bars_to_scale_and_a_dot_for_each_round() -> None:
+    rows = [row(result(90), result(110)), row(result(50), result(50), nodes=5), row(result(0), nodes=7)]
+    svg = chart.as_svg(settings(3, 5, 7, in_flight=[32]), rows, ["<a> & b"])
+    image = ElementTree.fromstring(svg)  # noqa: S314 (our own output)
+    three, _, five, _ = (float(bar.get("width")) for bar in image.findall("{*}rect[@x]"))
+    assert three / five == pytest.approx(2, rel=0.01)
+    assert len(image.findall("{*}circle")) == 8
+    assert {"5 nodes", "no request succeeded", "<a> & b"} <= set(image.itertext())
 
 
 @pytest.mark.parametrize(
@@ -86,19 +175,23 @@ def test_the_report_says_if_the_load_generator_was_the_bottleneck(
     driver: float, nodes: list[float], is_marked: bool
 ) -> None:
     one = result(driver=driver, nodes=nodes)
-    assert report.row(one).endswith("*") == is_marked
-    assert any("bottleneck" in note for note in report.notes(settings(), [one])) == is_marked
+    assert line(one).endswith("*") == is_marked
+    assert any("bottleneck" in note for note in report.caveats([row(one)], [])) == is_marked
 
 
 def test_each_reason_to_distrust_the_figures_is_a_warning() -> None:
-    assert not list(report.warnings(ON_DISK, [result()], None))
-    (memory,) = report.warnings({"disk": {"file_system": "tmpfs"}}, [result()], None)
+    assert not list(report.warnings(settings(), ON_DISK, [row(result())], None))
+    (memory,) = report.warnings(settings(), {"disk": {"file_system": "tmpfs"}}, [row(result())], None)
     assert "not on a disk" in memory
-    (slow,) = report.warnings(ON_DISK, [result()], "it was not compiled")
+    (slow,) = report.warnings(settings(), ON_DISK, [row(result())], "it was not compiled")
     assert "it was not compiled" in slow
-    assert list(report.warnings(ON_DISK, [result(ok=0, errors=3)], None)) == [
-        "put, 32 in flight: 3 failed: UNAVAILABLE: x",
-        "put, 32 in flight: no request succeeded within the measured time",
+    (short,) = report.warnings(settings(delay_ms=100), ON_DISK, [row(result())], None)
+    assert "--duration 16s" in short
+    (short,) = report.warnings(settings(duration_s=0.2), ON_DISK, [row(result())], None)
+    assert "over half a round" in short
+    assert list(report.warnings(settings(), ON_DISK, [row(result(ok=0, errors=3))], None)) == [
+        "3 nodes, put, 32 in flight: 3 failed: UNAVAILABLE: x",
+        "3 nodes, put, 32 in flight: no request succeeded within the measured time of 1 round",
     ]
 
 
@@ -112,4 +205,6 @@ def test_the_data_goes_to_a_disk_if_there_is_one(tmp_path: Path, monkeypatch: py
 
 
 def test_the_json_has_the_names_that_are_documented(tmp_path: Path) -> None:
-    assert not undocumented(report.as_json(settings(), Conditions(tmp_path).report(), [result()], []))
+    assert not undocumented(
+        report.as_json(settings(), Conditions(tmp_path).report(), rows_of(settings()), [])
+    )

@@ -1,0 +1,84 @@
+"""Draws the table of `quorumlog bench` as an SVG image.
+
+Each number of requests in flight gets two bar charts side by side: throughput and median latency. A bar
+stands for all rounds together, and a dot for one round. Each chart has its own scale, which starts at zero.
+"""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Callable, Iterator, Sequence
+from html import escape
+from typing import Final, NamedTuple
+
+from quorumlog_cli.bench.plan import Settings
+from quorumlog_cli.bench.results import Result, Row
+
+_COLOURS: Final = ("#8fb8de", "#f2b279", "#9ccb8f", "#c7a6d8", "#e6d37a", "#bbbbbb")
+_WIDTH: Final = 960
+_MARGIN: Final = 16
+_LINE: Final = 20
+_BAR_MAX: Final = 250
+_CLUSTER_LEFT: Final = 120
+_CAPTION_COLUMNS: Final = 140
+_LEGEND: Final = "A bar shows all rounds together, and a dot one round. Each chart has its own scale."
+
+
+class _Metric(NamedTuple):
+    title: str
+    left: int
+    of: Callable[[Result], float]
+    label: str
+
+
+_METRICS: Final = (
+    _Metric("requests per second (more is better)", 300, lambda one: one.throughput_per_s, "{:,.0f}"),
+    _Metric("median latency (less is better)", 630, lambda one: one.p50_ms, "{:,.1f} ms"),
+)
+
+
+def as_svg(settings: Settings, rows: Sequence[Row], caption: Sequence[str]) -> str:
+    """Return the image, with the lines of `caption` below the charts."""
+    parts, y = [], _MARGIN + _LINE // 2
+    for in_flight in dict.fromkeys(settings.in_flight):
+        section = [row for row in rows if row.step.in_flight == in_flight]
+        parts.append(_text(_MARGIN, y, f"{in_flight} in flight", "bold"))
+        parts += (_text(metric.left, y, metric.title, "bold") for metric in _METRICS)
+        for workload in dict.fromkeys(row.step.workload for row in section):
+            y += _LINE // 3
+            parts.append(_text(_MARGIN, y + _LINE, workload))
+            for row in (row for row in section if row.step.workload == workload):
+                y += _LINE
+                colour = _COLOURS[settings.topologies.index(row.step.topology) % len(_COLOURS)]
+                parts += _bars(row, section, y, colour)
+        y += 2 * _LINE
+    for line in (_LEGEND, *caption):
+        for wrapped in textwrap.wrap(line, _CAPTION_COLUMNS):
+            parts.append(_text(_MARGIN, y, wrapped))
+            y += _LINE
+    start = (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{_WIDTH}" height="{y}" viewBox="0 0 {_WIDTH} {y}" '
+        'font-family="sans-serif" font-size="12"><title>quorumlog bench: throughput and latency</title>'
+        '<rect width="100%" height="100%" fill="white"/>'
+    )
+    return "\n".join([start, *parts, "</svg>\n"])
+
+
+def _bars(row: Row, section: Sequence[Row], y: int, colour: str) -> Iterator[str]:
+    """Draw a row in both charts, at scales that fit all rows of its section."""
+    yield _text(_CLUSTER_LEFT, y, f"{row.step.topology}{' *' if row.total.is_driver_bound else ''}")
+    for metric in _METRICS:
+        scale = _BAR_MAX / (max(metric.of(result) for other in section for result in other.rounds) or 1)
+        dots = [metric.left + scale * metric.of(result) for result in row.rounds if result.latencies.count]
+        if not dots:
+            yield _text(metric.left, y, "no request succeeded")
+            continue
+        value = metric.of(row.total)
+        yield f'<rect x="{metric.left}" y="{y - 8}" width="{scale * value:.1f}" height="16" fill="{colour}"/>'
+        yield from (f'<circle cx="{x:.1f}" cy="{y}" r="2.2" fill-opacity="0.55"/>' for x in dots)
+        yield _text(max(dots) + 8, y, metric.label.format(value))
+
+
+def _text(x: float, y: int, text: str, weight: str = "normal") -> str:
+    """Draw text whose middle is at the height `y`."""
+    return f'<text x="{x:.0f}" y="{y + 4}" font-weight="{weight}">{escape(text)}</text>'

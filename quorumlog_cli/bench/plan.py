@@ -1,0 +1,125 @@
+"""What `quorumlog bench` measures, and in which order.
+
+A round starts each cluster in turn, runs every step on it, and removes it. Every round has new clusters,
+so that rounds are independent samples: a cluster that was kept would carry its leader and its growing store
+into all of them. Whatever is compared swaps places in every other round, so that neither side always has the
+warmer cache or the smaller store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple, TypeAlias, get_args
+
+from kvstore.client import AckSettings
+
+Workload: TypeAlias = Literal["put", "get", "semi-sync put", "saga"]
+
+_ROUND_S: Final = 0.5
+_ROUND_TRIPS_MIN: Final = 20
+"""Responses that wait for a distant replica arrive in bursts, one per round trip. Among this many, one burst
+more or less changes the throughput by 5%."""
+_WARMUP_S: Final = 0.1
+
+
+class Topology(NamedTuple):
+    """The shape of a cluster."""
+
+    nodes: int
+    delay_ms: int = 0
+    """The delay of one follower's messages, in each direction."""
+
+    def __str__(self) -> str:
+        size = "1 node" if self.nodes == 1 else f"{self.nodes} nodes"
+        return f"{size} (one {self.delay_ms} ms away)" if self.delay_ms else size
+
+
+class Step(NamedTuple):
+    """One row of the table. It is measured once in each round."""
+
+    topology: Topology
+    workload: Workload
+    in_flight: int
+
+    def __str__(self) -> str:
+        return f"{self.topology}, {self.workload}, {self.in_flight} in flight"
+
+    @property
+    def ack_policy(self) -> AckSettings:
+        """Semi-sync waits for all followers, and fails rather than degrades: a degraded policy would be
+        measured as if it were met."""
+        replicas = self.topology.nodes - 1 if self.workload == "semi-sync put" else 0
+        return AckSettings(replicas=replicas, on_timeout="fail")
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    sizes: Sequence[int]
+    """The numbers of nodes. The others are compared with the first."""
+    in_flight: Sequence[int]
+    rounds: int
+    duration_s: float
+    """The measured time of each step, in all rounds together."""
+    value_bytes: int
+    timeout_s: float
+    """The timeout of a put or get."""
+    delay_ms: int = 0
+    workloads: Sequence[Workload] = get_args(Workload)
+
+    @property
+    def round_s(self) -> float:
+        """The measured time of a step in one round."""
+        return self.duration_s / self.rounds
+
+    @property
+    def warmup_s(self) -> float:
+        """The time under load before each measurement, which is not counted."""
+        return max(_WARMUP_S, 2 * _round_trip_s(self.delay_ms))
+
+    @property
+    def steps(self) -> list[Step]:
+        """The rows of the table. A single node has no follower to delay or to wait for."""
+        return [
+            Step(Topology(nodes, delay_ms), workload, in_flight)
+            for nodes in self.sizes
+            for delay_ms in sorted({0, self.delay_ms})
+            for workload in self.workloads
+            if nodes > 1 or not (delay_ms or workload == "semi-sync put")
+            for in_flight in self.in_flight
+        ]
+
+    @property
+    def topologies(self) -> list[Topology]:
+        return list(dict.fromkeys(step.topology for step in self.steps))
+
+    def schedule(self, round_index: int) -> dict[Topology, list[int]]:
+        """Return the clusters of a round in their order, each with the indices of its `steps` in theirs.
+
+        The two kinds of put are neighbours, since they are compared. Sagas come last, so that their records
+        and their cleanup affect no other workload.
+        """
+        steps, direction = self.steps, -1 if round_index % 2 else 1
+
+        def position(index: int) -> tuple[bool, bool, int, int]:
+            step = steps[index]
+            return step.workload == "saga", step.workload == "get", step.in_flight, direction * index
+
+        order = sorted(range(len(steps)), key=position)
+        return {
+            topology: [index for index in order if steps[index].topology == topology]
+            for topology in self.topologies[::direction]
+        }
+
+
+def default_duration_s(rounds: int, delay_ms: int) -> float:
+    return max(rounds * _ROUND_S, shortest_duration_s(rounds, delay_ms))
+
+
+def shortest_duration_s(rounds: int, delay_ms: int) -> float:
+    """Return the duration below which a distant replica makes the throughput inaccurate."""
+    return round(rounds * _ROUND_TRIPS_MIN * _round_trip_s(delay_ms), 3)
+
+
+def _round_trip_s(delay_ms: int) -> float:
+    return 2 * delay_ms / 1000
