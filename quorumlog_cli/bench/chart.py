@@ -21,7 +21,10 @@ _LINE: Final = 20
 _BAR_MAX: Final = 250
 _CLUSTER_LEFT: Final = 120
 _CAPTION_COLUMNS: Final = 140
-_LEGEND: Final = "A bar shows all rounds together, and a dot one round. Each chart has its own scale."
+_LEGEND: Final = (
+    "A bar shows all rounds together, and a dot one round. Bars whose dots overlap may differ only by noise. "
+    "Each chart has its own scale."
+)
 
 
 class _Metric(NamedTuple):
@@ -32,8 +35,8 @@ class _Metric(NamedTuple):
 
 
 _METRICS: Final = (
-    _Metric("requests per second (more is better)", 300, lambda one: one.throughput_per_s, "{:,.0f}"),
-    _Metric("median latency (less is better)", 630, lambda one: one.p50_ms, "{:,.1f} ms"),
+    _Metric("requests per second (more is better)", 360, lambda one: one.throughput_per_s, "{:,.0f}"),
+    _Metric("median latency (less is better)", 690, lambda one: one.p50_ms, "{:,.1f} ms"),
 )
 
 
@@ -76,9 +79,11 @@ def _bars(row: Row, section: Sequence[Row], y: int, colour: str) -> Iterator[str
         value = metric.of(row.total)
         yield f'<rect x="{metric.left}" y="{y - 8}" width="{scale * value:.1f}" height="16" fill="{colour}"/>'
         yield from (f'<circle cx="{x:.1f}" cy="{y}" r="2.2" fill-opacity="0.55"/>' for x in dots)
-        yield _text(max(dots) + 8, y, metric.label.format(value))
+        yield _text(metric.left - 6, y, metric.label.format(value), anchor="end")
 
 
-def _text(x: float, y: int, text: str, weight: str = "normal") -> str:
+def _text(x: float, y: int, text: str, weight: str = "normal", anchor: str = "start") -> str:
     """Draw text whose middle is at the height `y`."""
-    return f'<text x="{x:.0f}" y="{y + 4}" font-weight="{weight}">{escape(text)}</text>'
+    return (
+        f'<text x="{x:.0f}" y="{y + 4}" font-weight="{weight}" text-anchor="{anchor}">{escape(text)}</text>'
+    )
