@@ -96,6 +96,7 @@ from raft.transport.interface import (
     DescribeFailed,
     IdentityRefused,
     ListenError,
+    SecondCluster,
     Transport,
     TransportStats,
 )
@@ -184,6 +185,7 @@ __all__ = [
     "ReplayedLog",
     "Role",
     "RoleChange",
+    "SecondCluster",
     "SnapshotChunk",
     "SnapshotMachine",
     "SnapshotSink",

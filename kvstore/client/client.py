@@ -544,21 +544,29 @@ class Client:
     # Cluster requests
 
     async def member_list(
-        self, *, linearizable: bool = True, timeout_s: float | None = None
+        self, *, linearizable: bool = True, unstarted_name: str = "", timeout_s: float | None = None
     ) -> results.MemberListResult:
-        """Return the members. With linearizable=False, return the responding member's local view."""
+        """Return the members. With linearizable=False, return the responding member's local view.
+
+        A member that has never started is listed without a name, unless it was added as `unstarted_name`.
+        """
         request = rpc_pb2.MemberListRequest(linearizable=linearizable)
-        metadata = wire.REQUIRE_LEADER if linearizable else ()
+        metadata = (*(wire.REQUIRE_LEADER if linearizable else ()), *wire.member_name(unstarted_name))
         response = await self._calls.read(wire.MEMBER_LIST, request, timeout_s, metadata)
         return results.member_list_from(response)
 
     async def member_add(
-        self, peer_urls: str | Iterable[str], *, is_learner: bool = False, timeout_s: float | None = None
+        self,
+        peer_urls: str | Iterable[str],
+        *,
+        is_learner: bool = False,
+        name: str = "",
+        timeout_s: float | None = None,
     ) -> results.MemberAddResult:
         """Add a member. Start it afterwards with `quorumlog serve --initial-cluster-state existing`. A
-        learner has no vote until it is promoted."""
+        learner has no vote until it is promoted. With `name`, `member_list` can find it before it starts."""
         request = build(rpc_pb2.MemberAddRequest, peerURLs=to_urls(peer_urls), isLearner=is_learner)
-        response = await self._write(wire.MEMBER_ADD, request, timeout_s)
+        response, _ = await self._calls.write(wire.MEMBER_ADD, request, timeout_s, wire.member_name(name))
         return results.member_add_from(response)
 
     async def member_remove(
@@ -586,12 +594,17 @@ class Client:
         return results.member_list_from(response)
 
     async def member_replace(
-        self, member_id: int, peer_urls: str | Iterable[str], *, timeout_s: float | None = None
+        self,
+        member_id: int,
+        peer_urls: str | Iterable[str],
+        *,
+        name: str = "",
+        timeout_s: float | None = None,
     ) -> results.MemberAddResult:
         """Replace a member by a new one in a single step. Start the new one afterwards. etcd does not
-        support this (UNIMPLEMENTED)."""
+        support this (UNIMPLEMENTED). `name` is as for `member_add`."""
         request = build(cluster_pb2.MemberReplaceRequest, ID=member_id, peerURLs=to_urls(peer_urls))
-        response = await self._write(wire.MEMBER_REPLACE, request, timeout_s)
+        response, _ = await self._calls.write(wire.MEMBER_REPLACE, request, timeout_s, wire.member_name(name))
         return results.member_add_from(response)
 
     async def ack_status(self, endpoint: str, *, timeout_s: float | None = None) -> acks.AckStatus:

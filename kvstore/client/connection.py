@@ -15,6 +15,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, Generic, TypeVar
+from urllib.parse import quote
 from weakref import WeakSet
 
 from google.protobuf.message import Message
@@ -603,3 +604,8 @@ def _one_line(text: str) -> str:
 
 
 _TEXT_CHARACTERS_MAX = 500
+
+
+def member_name(name: str) -> Metadata:
+    """Return the metadata that names a member which has not started (kvstore.server.cluster)."""
+    return (("quorumlog-member-name", quote(name, errors="replace")),) if name else ()

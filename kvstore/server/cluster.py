@@ -11,6 +11,7 @@ import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeAlias
+from urllib.parse import unquote
 
 from kvstore.errors import (
     MEMBER_BAD_URLS,
@@ -45,6 +46,7 @@ from raft import (
     address_of,
     check_peer_urls,
 )
+from raft.bootstrap import has_name, id_with_name
 
 logger = logging.getLogger(__name__)
 
@@ -53,6 +55,10 @@ TIMEOUT_S_MIN: Final = 0.05
 
 SECOND_VOTER_S: Final = 0.5
 """How long the addition of a second voter may take before it is answered although it is not committed."""
+
+NAME_KEY: Final = "quorumlog-member-name"
+"""Metadata with a percent-encoded name, for which etcd's requests have no field. With an addition it names
+the new member. With MemberList, a member of that name is listed with it even if it has never run."""
 
 _Change: TypeAlias = Callable[[float], Awaitable[None]]
 """Proposes a change, with the seconds that it may take."""
@@ -84,20 +90,25 @@ class ClusterService:
         context.admit(call)
         if request.linearizable:
             await context.read_barrier(call)
-        return context.with_header(MemberListResponse(members=self._listed()))
+        members = self._listed()
+        if name := _name_in(call):
+            for member in members:
+                if not member.name and has_name(member.ID, name, context.initial_names):
+                    member.name = name
+        return context.with_header(MemberListResponse(members=members))
 
     async def member_add(self, request: MemberAddRequest, call: Call) -> MemberAddResponse:
         """Add a member, which is to be started afterwards. The answer has its id: see new_member_id."""
         context = self._context
         context.admit(call)
         urls = self._checked_urls(request.peerURLs)
-        new_id = self._new_id(urls)
+        new_id = self._new_id(urls, call)
         is_learner = request.isLearner
 
         def check() -> None:
             nonlocal new_id
             self._check_unused(urls)
-            new_id = self._new_id(urls)
+            new_id = self._new_id(urls, call)
 
         async def change(timeout_s: float) -> None:
             await context.replica.add_member(
@@ -170,13 +181,13 @@ class ClusterService:
         context = self._context
         context.admit(call)
         urls = self._checked_urls(request.peerURLs)
-        new_id = self._new_id(urls)
+        new_id = self._new_id(urls, call)
 
         def check() -> None:
             nonlocal new_id
             self._check_known(request.ID)
             self._check_unused(urls, except_for=request.ID)
-            new_id = self._new_id(urls)
+            new_id = self._new_id(urls, call)
 
         async def change(timeout_s: float) -> None:
             await context.replica.replace_member(
@@ -208,8 +219,8 @@ class ClusterService:
         afterwards. Raises ApiError.
 
         Changes here are made one at a time, so that what was checked still holds. Simultaneous changes at
-        other members are not seen, but if both add a member with the same URLs, both members have the same
-        id.
+        other members are not seen, but if both add a member with the same name and URLs, both members have
+        the same id.
         """
         refuse_ack_options(call)
         context = self._context
@@ -307,9 +318,10 @@ class ClusterService:
         if any(not set(urls).isdisjoint(m.peer_urls) for i, m in members.items() if i != except_for):
             raise PEER_URLS_EXIST.error()
 
-    def _new_id(self, urls: Sequence[str]) -> int:
+    def _new_id(self, urls: Sequence[str], call: Call) -> int:
         replica = self._context.replica
-        return new_member_id(urls, replica.cluster_id, sorted(replica.members), replica.removed_members)
+        new_id = new_member_id(urls, replica.cluster_id, sorted(replica.members), replica.removed_members)
+        return id_with_name(new_id, name) if (name := _name_in(call)) else new_id
 
     def _listed(self, *, added: Member | None = None, without: int = 0) -> list[Member]:
         """Return the members by id. Only those in the configuration: published attributes outlive a member.
@@ -327,6 +339,10 @@ class ClusterService:
         if added is not None and all(member.ID != added.ID for member in listed):
             listed.append(added)
         return sorted(listed, key=lambda member: member.ID)
+
+
+def _name_in(call: Call) -> str:
+    return unquote(call.metadata(NAME_KEY) or "")
 
 
 def new_member_id(

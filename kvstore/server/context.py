@@ -149,6 +149,8 @@ class ApiContext:
         """Members without space for new writes, and why (kvstore.server.room.Shortage)."""
         self.differing: frozenset[int] = frozenset()
         """Members whose state may be wrong (kvstore.tasks.state_comparison)."""
+        self.initial_names: dict[int, str] = {}
+        """The names of the members with which the cluster began, by id."""
         self.recovery: Recovery | None = None
         """How this member's cluster was recovered from another one (kvstore.server.ack_status)."""
         self.last_backup_unix_s = 0.0

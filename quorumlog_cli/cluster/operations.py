@@ -239,7 +239,7 @@ def add(cluster: Cluster, output: Output, option: str | None = None) -> None:
     if member_of(cluster, node) is None:
         request(
             cluster,
-            lambda client: client.member_add([node.peer_url], is_learner=True),
+            lambda client: client.member_add([node.peer_url], is_learner=True, name=node.name),
             f"{node.name} was not added (if there is a learner already, promote or remove that one first)",
         )
     _remove(node.data_dir)
@@ -285,7 +285,7 @@ def replace(cluster: Cluster, output: Output, node: Node) -> None:
     try:
         request(
             cluster,
-            lambda client: client.member_replace(member, [node.peer_url]),
+            lambda client: client.member_replace(member, [node.peer_url], name=node.name),
             f"{node.name} was not replaced",
         )
     except ClusterError:

@@ -196,7 +196,7 @@ def run_list(args: argparse.Namespace) -> Exit:
 
 def run_add(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
-        result = await client.member_add(args.peer_urls, is_learner=args.learner)
+        result = await client.member_add(args.peer_urls, is_learner=args.learner, name=args.name)
         kind = "learner" if result.member.is_learner else "voter"
         _print_added(output, args.name, result, f"added as {kind} to")
         return Exit.OK
@@ -208,7 +208,7 @@ def run_add(args: argparse.Namespace) -> Exit:
 def run_replace(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
         old_id = await find_member(client, args.member)
-        result = await client.member_replace(old_id, args.peer_urls)
+        result = await client.member_replace(old_id, args.peer_urls, name=args.name)
         _print_added(output, args.name, result, f"takes the place of {old_id:x} in")
         return Exit.OK
 
@@ -286,7 +286,7 @@ async def _move(client: Client, members: Iterable[Member], target: int) -> int:
 
 async def find_member(client: Client, text: str) -> int:
     """Return the id of the member with this name or id. Raises UsageError, ClientError."""
-    return _found_in((await client.member_list()).members, text)
+    return _found_in((await client.member_list(unstarted_name=text)).members, text)
 
 
 def _found_in(members: Sequence[Member], text: str) -> int:
@@ -305,7 +305,7 @@ def _found_in(members: Sequence[Member], text: str) -> int:
         raise UsageError(f"several members are called {text}: {ids}; give the id")
     if not 0 < member_id < 2**64:
         nameless = [f"{m.member_id:x} ({', '.join(m.peer_urls)})" for m in members if not m.name]
-        hint = f". A new member has no name until it has started: {'; '.join(nameless)}" if nameless else ""
+        hint = f". A member may have no name until it has started: {'; '.join(nameless)}" if nameless else ""
         raise UsageError(f"no member is called {text}, and it is not an id in hexadecimal{hint}")
     return member_id
 

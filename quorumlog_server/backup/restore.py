@@ -37,6 +37,8 @@ NEW_NAMES: Final = ("state", RESTORED_NAME, MARKER_NAME, "identity.json")
 WORK_PREFIX: Final = "restoring-"
 LOST_AND_FOUND: Final = "lost+found"
 """File systems have this directory at their root."""
+LOCK: Final = "LOCK"
+"""An empty member leaves this file if it was refused, or has waited in vain."""
 
 
 def check_is_new(data_dir: str) -> None:
@@ -48,7 +50,7 @@ def check_is_new(data_dir: str) -> None:
         raise FileExistsError(f"{data_dir} has etcd's data: move it away, or give another --data-dir")
     with suppress(FileNotFoundError):
         for name in os.listdir(data_dir):
-            if name != LOST_AND_FOUND and not name.startswith(WORK_PREFIX):
+            if name not in (LOST_AND_FOUND, LOCK) and not name.startswith(WORK_PREFIX):
                 raise FileExistsError(
                     f"{data_dir} is there already, with {name} in it: a restore needs a new data directory"
                 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from kvstore.pb.ack_pb2 import Recovery
@@ -61,6 +62,11 @@ def write_base(data_dir: str, packed: bytes) -> None:
         raise StorageError(
             f"{os.path.join(data_dir, RESTORED_NAME)} cannot be written: {error.strerror or error}"
         ) from error
+
+
+def forget_base(data_dir: str) -> None:
+    """Remove what an earlier attempt to join has left in a directory without an identity. Raises OSError."""
+    Path(data_dir, RESTORED_NAME).unlink(missing_ok=True)
 
 
 def write_note(directory: str, base: Base, more: dict[str, object]) -> None:

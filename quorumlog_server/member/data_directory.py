@@ -1,7 +1,8 @@
 """Opens the data directory of a member, or makes it at the first start.
 
 A directory that was used before says who the members are, as in etcd, whatever --initial-cluster says: since
-the first start members may have joined, left and moved.
+the first start members may have joined, left and moved. Only a blank one, whose member has never voted or
+stored an entry, is discarded if the peers contradict it: a refused start must not block the next one.
 """
 
 from __future__ import annotations
@@ -9,15 +10,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from contextlib import ExitStack
 
-from quorumlog_server.files.etcd_marker import mark
+from quorumlog_server.files import second_cluster
 from quorumlog_server.files.interrupted import IDENTITY, interruption
 from quorumlog_server.files.restored_note import read_base
-from quorumlog_server.ids import NO_TOKEN, cluster_id, member_id
-from quorumlog_server.member.join import join_cluster
+from quorumlog_server.ids import NO_TOKEN, member_id
+from quorumlog_server.member.join import create_directory, is_obsolete, open_as_founder
 from quorumlog_server.settings.addresses import urls_of_members
 from quorumlog_server.settings.flags import ServeConfig
 from raft import DataDirectory, StorageError, WrongIdentity
+from raft.bootstrap import discard_blank, is_blank
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -25,28 +28,41 @@ logger = logging.getLogger("quorumlog.serve")
 async def open_directory(config: ServeConfig, ended: asyncio.Event) -> DataDirectory | None:
     """Return the open data directory; None if `ended` is set before there is one.
 
-    Raises ConfigError and StorageError: WrongIdentity if the directory belongs to another member.
+    Raises what `create_directory` raises, SecondCluster, and WrongIdentity if the directory belongs to
+    another member.
     """
     directory = _used_directory(config)
     if directory is not None:
-        return directory
-    is_new = not DataDirectory.is_used(config.data_dir)
-    if is_new:
-        mark(config.data_dir)
-    if config.is_joining:
-        return await join_cluster(config, ended)
-    if is_new:
-        logger.info(
-            "no data in %s: this member begins a new, empty cluster with the others. If they have lost data, "
-            "stop them all, and restore a backup (`quorumlog manual backup`)",
-            config.data_dir,
-        )
-    return DataDirectory.open(
+        with ExitStack() as stack:
+            stack.callback(directory.close)
+            if not await _discard_if_obsolete(config, directory):
+                stack.pop_all()
+                return directory
+    elif DataDirectory.is_used(config.data_dir):
+        return open_as_founder(config)
+    return await create_directory(config, ended)
+
+
+def has_founded(directory: DataDirectory) -> bool:
+    """Return whether this member founded its cluster from an empty directory, and not from a backup."""
+    return not directory.is_joined and not read_base(directory.path)
+
+
+async def _discard_if_obsolete(config: ServeConfig, directory: DataDirectory) -> bool:
+    """Return whether the directory was blank, and has lost its identity. Raises SecondCluster."""
+    if not (directory.is_joined or has_founded(directory)):
+        return False
+    if not is_blank(directory) or not await is_obsolete(config, directory):
+        second_cluster.check(config.data_dir)
+        return False
+    logger.info(
+        "%s holds no data, and the cluster does not accept it as member %x: starting as an empty member",
         config.data_dir,
-        cluster_id=cluster_id(config.members, read_base(config.data_dir)),
-        node_id=config.node_id,
-        members=config.members,
+        directory.identity.node_id,
     )
+    second_cluster.forget(config.data_dir)
+    discard_blank(directory)
+    return True
 
 
 def _used_directory(config: ServeConfig) -> DataDirectory | None:

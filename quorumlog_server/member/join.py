@@ -1,198 +1,216 @@
-"""Joins a running cluster: makes the data directory of a member that was added to it.
+"""Gives an empty member its identity, after asking its peers (raft/runtime/membership/join_rules.py).
 
-Such a member (`--initial-cluster-state existing`) knows neither its own id nor the cluster's. It asks the
-other members of --initial-cluster, finds itself by its own peer URLs, and writes what it is logged:
+A member that joins a running cluster writes what it is told:
 
     restored.json    only if the cluster was restored from a backup. The log does not hold all of its state,
                      so this member must wait for a snapshot. Written first: without it, it would not wait
     identity.json    the cluster's id, this member's id, and the configuration at index 0, which is in no log
 
-If it crashes before identity.json is written, it asks again and gets the same id. After that it is that
-member.
+If it crashes before identity.json is written, it asks again. After that it is that member.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
-from collections.abc import Iterable, Sequence
+import math
+import shlex
+from collections.abc import Mapping
+from contextlib import AsyncExitStack, suppress
 from typing import Final
 
-from quorumlog_server.files.restored_note import write_base
+from kvstore import Store, shown_with_tls
+from quorumlog_server.files.etcd_marker import mark
+from quorumlog_server.files.restored_note import forget_base, read_base, write_base
+from quorumlog_server.ids import cluster_id
 from quorumlog_server.member.certificates import transport_options
-from quorumlog_server.settings.addresses import urls_of_members
 from quorumlog_server.settings.flags import ServeConfig
 from raft import (
-    ClusterDescription,
+    NO_NODE,
     ConfigError,
     DataDirectory,
-    DescribedMember,
+    IdentityRefused,
     InitialMember,
-    RaftError,
+    NodeId,
     StorageError,
-    TransportOptions,
     address_of,
-    describe_cluster,
 )
+from raft.bootstrap import Decision, Discovery, EmptyMember, EmptyMemberTransport, Place, Step
 
 logger = logging.getLogger("quorumlog.serve")
 
-DESCRIBE_TIMEOUT_S: Final = 3.0
-RETRY_INTERVAL_S: Final = 1.0
-LOG_EVERY_RETRIES: Final = 10
-"""The same failure is logged again after this many rounds."""
+RETRY_INTERVAL_S: Final = 0.5
+LOG_INTERVAL_S: Final = 10.0
+"""The same reason for waiting is logged again after this time."""
 UNLISTED_S: Final = 5.0
-"""How long to keep retrying after an answer that contradicts the settings: the answering member may lag."""
+"""How long a member that was added keeps asking after a refusal: the answering member may lag."""
+
+_NO_MAJORITY: Final = (
+    ". Nothing changes without a majority. If that is lost for good, see `quorumlog manual recovery`"
+)
 
 
-async def join_cluster(config: ServeConfig, ended: asyncio.Event) -> DataDirectory | None:
-    """Make the data directory of a member that was added; None if `ended` is set first.
+class StoreJoinPolicy:
+    """Implements `raft.bootstrap.JoinPolicy`. A member gets all data, so joining must be no easier than
+    reading it as a client."""
 
-    Raises ConfigError and StorageError.
+    def __init__(self, config: ServeConfig, store: Store) -> None:
+        self._config = config
+        self._store = store
+
+    def refusal(self) -> str:
+        config = self._config
+        if not config.auto_join:
+            return "the leader runs without --auto-join: use `member add` or `member replace`"
+        checks_clients = self._store.auth.is_enabled or (config.client_tls and config.client_tls.authorities)
+        if checks_clients and config.peer_tls is None:
+            return (
+                "the cluster authenticates its clients, so --auto-join needs TLS between members. Without "
+                "that, use `member add` or `member replace`"
+            )
+        return ""
+
+    def names(self) -> Mapping[NodeId, str]:
+        return {node_id: each.name for node_id, each in self._store.published_members().items()}
+
+
+async def is_obsolete(config: ServeConfig, blank: DataDirectory) -> bool:
+    """Return whether the peers contradict the identity in a blank directory."""
+    discovery = Discovery(_empty_member(config), EmptyMemberTransport(transport_options(config)))
+    return await discovery.is_obsolete(blank.identity)
+
+
+async def create_directory(config: ServeConfig, ended: asyncio.Event) -> DataDirectory | None:
+    """Found or join a cluster, and return the new data directory; None if `ended` is set first.
+
+    Raises ConfigError, IdentityRefused, ListenError and StorageError.
     """
-    description = await _ask_cluster(config, ended)
-    return None if description is None else _make_directory(config, *description)
-
-
-async def _ask_cluster(
-    config: ServeConfig, ended: asyncio.Event
-) -> tuple[ClusterDescription, DescribedMember] | None:
-    """Ask the other members until one answers; return its answer and this member's entry in it.
-
-    Raises ConfigError if the answers keep contradicting the settings.
-    """
-    addresses = [
-        address_of(url)
-        for member in config.members.values()
-        if member.name != config.name
-        for url in member.peer_urls
-    ]
-    if not addresses:
+    if config.is_joining and not config.auto_join and set(config.members) == {config.node_id}:
         raise ConfigError(
             ["--initial-cluster-state existing: --initial-cluster must name the other members too"]
         )
-    options = transport_options(config)
-    loop = asyncio.get_running_loop()
-    contradicted_since_s: float | None = None
-    logged, retries = "", 0
+    own, transport = _empty_member(config), EmptyMemberTransport(transport_options(config))
+    discovery = Discovery(own, transport)
+    async with AsyncExitStack() as stack:
+        if config.auto_join:
+            listening = transport.listening(
+                [address_of(url) for url in config.listen_peer_urls],
+                [address_of(url) for url in config.advertise_peer_urls],
+                cluster_id=own.cluster_id,
+                node_id=own.node_id if own.may_found else NO_NODE,
+                on_dialled=discovery.learn,
+            )
+            await stack.enter_async_context(listening)
+        outcome = await _discover(config, discovery, ended)
+    if outcome is None:
+        return None
+    if DataDirectory.is_used(config.data_dir):
+        raise StorageError(f"{config.data_dir} was initialized by another process meanwhile: start again")
+    mark(config.data_dir)
+    if isinstance(outcome, Place):
+        return _take_place(config, outcome, discovery.incarnation)
+    logger.info(
+        "no data in %s: this member begins a new, empty cluster with the others. If they have lost data, "
+        "stop them all, and restore a backup (`quorumlog manual backup`)",
+        config.data_dir,
+    )
+    return open_as_founder(config)
+
+
+def open_as_founder(config: ServeConfig) -> DataDirectory:
+    """Open the directory under the ids that follow from the settings. Raises StorageError."""
+    return DataDirectory.open(
+        config.data_dir,
+        cluster_id=cluster_id(config.members, read_base(config.data_dir)),
+        node_id=config.node_id,
+        members=config.members,
+    )
+
+
+def _empty_member(config: ServeConfig) -> EmptyMember:
+    return EmptyMember(
+        name=config.name,
+        peer_urls=tuple(sorted(config.advertise_peer_urls)),
+        listed=config.members,
+        cluster_id=config.cluster_id,
+        node_id=config.node_id,
+        may_found=config.node_id != NO_NODE and not config.is_joining,
+        auto_join=config.auto_join,
+    )
+
+
+async def _discover(
+    config: ServeConfig, discovery: Discovery, ended: asyncio.Event
+) -> Place | Decision | None:
+    """Ask until this member has a place, or may found the cluster."""
+    now_s = asyncio.get_running_loop().time
+    gives_up_s, logged, logged_s = math.inf, "", 0.0
     while not ended.is_set():
-        answers, reasons = await _ask_all(addresses, options)
-        faults: list[str] = []
-        for answer in answers:
-            found, faults = _own_entry(config, answer)
-            if found is not None:
-                return answer, found
-        if faults:
-            contradicted_since_s = loop.time() if contradicted_since_s is None else contradicted_since_s
-            if loop.time() - contradicted_since_s > UNLISTED_S:
-                raise ConfigError(faults)
-        problem = "; ".join(faults or reasons)
-        retries = retries + 1 if problem == logged else 0
-        if retries % LOG_EVERY_RETRIES == 0:
-            logger.info("cannot join the cluster yet, and keeps trying: %s", problem)
-        logged = problem
-        try:
-            async with asyncio.timeout(RETRY_INTERVAL_S):
-                await ended.wait()
-        except TimeoutError:
-            continue
+        outcome = await discovery.step()
+        if isinstance(outcome, Place) or outcome.step is Step.FOUND:
+            return outcome
+        if error := _refusal(config, outcome):
+            gives_up_s = min(gives_up_s, now_s() + UNLISTED_S)
+            if not config.is_joining or now_s() > gives_up_s:
+                raise error
+        if outcome.reason != logged or now_s() >= logged_s + LOG_INTERVAL_S:
+            logged, logged_s = outcome.reason, now_s()
+            advice = _NO_MAJORITY if outcome.step is Step.ASK_LEADER else ""
+            logger.info("cannot join the cluster yet, and keeps trying: %s%s", logged, advice)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ended.wait(), RETRY_INTERVAL_S)
     return None
 
 
-async def _ask_all(
-    addresses: Sequence[str], options: TransportOptions
-) -> tuple[list[ClusterDescription], list[str]]:
-    """Ask all members at once. Return the answers, and the reasons why the others gave none."""
-    results = await asyncio.gather(
-        *(describe_cluster(address, timeout_s=DESCRIBE_TIMEOUT_S, options=options) for address in addresses),
-        return_exceptions=True,
-    )
-    answers, reasons = [], []
-    for address, result in zip(addresses, results, strict=True):
-        if isinstance(result, ClusterDescription):
-            answers.append(result)
-        elif isinstance(result, RaftError | OSError):
-            reasons.append(f"{address}: {result}")
-        else:
-            raise result
-    return answers, reasons
+def _refusal(config: ServeConfig, decision: Decision) -> ConfigError | IdentityRefused | None:
+    """Return the error that ends the start, or None if this member keeps waiting."""
+    name, urls = shlex.quote(config.name), config.advertise_peer_urls
+    flag = f"--peer-urls {','.join(map(shown_with_tls, urls) if config.peer_tls else urls)}"
+    add = f"add it first (quorumlog member add {name} {flag}), or give all members --auto-join"
+    if decision.step is Step.REFUSE_USED_ID:
+        text = (
+            f"the cluster refuses this member: {decision.reason} than {config.data_dir}. Its votes and "
+            "acknowledged writes are in that one, so start it there. If that is lost, remove and add the "
+            f"member in one step, by `quorumlog member replace {name} {name} {flag}`, and start it with the "
+            "same settings. If the others have no majority, see `quorumlog manual recovery`"
+        )
+        return ConfigError([text]) if config.is_joining else IdentityRefused(text)
+    if config.node_id == NO_NODE and not config.auto_join and not config.is_joining:
+        fault = f"--initial-cluster has no member called {name}, which is --name"
+        return ConfigError(
+            [f"{fault}. To join a running cluster, {add}. It cannot join now: {decision.reason}"]
+        )
+    if decision.step is Step.REFUSE_NOT_ADDED:
+        return ConfigError([f"{decision.reason}: {add}"])
+    return None
 
 
-def _own_entry(
-    config: ServeConfig, description: ClusterDescription
-) -> tuple[DescribedMember | None, list[str]]:
-    """Find this member by its peer URLs, and compare the rest as etcd does. Return it, or what is wrong."""
-    own = _urls(config.advertise_peer_urls)
-    found = next((member for member in description.members if _urls(member.peer_urls) == own), None)
-    where = f"cluster {description.cluster_id:x}"
-    if found is None:
-        flag = f"--peer-urls {','.join(sorted(own))}"
-        return None, [
-            f"no member of {where} has the peer URLs of this one, {urls_of_members([own])}: add it first "
-            f"(quorumlog member add {config.name} {flag}). Its members are {_listed(description)}"
-        ]
-    if found.incarnation:
-        return None, [
-            f"member {found.node_id:x} of {where} was started before, with another data directory than "
-            f"{config.data_dir}: its votes and acknowledged writes are in that one. Start it there; if that "
-            f"is lost, put a new member in its place (quorumlog member replace {found.node_id:x} ...)"
-        ]
-    given = {_urls(member.peer_urls) for member in config.members.values()}
-    if len(given) != len(description.members):
-        return None, [
-            f"--initial-cluster: member count is unequal: it names {len(given)}, and {where} has "
-            f"{len(description.members)}: {_listed(description)}"
-        ]
-    if unknown := given - {_urls(member.peer_urls) for member in description.members}:
-        return None, [
-            f"--initial-cluster: no member of {where} has the peer URLs {urls_of_members(unknown)}; "
-            f"its members are {_listed(description)}"
-        ]
-    return found, []
-
-
-def _make_directory(
-    config: ServeConfig, description: ClusterDescription, own: DescribedMember
-) -> DataDirectory:
-    if description.application:
+def _take_place(config: ServeConfig, place: Place, incarnation: int) -> DataDirectory:
+    cluster, node_id = place
+    if cluster.application:
         try:
-            os.makedirs(config.data_dir, exist_ok=True)
-            write_base(config.data_dir, description.application)
-        except OSError as error:
-            raise StorageError(
-                f"the data directory {config.data_dir} cannot be made: {error.strerror or error}"
-            ) from error
+            write_base(config.data_dir, cluster.application)
         except ValueError as error:
             raise StorageError(
-                f"cluster {description.cluster_id:x} says that it was restored, in a way that this version "
+                f"cluster {cluster.cluster_id:x} says that it was restored, in a way that this version "
                 f"does not know ({error}): use the version of its members"
             ) from error
-    names = {_urls(member.peer_urls): member.name for member in config.members.values()}
+    else:
+        forget_base(config.data_dir)
+    names = {frozenset(member.peer_urls): member.name for member in config.members.values()}
+    initial = {
+        each.node_id: InitialMember(names.get(frozenset(each.peer_urls), f"{each.node_id:x}"), each.peer_urls)
+        for each in cluster.initial
+    }
     directory = DataDirectory.open(
         config.data_dir,
-        cluster_id=description.cluster_id,
-        node_id=own.node_id,
-        members={
-            member.node_id: InitialMember(
-                names.get(_urls(member.peer_urls), f"{member.node_id:x}"), member.peer_urls
-            )
-            for member in description.initial
-        },
-        is_joining=True,
+        cluster_id=cluster.cluster_id,
+        node_id=node_id,
+        members=initial,
+        is_joining=node_id not in initial,
+        make_incarnation=lambda: incarnation,
     )
-    logger.info(
-        "joins cluster %x as member %x (%s)",
-        description.cluster_id,
-        own.node_id,
-        "learner" if own.is_learner else "voter",
-    )
+    is_learner = any(each.is_learner for each in cluster.members if each.node_id == node_id)
+    role = "learner" if is_learner else "voter"
+    logger.info("joins cluster %x as member %x (%s)", cluster.cluster_id, node_id, role)
     return directory
-
-
-def _urls(urls: Iterable[str]) -> frozenset[str]:
-    return frozenset(urls)
-
-
-def _listed(description: ClusterDescription) -> str:
-    return urls_of_members(member.peer_urls for member in description.members)

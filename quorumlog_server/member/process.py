@@ -2,8 +2,8 @@
 
 The start, in this order, because each step protects the next:
 
-    data directory   its lock keeps other processes away from these files. A member that was added to a
-                     running cluster creates it with the help of the others (join.py)
+    data directory   its lock keeps other processes away from these files. An empty member asks its
+                     peers before it creates one (join.py)
     state            LevelDB, which only one process may open
     log, network     raft.Node: replays the log, votes, replicates
     gRPC server      answers clients, once the state has caught up with what was known to be committed
@@ -69,11 +69,13 @@ from quorumlog_server.descriptors import reserved_descriptors
 from quorumlog_server.faults.client import SOCKET_NAME
 from quorumlog_server.faults.control import FaultControl, FaultSocket, MemberName
 from quorumlog_server.faults.observation import observe
+from quorumlog_server.files import second_cluster
 from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.files.restored_note import read_base, read_recovery
 from quorumlog_server.member import full_disk
 from quorumlog_server.member.certificates import check_certificates, transport_options
-from quorumlog_server.member.data_directory import open_directory, warn_of_outdated_beginning
+from quorumlog_server.member.data_directory import has_founded, open_directory, warn_of_outdated_beginning
+from quorumlog_server.member.join import StoreJoinPolicy
 from quorumlog_server.member.loop_watchdog import LoopWatchdog
 from quorumlog_server.monitoring.monitor import Monitor, answer_unready, listening
 from quorumlog_server.release import release
@@ -84,17 +86,20 @@ from raft import (
     DataDirectory,
     FaultyTransport,
     InitialMember,
+    ListenError,
     LogStalled,
     MemberRemoved,
     Node,
     NodeConfig,
     NodeId,
     RaftError,
+    SecondCluster,
     Stopping,
     Transport,
     address_of,
     check_can_listen,
 )
+from raft.bootstrap import finish_joining
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -286,7 +291,11 @@ class Member:
         config = self._config
         check_certificates(config)
         self._reserve.open()
-        directory = await open_directory(config, self._ended)
+        async with AsyncExitStack() as waiting:
+            # An empty member may wait for long. A port that is taken is reported below, after the lock.
+            with suppress(ListenError):
+                self._listen_for_probes(waiting)
+            directory = await open_directory(config, self._ended)
         if directory is None:
             raise _EndedEarly
 
@@ -343,6 +352,8 @@ class Member:
         self._run_in_background(stack, self._publish(stack, context, space), "publish")
         if config.labels is not None:
             self._run_in_background(stack, publish_labels(context, config.labels), "labels")
+        node.serve_joins(StoreJoinPolicy(config, store))
+        self._run_in_background(stack, finish_joining(node, config.name), "promotion")
 
     def _log_addresses(self, directory: DataDirectory) -> None:
         config = self._config
@@ -433,6 +444,9 @@ class Member:
             await node.wait_stopped()
         except MemberRemoved:
             pass  # it was stopped anyway; the next start is told so
+        except SecondCluster as error:
+            self._fatal = error
+            second_cluster.record(self._config.data_dir, error)
         except Exception as error:
             # The disk failed while the log or the state was being closed, so this was no clean stop.
             self._fatal = self._fatal or error
@@ -459,6 +473,7 @@ class Member:
         if self._config.allows_leader_ack:
             logger.warning("--unsafe-allow-leader-ack: %s", LEADER_ACK_STATEMENT)
         context = ApiContext(store, node, self._api_settings())
+        context.initial_names = {i: member.name for i, member in node.config.members.items()}
         context.recovery = read_recovery(self._config.data_dir)
         methods = build_methods(context)
         monitor = Monitor(context, node)
@@ -682,6 +697,7 @@ def _node_config(config: ServeConfig, directory: DataDirectory) -> NodeConfig:
         members=members,
         transport=transport_options(config),
         founds_by_majority=config.allows_missing,
+        detects_second_cluster=has_founded(directory),
         peer_urls=config.advertise_peer_urls,
         learners_max=config.learners_max,
         listen_peer_urls=config.listen_peer_urls,

@@ -157,6 +157,13 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             is_switch=True,
         ),
         Option(
+            "auto-join",
+            "false",
+            "with an empty data directory, found the cluster with the members of --initial-cluster, join "
+            "it, or replace the lost member of this name. Give it to all members",
+            is_switch=True,
+        ),
+        Option(
             "peer-cert-file",
             "",
             "certificate that this member presents to its peers, for https peer URLs. Either all members "
@@ -440,6 +447,7 @@ class ServeConfig:
     is_joining: bool
     """Whether this member was added to a running cluster. That cluster knows the members and their ids; only
     the URLs in `members` count."""
+    auto_join: bool
     allows_missing: bool
     """Whether a new cluster may begin before all of `members` have met."""
     advertise_peer_urls: tuple[str, ...]
@@ -567,7 +575,7 @@ class Check:
         advertise_peer = addresses.peer_advertised(listen_peer)
         data_dir = data_dir_of(values)
         is_first_start = self._is_first_start(name, data_dir, addresses.warnings)
-        members = addresses.members(name, advertise_peer, is_first_start=is_first_start)
+        members = addresses.members(name, advertise_peer, is_first_start=is_first_start, may_join=True)
         heartbeat_ms, election_ms = self._election_times()
         auto_compaction = self._auto_compaction()
         unreplicated_entries, unreplicated_bytes, unreplicated_ms = self._unreplicated()
@@ -587,6 +595,7 @@ class Check:
             cluster_token=values["initial-cluster-token"],
             is_cluster_given=bool(values["initial-cluster"]),
             is_joining=self._choice("initial-cluster-state", ("new", "existing")) == "existing",
+            auto_join=self._auto_join(),
             allows_missing=self._switch("initial-cluster-allow-missing"),
             advertise_peer_urls=advertise_peer,
             peer_tls=addresses.peer_tls(listen_peer, asks_peers=self._switch("peer-client-cert-auth")),
@@ -654,6 +663,12 @@ class Check:
             return False
         self._faults += check_first_start(data_dir, self._values["data-dir"] or f"{name}.etcd")
         return True
+
+    def _auto_join(self) -> bool:
+        is_on = self._switch("auto-join")
+        if is_on and SWITCH_VALUES.get(self._values["initial-cluster-allow-missing"].lower()) == "true":
+            self._faults.append("--auto-join needs all founders: leave out --initial-cluster-allow-missing")
+        return is_on
 
     def _log_level(self) -> str:
         is_above_error = self._values["log-level"].lower() in ("panic", "fatal")  # as etcd has them

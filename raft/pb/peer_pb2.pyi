@@ -18,6 +18,9 @@ class Refusal(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REFUSAL_INCARNATION: _ClassVar[Refusal]
     REFUSAL_SUPERSEDED: _ClassVar[Refusal]
     REFUSAL_REMOVED: _ClassVar[Refusal]
+    REFUSAL_EMPTY: _ClassVar[Refusal]
+    REFUSAL_NOT_LEADER: _ClassVar[Refusal]
+    REFUSAL_JOIN: _ClassVar[Refusal]
 
 class SnapshotOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -35,6 +38,9 @@ REFUSAL_UNKNOWN_SENDER: Refusal
 REFUSAL_INCARNATION: Refusal
 REFUSAL_SUPERSEDED: Refusal
 REFUSAL_REMOVED: Refusal
+REFUSAL_EMPTY: Refusal
+REFUSAL_NOT_LEADER: Refusal
+REFUSAL_JOIN: Refusal
 SNAPSHOT_INSTALLED: SnapshotOutcome
 SNAPSHOT_NOT_NEEDED: SnapshotOutcome
 SNAPSHOT_BUSY: SnapshotOutcome
@@ -50,7 +56,7 @@ class PeerFrame(_message.Message):
     def __init__(self, handshake: _Optional[_Union[Handshake, _Mapping]] = ..., messages: _Optional[_Iterable[_Union[PeerMessage, _Mapping]]] = ...) -> None: ...
 
 class Handshake(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "sender", "to", "incarnation", "run_id", "name", "addresses", "start", "receiver_start")
+    __slots__ = ("protocol_version", "cluster_id", "sender", "to", "incarnation", "run_id", "name", "addresses", "start", "receiver_start", "to_address")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
@@ -61,6 +67,7 @@ class Handshake(_message.Message):
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     RECEIVER_START_FIELD_NUMBER: _ClassVar[int]
+    TO_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: int
     sender: int
@@ -71,7 +78,8 @@ class Handshake(_message.Message):
     addresses: _containers.RepeatedScalarFieldContainer[str]
     start: int
     receiver_start: int
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., incarnation: _Optional[int] = ..., run_id: _Optional[int] = ..., name: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., start: _Optional[int] = ..., receiver_start: _Optional[int] = ...) -> None: ...
+    to_address: str
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., incarnation: _Optional[int] = ..., run_id: _Optional[int] = ..., name: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., start: _Optional[int] = ..., receiver_start: _Optional[int] = ..., to_address: _Optional[str] = ...) -> None: ...
 
 class HandshakeReply(_message.Message):
     __slots__ = ("refusal", "text", "incarnation", "run_id", "start", "receiver_start")
@@ -482,28 +490,54 @@ class DescribeRequest(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ...) -> None: ...
 
 class DescribeReply(_message.Message):
-    __slots__ = ("refusal", "text", "cluster")
+    __slots__ = ("refusal", "text", "cluster", "empty")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    EMPTY_FIELD_NUMBER: _ClassVar[int]
     refusal: Refusal
     text: str
     cluster: ClusterDescription
-    def __init__(self, refusal: _Optional[_Union[Refusal, str]] = ..., text: _Optional[str] = ..., cluster: _Optional[_Union[ClusterDescription, _Mapping]] = ...) -> None: ...
+    empty: EmptyMember
+    def __init__(self, refusal: _Optional[_Union[Refusal, str]] = ..., text: _Optional[str] = ..., cluster: _Optional[_Union[ClusterDescription, _Mapping]] = ..., empty: _Optional[_Union[EmptyMember, _Mapping]] = ...) -> None: ...
+
+class EmptyMember(_message.Message):
+    __slots__ = ("cluster_id", "node_id")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: int
+    node_id: int
+    def __init__(self, cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ...) -> None: ...
+
+class JoinRequest(_message.Message):
+    __slots__ = ("protocol_version", "cluster_id", "name", "peer_urls", "incarnation")
+    PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PEER_URLS_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    protocol_version: int
+    cluster_id: int
+    name: str
+    peer_urls: _containers.RepeatedScalarFieldContainer[str]
+    incarnation: int
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class ClusterDescription(_message.Message):
-    __slots__ = ("cluster_id", "members", "initial", "removed", "application")
+    __slots__ = ("cluster_id", "members", "initial", "removed", "application", "is_founding")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     INITIAL_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
     APPLICATION_FIELD_NUMBER: _ClassVar[int]
+    IS_FOUNDING_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     members: _containers.RepeatedCompositeFieldContainer[DescribedMember]
     initial: _containers.RepeatedCompositeFieldContainer[DescribedMember]
     removed: _containers.RepeatedScalarFieldContainer[int]
     application: bytes
-    def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[DescribedMember, _Mapping]]] = ..., initial: _Optional[_Iterable[_Union[DescribedMember, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., application: _Optional[bytes] = ...) -> None: ...
+    is_founding: bool
+    def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[DescribedMember, _Mapping]]] = ..., initial: _Optional[_Iterable[_Union[DescribedMember, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., application: _Optional[bytes] = ..., is_founding: _Optional[bool] = ...) -> None: ...
 
 class DescribedMember(_message.Message):
     __slots__ = ("node_id", "peer_urls", "is_learner", "incarnation")

@@ -44,6 +44,9 @@ class NodeConfig:
         founds_by_majority: Whether a majority of `members` can bootstrap the cluster, without waiting for
             all. Unsafe: members with wiped disks could then bootstrap it again, and acknowledged writes would
             be lost (raft.runtime.membership.first_vote).
+        detects_second_cluster: Whether to stop with SecondCluster if an unknown member with this cluster id
+            expects another member, or another data directory, at this address. For founders that began empty.
+            Without TLS, whoever reaches the peer port can claim that.
         name: This member's display name. By default the one in `members`.
         peer_urls: Where the other members reach this one. By default the URLs in `members`, or else those
             that the cluster has stored.
@@ -104,6 +107,7 @@ class NodeConfig:
     cluster_id: int = 0
     members: Mapping[NodeId, InitialMember] = field(default_factory=dict)
     founds_by_majority: bool = False
+    detects_second_cluster: bool = False
     name: str = ""
     peer_urls: tuple[str, ...] = ()
     listen_peer_urls: tuple[str, ...] = ()

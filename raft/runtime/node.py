@@ -50,6 +50,7 @@ from raft.runtime.json_state.commands import CommandData, encode_command
 from raft.runtime.log_entries import LogEntry
 from raft.runtime.log_stalls import LogStalled
 from raft.runtime.membership import joining
+from raft.runtime.membership.auto_join import JoinPolicy, JoinRequests
 from raft.runtime.membership.leader_changes import LeaderChange
 from raft.runtime.membership.members import (
     MemberInfo,
@@ -66,6 +67,7 @@ from raft.runtime.write_times import WriteTimes
 from raft.storage.directory import DataDirectory
 from raft.storage.durations import Durations
 from raft.transport.address import address_of
+from raft.transport.describe import JoinHandler
 from raft.transport.interface import Transport, TransportStats
 
 logger = logging.getLogger(__name__)
@@ -596,6 +598,14 @@ class Node:
         _check_timeout(timeout_s)
         urls = check_peer_urls(joining.urls_of(peer_urls))
         return await joining.admit(self, urls, is_learner=is_learner, due_s=self._loop.time() + timeout_s)
+
+    def serve_joins(self, policy: JoinPolicy) -> JoinHandler:
+        """While this node leads, admit empty members that ask for it (raft.bootstrap). Return the handler of
+        their requests, which a network other than gRPC must call itself."""
+        handler = JoinRequests(self, self._core, self._driver, policy).answer
+        if self._parts.describe_service is not None:
+            self._parts.describe_service.on_join = handler
+        return handler
 
     async def add_member(
         self,

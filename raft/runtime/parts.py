@@ -33,6 +33,7 @@ from raft.storage.errors import IncarnationMismatch, TooManyPeers
 from raft.storage.last_append import LAST_APPEND_NAME, LastAppend, machine_s
 from raft.storage.log_store import LogStore
 from raft.transport.address import address_of
+from raft.transport.describe import DescribeService
 from raft.transport.grpc_transport import GrpcTransport
 from raft.transport.interface import Transport
 from raft.transport.options import LocalMember
@@ -87,6 +88,8 @@ class Parts:
     first_vote: FirstVote
     quiet_time: QuietTime
     transport: Transport
+    describe_service: DescribeService | None
+    """None with a network other than gRPC."""
     application_note: bytes
     random_bits: RandomBits
 
@@ -157,6 +160,7 @@ async def open_parts(
         first_vote=first_vote,
         quiet_time=QuietTime(factories.clock_s, core.commit_index, last_append_s),
         transport=wrap_transport(transport),
+        describe_service=transport.describe_service if isinstance(transport, GrpcTransport) else None,
         snapshot_worker=make_worker(f"raft snapshot {name}"),
         application_note=application_note,
         random_bits=factories.random_bits,
@@ -241,6 +245,7 @@ def _grpc_transport(
         incarnation=identity.incarnation,
         run_id=run_id,
         addresses=tuple(map(address_of, config.own_peer_urls)),
+        detects_second_cluster=config.detects_second_cluster,
     )
     peers, removed = members.peers(NO_NODE)
     listen = [address_of(url) for url in config.listen_peer_urls or config.own_peer_urls]

@@ -127,6 +127,8 @@ class Handshake:
     """The id of the sender's current start: see raft/storage/starts.py."""
     receiver_start: int = 0
     """The last start of the receiver that the sender knows."""
+    to_address: str = ""
+    """The host:port that was dialled. Releases up to 0.5.0 send none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,6 +193,7 @@ def encode_handshake(handshake: Handshake) -> bytes:
             addresses=handshake.addresses[:ADDRESSES_MAX],
             start=handshake.start,
             receiver_start=handshake.receiver_start,
+            to_address=handshake.to_address,
         )
     ).SerializeToString()
 
@@ -430,6 +433,7 @@ def _handshake(body: pb.Handshake) -> Handshake:
         addresses=tuple(body.addresses),
         start=body.start,
         receiver_start=body.receiver_start,
+        to_address=body.to_address,
     )
 
 

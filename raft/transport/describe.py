@@ -3,11 +3,14 @@
 The call is unauthenticated, because a new member has no identity in the cluster yet. The response contains
 only what every member reveals in its handshakes and flags, and no user data. It is untrusted too, so it is
 validated like all network input. The runtime interprets it.
+
+Join has the same response, but first asks the leader to add the caller. With TLS, both calls need a peer
+certificate, like everything on this port.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
@@ -16,7 +19,13 @@ from google.protobuf.message import DecodeError
 import ngrpc
 from raft.core.membership_codec import MEMBERS_MAX, REMOVED_MAX
 from raft.pb import peer_pb2 as pb
-from raft.transport.codec import ADDRESSES_MAX, PROTOCOL_VERSION, CodecError
+from raft.transport.codec import (
+    ADDRESSES_MAX,
+    HANDSHAKE_BYTES_MAX,
+    NAME_CHARS_MAX,
+    PROTOCOL_VERSION,
+    CodecError,
+)
 from raft.transport.handshake import reason_of
 from raft.transport.interface import (
     APPLICATION_BYTES_MAX,
@@ -25,9 +34,12 @@ from raft.transport.interface import (
     ClusterNotReady,
     ClusterUnreachable,
     DescribedMember,
+    JoinRefused,
+    JoinRequest,
+    MemberEmpty,
     NotQuorumlog,
 )
-from raft.transport.options import DESCRIBE_PATH, LocalMember, TransportOptions, channel_to
+from raft.transport.options import DESCRIBE_PATH, JOIN_PATH, LocalMember, TransportOptions, channel_to
 
 _MEMBER_BYTES_MAX: Final = 32 + ADDRESSES_MAX * (4 * URL_CHARS_MAX + 4)
 DESCRIPTION_BYTES_MAX: Final = (
@@ -45,29 +57,53 @@ _TEXT_CHARS_MAX: Final = 500
 
 _Context: TypeAlias = ngrpc.ServerContext
 
+JoinHandler: TypeAlias = Callable[[JoinRequest], Awaitable[ClusterDescription | None]]
+"""Returns the cluster with the new member, or None unless this member leads. Raises JoinRefused."""
+
 
 class DescribeService:
-    """Serves the Describe RPC."""
+    """Serves the Describe and Join RPCs."""
 
     def __init__(self, own: LocalMember, describe: Callable[[], ClusterDescription | None]) -> None:
         self._own = own
         self._describe = describe
+        self.on_join: JoinHandler | None = None
 
     async def serve(self, request: bytes, context: _Context) -> bytes:
         try:
             version, cluster_id = decode_describe_request(request)
         except CodecError as error:
             await context.abort(ngrpc.StatusCode.INVALID_ARGUMENT, str(error))
-        if version != PROTOCOL_VERSION:
-            text = f"this member speaks version {PROTOCOL_VERSION} of the peer protocol"
-            return encode_describe_reply(Refused(pb.REFUSAL_PROTOCOL_VERSION, text))
-        if cluster_id not in (0, self._own.cluster_id):
-            text = f"this member belongs to cluster {self._own.cluster_id:x}, not {cluster_id:x}"
-            return encode_describe_reply(Refused(pb.REFUSAL_CLUSTER_ID, text))
+        if refused := self._mismatch(version, cluster_id or self._own.cluster_id):
+            return encode_describe_reply(refused)
         description = self._describe()
         if description is None:
             await context.abort(ngrpc.StatusCode.UNAVAILABLE, _NOT_READY)
         return encode_describe_reply(description)
+
+    async def serve_join(self, data: bytes, context: _Context) -> bytes:
+        try:
+            version, request = _decode_join_request(data)
+        except CodecError as error:
+            await context.abort(ngrpc.StatusCode.INVALID_ARGUMENT, str(error))
+        return encode_describe_reply(self._mismatch(version, request.cluster_id) or await self._join(request))
+
+    async def _join(self, request: JoinRequest) -> ClusterDescription | Refused:
+        if self.on_join is None:
+            return Refused(pb.REFUSAL_NOT_LEADER, "it takes no requests to join")
+        try:
+            return await self.on_join(request) or Refused(pb.REFUSAL_NOT_LEADER, "it does not lead")
+        except JoinRefused as error:
+            return Refused(pb.REFUSAL_JOIN, str(error))
+
+    def _mismatch(self, version: int, cluster_id: int) -> Refused | None:
+        if version != PROTOCOL_VERSION:
+            text = f"this member speaks version {PROTOCOL_VERSION} of the peer protocol"
+            return Refused(pb.REFUSAL_PROTOCOL_VERSION, text)
+        if cluster_id != self._own.cluster_id:
+            text = f"this member belongs to cluster {self._own.cluster_id:x}, not {cluster_id:x}"
+            return Refused(pb.REFUSAL_CLUSTER_ID, text)
+        return None
 
 
 async def describe_cluster(
@@ -75,23 +111,56 @@ async def describe_cluster(
 ) -> ClusterDescription:
     """Fetch the cluster description from the member at host:port. Raises ClusterUnreachable, ClusterNotReady,
     NotQuorumlog."""
-    options = options or TransportOptions()
+    return await _call(
+        address, DESCRIBE_PATH, encode_describe_request(0), timeout_s, options or TransportOptions()
+    )
+
+
+async def ask_to_join(
+    address: str, request: JoinRequest, *, timeout_s: float, options: TransportOptions
+) -> ClusterDescription:
+    """Ask the member at host:port to add an empty member. Raises JoinRefused if it leads and has not done so,
+    and what `describe_cluster` raises."""
+    message = pb.JoinRequest(
+        protocol_version=PROTOCOL_VERSION,
+        cluster_id=request.cluster_id,
+        name=request.name,
+        peer_urls=request.peer_urls,
+        incarnation=request.incarnation,
+    )
+    return await _call(address, JOIN_PATH, message.SerializeToString(), timeout_s, options)
+
+
+async def _call(
+    address: str, path: str, request: bytes, timeout_s: float, options: TransportOptions
+) -> ClusterDescription:
     limit = "grpc.max_receive_message_length"
     arguments: list[tuple[str, Any]] = [x for x in options.client_arguments() if x[0] != limit]
     arguments.append((limit, DESCRIPTION_BYTES_MAX))
     async with channel_to(address, options, arguments) as channel:
-        ask: Any = channel.unary_unary(DESCRIBE_PATH, None, None)
+        ask: Any = channel.unary_unary(path, None, None)
         try:
-            data = await ask(encode_describe_request(0), timeout=timeout_s)
+            data = await ask(request, timeout=timeout_s)
         except ngrpc.AioRpcError as error:
+            if path == JOIN_PATH and error.code() is ngrpc.StatusCode.UNIMPLEMENTED:
+                raise NotQuorumlog(f"{address}: its release takes no requests to join") from error
             raise _failure(address, error, timeout_s) from error
     try:
         reply = decode_describe_reply(data)
     except CodecError as error:
         raise NotQuorumlog(f"{address}: {error}; is it the peer address of a member?") from error
-    if isinstance(reply, Refused):
-        raise NotQuorumlog(f"{address}: refused: {reply.text[:_TEXT_CHARS_MAX]}")
-    return reply
+    if not isinstance(reply, Refused):
+        return reply
+    text = reply.text[:_TEXT_CHARS_MAX]
+    match reply.refusal:
+        case pb.REFUSAL_EMPTY:
+            empty = pb.DescribeReply.FromString(data).empty
+            raise MemberEmpty(f"{address}: {text}", empty.cluster_id, empty.node_id)
+        case pb.REFUSAL_JOIN:
+            raise JoinRefused(text)
+        case pb.REFUSAL_NOT_LEADER:
+            raise ClusterNotReady(f"{address}: {text}")
+    raise NotQuorumlog(f"{address}: refused: {text}")
 
 
 def _failure(
@@ -131,6 +200,20 @@ def decode_describe_request(data: bytes) -> tuple[int, int]:
     return request.protocol_version, request.cluster_id
 
 
+def _decode_join_request(data: bytes) -> tuple[int, JoinRequest]:
+    """Return the protocol version and the request. Raises CodecError."""
+    if len(data) > HANDSHAKE_BYTES_MAX:
+        raise CodecError(f"a request of {len(data)} bytes; the limit is {HANDSHAKE_BYTES_MAX}")
+    try:
+        body = pb.JoinRequest.FromString(data)
+    except DecodeError as error:
+        raise CodecError("not a request to join") from error
+    if not body.incarnation or not 0 < len(body.name) <= NAME_CHARS_MAX:
+        raise CodecError(f"joining needs an incarnation, and a name of 1 to {NAME_CHARS_MAX} characters")
+    request = JoinRequest(body.cluster_id, body.name, tuple(body.peer_urls), body.incarnation)
+    return body.protocol_version, request
+
+
 def encode_describe_reply(reply: ClusterDescription | Refused) -> bytes:
     if isinstance(reply, Refused):
         refused = pb.DescribeReply(refusal=reply.refusal, text=reply.text)  # type: ignore[arg-type]  # ints
@@ -141,6 +224,7 @@ def encode_describe_reply(reply: ClusterDescription | Refused) -> bytes:
         initial=_members_out(reply.initial),
         removed=reply.removed,
         application=reply.application,
+        is_founding=reply.is_founding,
     )
     return pb.DescribeReply(cluster=cluster).SerializeToString()
 
@@ -165,6 +249,7 @@ def decode_describe_reply(data: bytes) -> ClusterDescription | Refused:
             initial=_members_in(cluster.initial),
             removed=tuple(cluster.removed),
             application=cluster.application,
+            is_founding=cluster.is_founding,
         )
     except ValueError as error:
         raise CodecError(f"a bad description of a cluster: {error}") from error

@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -49,6 +49,7 @@ from raft.transport.interface import (
 from raft.transport.options import (
     DESCRIBE_PATH,
     HEARTBEATS_PATH,
+    JOIN_PATH,
     PIPE_PATH,
     STREAM_PATH,
     LocalMember,
@@ -130,7 +131,7 @@ class GrpcTransport:
         self._pipe_server = PipeServer()
         self._unlisted = UnlistedPeers(self._options.guest_grace_s, self._on_unlisted_peer, self._forget)
         self._admission = Admission(own, peers, self._unlisted, check_peer)
-        self._describe_service = DescribeService(own, self._describe)
+        self.describe_service = DescribeService(own, self._describe)
         self._handler: TransportHandler | None = None
         self._server: ngrpc.Server | None = None
         self._is_stopping = False
@@ -152,23 +153,15 @@ class GrpcTransport:
 
     async def start(self, handler: TransportHandler) -> None:
         self._handler = handler
-        server = ngrpc.server(options=self._options.server_arguments())
-        for path, method_handler in (
-            (STREAM_PATH, ngrpc.stream_stream_rpc_method_handler(self._serve_stream)),
-            (HEARTBEATS_PATH, ngrpc.stream_stream_rpc_method_handler(self._serve_heartbeats)),
-            (PIPE_PATH, ngrpc.stream_stream_rpc_method_handler(self._serve_pipe)),
-            (DESCRIBE_PATH, ngrpc.unary_unary_rpc_method_handler(self._describe_service.serve)),
-        ):
-            service, method = path.strip("/").split("/")
-            methods = {method: method_handler}
-            server.add_generic_rpc_handlers((ngrpc.method_handlers_generic_handler(service, methods),))
-        self._server = server
-        try:
-            for address in self._listen:
-                self.listen_ports.append(_bind(server, address, self._options.tls))
-        finally:
-            # Even after a failure: only a started server can be stopped, which frees its ports.
-            await server.start()
+        handlers = {
+            STREAM_PATH: ngrpc.stream_stream_rpc_method_handler(self._serve_stream),
+            HEARTBEATS_PATH: ngrpc.stream_stream_rpc_method_handler(self._serve_heartbeats),
+            PIPE_PATH: ngrpc.stream_stream_rpc_method_handler(self._serve_pipe),
+            DESCRIBE_PATH: ngrpc.unary_unary_rpc_method_handler(self.describe_service.serve),
+            JOIN_PATH: ngrpc.unary_unary_rpc_method_handler(self.describe_service.serve_join),
+        }
+        self._server = peer_server(self._options, handlers)
+        self.listen_ports = await bind(self._server, self._listen, self._options.tls)
         for peer in self._admission.peers.values():
             self._start_sender(peer)
 
@@ -266,6 +259,7 @@ class GrpcTransport:
             inbound_addresses=self._inbound_addresses,
             is_unlisted=is_unlisted,
             has_peers=lambda: bool(self._admission.peers),
+            detects_second_cluster=self._own.detects_second_cluster,
         )
         self._senders[peer.node_id] = sender
         task = asyncio.create_task(sender.run(), name=f"raft peer {peer.node_id:x}")
@@ -348,6 +342,7 @@ class GrpcTransport:
         hello: codec.Handshake | None = None
         try:
             hello = await read_handshake(context, self._options.handshake_timeout_s)
+            self._admission.check_founding(hello)
             refusal = self._admission.refusal(hello)
             if refusal is None:
                 self._starts.peer_remembers(hello.receiver_start)
@@ -355,7 +350,7 @@ class GrpcTransport:
             refusal = codec.HandshakeReply(pb.REFUSAL_MALFORMED, str(error))
         except TimeoutError:
             refusal = codec.HandshakeReply(pb.REFUSAL_MALFORMED, "the handshake timed out")
-        except RaftError as error:  # a StorageError of check_peer
+        except RaftError as error:  # SecondCluster, or a StorageError of check_peer
             if self._handler is not None:
                 self._handler.on_fatal(error)
             return None
@@ -451,7 +446,25 @@ def _as_raft_error(error: BaseException) -> RaftError:
     return wrapped
 
 
-def _bind(server: ngrpc.Server, address: str, tls: PeerTls | None) -> int:
+def peer_server(options: TransportOptions, handlers: Mapping[str, Any]) -> ngrpc.Server:
+    """Return a server for the peer port, with a method handler for each path."""
+    server = ngrpc.server(options=options.server_arguments())
+    for path, handler in handlers.items():
+        service, method = path.strip("/").split("/")
+        server.add_generic_rpc_handlers((ngrpc.method_handlers_generic_handler(service, {method: handler}),))
+    return server
+
+
+async def bind(server: ngrpc.Server, addresses: Sequence[str], tls: PeerTls | None) -> list[int]:
+    """Start `server` at each host:port, and return the ports. Raises ListenError; stop it even then."""
+    try:
+        return [_add_port(server, address, tls) for address in addresses]
+    finally:
+        # Even after a failure: only a started server can be stopped, which frees its ports.
+        await server.start()
+
+
+def _add_port(server: ngrpc.Server, address: str, tls: PeerTls | None) -> int:
     """Let `server` listen on host:port, and return the port. Raises ListenError."""
     # For an address in use, gRPC itself raises only a general error, and logs the reason.
     check_can_listen(address)

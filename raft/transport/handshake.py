@@ -6,7 +6,8 @@ for the whole stream. These are the refusals, in the order in which they are che
     protocol version    The two speak different versions of the peer protocol. The sender keeps
                         dialling, and logs this once.
     cluster id          The peer's address belongs to another cluster. Likewise.
-    wrong receiver      The address belongs to another member of this cluster. Likewise.
+    wrong receiver      The address belongs to another member of this cluster. Likewise. Fatal to a
+                        receiver that has founded the cluster a second time: see `check_founding`.
     removed             The sender was a member, and its removal is committed. Fatal to the sender.
     unknown sender      Not in the receiver's configuration, and not acceptable as an unlisted peer
                         (unlisted_peers.py): it gives no address, or there are too many. It dials forever.
@@ -31,7 +32,7 @@ from raft.core.types import NodeId
 from raft.pb import peer_pb2 as pb
 from raft.transport import codec
 from raft.transport.codec import HandshakeReply
-from raft.transport.interface import IdentityRefused, Peer, TransportStats
+from raft.transport.interface import IdentityRefused, Peer, SecondCluster, TransportStats
 from raft.transport.options import LocalMember, TransportOptions
 from raft.transport.unlisted_peers import UnlistedPeers
 
@@ -122,6 +123,7 @@ class Handshaker:
             addresses=own.addresses,
             start=self._starts.own,
             receiver_start=self._starts.last_start_of(peer.node_id),
+            to_address=address,
         )
         try:
             async with asyncio.timeout(self._options.handshake_timeout_s):
@@ -219,6 +221,26 @@ class Admission:
             )
             return HandshakeReply(pb.REFUSAL_INCARNATION, text)
         return None
+
+    def check_founding(self, hello: codec.Handshake) -> None:
+        """Raise SecondCluster if `hello` shows that this member's cluster has another history: one stranger
+        with its cluster id expects another stranger at its address.
+
+        A stale DNS record or a mistyped URL must not stop a member. With those, one of the ids is known here,
+        or another address was dialled.
+        """
+        own = self._own
+        if not own.detects_second_cluster or hello.cluster_id != own.cluster_id:
+            return
+        if any(i == own.node_id or i in self.peers or i in self.removed for i in (hello.sender, hello.to)):
+            return
+        if hello.to_address in own.addresses or not self.peers:
+            raise SecondCluster(
+                f"member {hello.sender:x} of cluster {own.cluster_id:x} expects member {hello.to:x} at this "
+                "address. So this member was replaced, and may have founded a second cluster. Its "
+                "data is kept, since it may hold writes that the first cluster lacks. What to do: move the "
+                "data directory away, and start this member with the addresses of the others"
+            )
 
     def note_run_id(self, sender: NodeId, run_id: int) -> None:
         """Record that `sender` has connected with `run_id`, which supersedes its previous run id."""

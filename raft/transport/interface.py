@@ -205,6 +205,8 @@ class ClusterDescription:
     removed: tuple[NodeId, ...]
     application: bytes
     """Application-defined data about the cluster, opaque to the library."""
+    is_founding: bool = False
+    """Whether the answering member is a founder that has neither a term nor an entry yet."""
 
     def __post_init__(self) -> None:
         _check_members(self.members)
@@ -232,6 +234,17 @@ class DescribedMember:
     """0 if it is not known yet."""
 
 
+@dataclass(frozen=True, slots=True)
+class JoinRequest:
+    """An empty member's request to be added to a cluster."""
+
+    cluster_id: int
+    name: str
+    peer_urls: tuple[str, ...]
+    incarnation: int
+    """That of the data directory which it will create."""
+
+
 def _check_members(members: Sequence[DescribedMember]) -> None:
     if len(members) > MEMBERS_MAX:
         raise ValueError(f"{len(members)} members, at most {MEMBERS_MAX}")
@@ -257,6 +270,11 @@ class IdentityRefused(RaftError):
     """
 
 
+class SecondCluster(IdentityRefused):
+    """This member has founded a cluster from an empty directory, although that cluster existed already.
+    Fatal. Its data directory may hold writes that the first cluster lacks."""
+
+
 class ListenError(RaftError):
     """The node cannot listen on an address. The message says which one and why."""
 
@@ -280,6 +298,19 @@ class ClusterNotReady(DescribeFailed):
     """A member answered that it does not know its cluster yet. Try again, or ask another one."""
 
     retryable = True
+
+
+class MemberEmpty(ClusterNotReady):
+    """The member has no identity yet. It would found a cluster under these ids."""
+
+    def __init__(self, text: str, cluster_id: int = 0, node_id: NodeId = NO_NODE) -> None:
+        super().__init__(text)
+        self.cluster_id = cluster_id
+        self.node_id = node_id
+
+
+class JoinRefused(ClusterNotReady):
+    """The leader has not added an empty member, or not yet. The message says why."""
 
 
 class NotQuorumlog(DescribeFailed):

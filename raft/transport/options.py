@@ -21,6 +21,7 @@ STREAM_PATH: Final = "/quorumlogpb.Peer/Stream"
 HEARTBEATS_PATH: Final = "/quorumlogpb.Peer/Heartbeats"
 PIPE_PATH: Final = "/quorumlogpb.Peer/Pipe"
 DESCRIBE_PATH: Final = "/quorumlogpb.Peer/Describe"
+JOIN_PATH: Final = "/quorumlogpb.Peer/Join"
 
 MIB: Final = 1024 * 1024
 
@@ -36,6 +37,8 @@ class LocalMember:
     run_id: int
     addresses: tuple[str, ...] = ()
     """Each is host:port. Members that do not know this one yet dial it there to answer."""
+    detects_second_cluster: bool = False
+    """See NodeConfig."""
 
 
 class PeerTls:

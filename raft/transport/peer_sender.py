@@ -46,7 +46,7 @@ from raft.transport.handshake import (
     status_of,
 )
 from raft.transport.heartbeats import HeartbeatSender
-from raft.transport.interface import IdentityRefused, Peer, TransportHandler, TransportStats
+from raft.transport.interface import IdentityRefused, Peer, SecondCluster, TransportHandler, TransportStats
 from raft.transport.options import STREAM_PATH, TransportOptions, channel_to
 
 logger = logging.getLogger(__name__)
@@ -82,14 +82,16 @@ class PeerSender:
         inbound_addresses: Callable[[NodeId], Sequence[str] | None] = lambda node_id: None,
         is_unlisted: bool = False,
         has_peers: Callable[[], bool] = lambda: True,
+        detects_second_cluster: bool = False,
     ) -> None:
         """`inbound_addresses` returns the addresses that a peer advertised, or None if it has no stream
         to this member. `has_peers` returns whether this member knows any peer."""
         self.peer = peer
         self.is_unlisted = is_unlisted
         """Whether it is an unlisted peer: then its addresses are untrusted, and a refusal is not fatal,
-        unless this member knows no other peer (unlisted_peers.py)."""
+        with the exceptions in unlisted_peers.py."""
         self._has_peers = has_peers
+        self._detects_second_cluster = detects_second_cluster
         self.task: asyncio.Task[None] | None = None
         self._handshaker = handshaker
         self._options = options
@@ -205,6 +207,9 @@ class PeerSender:
             except StreamFailed as failure:
                 self._note_failure(failure)
             except (IdentityRefused, MemberRemoved) as error:
+                if self.is_unlisted and self._detects_second_cluster and OTHER_DISK in str(error):
+                    self._handler.on_fatal(SecondCluster(str(error)))
+                    return
                 is_known = self._is_address_configured and not self.is_unlisted
                 if is_known or (isinstance(error, IdentityRefused) and not self._has_peers()):
                     self._handler.on_fatal(error)

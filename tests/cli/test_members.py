@@ -130,7 +130,7 @@ def test_names_and_ids(server: LocalServer) -> None:
 
 
 def test_a_member_without_a_name(server: LocalServer) -> None:
-    """It gets the name of its `member add` only when it starts."""
+    """One that etcdctl has added gets its name only when it starts."""
     early = quorumlog("member", "promote", "new", endpoints=f"127.0.0.1:{server.port}")
     assert_one_line(early, 2, "no member is called new", "until it has started", "c (http://127.0.0.1:3)")
 

@@ -295,11 +295,7 @@ async def test_wrong_settings_for_the_cluster_are_refused_at_the_first_start(
         initial_cluster=f"n4={member.peer_url}"
     )
     await ctl(cluster, "member", "add", "n4", f"--peer-urls={member.peer_url}", "--learner")
-    two = ",".join(f"{one.name}={one.peer_url}" for one in (cluster.members[0], member))
-    assert "member count is unequal: it names 2, and cluster " in await refusal(initial_cluster=two)
-    wrong = ",".join(f"{one.name}={one.peer_url}" for one in cluster.members if one is not cluster.members[2])
     stranger = "http://127.0.0.1:1"
-    assert stranger in await refusal(initial_cluster=f"{wrong},n3={stranger}")
     assert not (member.data_dir / "identity.json").exists()
 
     # Nobody answers, so it waits and says so until it gets the signal to stop.
@@ -312,8 +308,9 @@ async def test_wrong_settings_for_the_cluster_are_refused_at_the_first_start(
     await wait_until(waits, "it says that it waits")
     assert await cluster.stop(new) == 0
 
-    # It has joined. Each later start uses the existing data, whatever the flags say.
-    for changed in ({}, {"initial_cluster": nobody}, {"initial_cluster_state": "new"}):
+    # One running member is enough to join. Each later start uses the existing data, whatever the flags say.
+    one = {"initial_cluster": f"n1={cluster.members[0].peer_url}", "initial_cluster_state": "new"}
+    for changed in (one, {}, {"initial_cluster": nobody}):
         cluster.start(new, **changed)
         await wait_until(lambda: status_of(cluster, new), "it answers")
         assert await cluster.stop(new) == 0

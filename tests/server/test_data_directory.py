@@ -86,7 +86,7 @@ def test_at_the_first_start_the_list_must_fit(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="--initial-advertise-peer-urls are"):
         config(tmp_path, "n3", URL["moved"])
     with pytest.raises(ConfigError, match="has no member called n4"):
-        config(tmp_path, "n4", URL["moved"])
+        config(tmp_path, "n4", URL["n3"])
 
 
 @pytest.mark.parametrize("is_outdated", [False, True])

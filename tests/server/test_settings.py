@@ -360,7 +360,7 @@ def test_all_errors_are_reported_at_once(tmp_path: Path) -> None:
         (["--listen-client-urls", "http://10.0.0.1:1", *CLIENTS_TOO], "clients need no certificate there"),
         (["--listen-client-urls", " , "], "--listen-client-urls is empty"),
         (["--election-timeout", "400"], "at least 5 times"),
-        (["--initial-cluster", f"other={N1}"], "no member called default"),
+        (["--initial-cluster", "other=http://localhost:2380"], "no member called default"),
         (["--name", "n1", "--initial-cluster", f"n1={N1}"], "--initial-advertise-peer-urls are"),
         ([*THREE, "--initial-cluster", f"n1={N1},n2={N1}"], "is given twice"),
         (["--config-file", "/nonexistent.toml"], "No such file"),

@@ -97,7 +97,10 @@ class Group:
         """Return what a new member needs to know in order to join; None as long as nothing is known here."""
         if not self.members.committed:
             return None
-        return self.members.describe(self._config.cluster_id, self._application_note)
+        has_begun = bool(self._core.term or self._core.last_index)
+        return self.members.describe(
+            self._config.cluster_id, self._application_note, self._incarnations(), has_begun=has_begun
+        )
 
     def note_incarnation(self, node_id: NodeId, incarnation: int) -> None:
         """Record the incarnation of a member's data directory, which its handshake showed."""

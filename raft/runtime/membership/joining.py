@@ -75,7 +75,7 @@ async def admit(node: Node, urls: Sequence[str], *, is_learner: bool, due_s: flo
 
     async def attempt(timeout_s: float) -> NodeId:
         await node.read_barrier(timeout_s=timeout_s)
-        member = next((each for each in node.members.values() if _overlap(each.peer_urls, urls)), None)
+        member = next((each for each in node.members.values() if overlap(each.peer_urls, urls)), None)
         if member is None:
             # Concurrent calls derive the same id, so they cannot add one address twice.
             seed = json.dumps([node.cluster_id, sorted(map(address_of, urls)), node.removed_members])
@@ -135,12 +135,11 @@ def place_of(urls: Sequence[str], clusters: Sequence[ClusterDescription]) -> Pla
     """Find the place for a member with these URLs in descriptions of one cluster, of which some may be stale.
     Raises NotYet with the reason if there is none."""
     removed = {node_id for cluster in clusters for node_id in cluster.removed}
-    used = {member.node_id for cluster in clusters for member in cluster.members if member.incarnation}
-    used |= {member.node_id for member in clusters[0].initial}
+    used = started_ids(clusters) | {member.node_id for member in clusters[0].initial}
     reason = f"the cluster has no member at {urls[0]}. Call Node.admit at one of its members"
     for cluster in clusters:
         for member in cluster.members:
-            if _overlap(member.peer_urls, urls) and member.node_id not in removed:
+            if overlap(member.peer_urls, urls) and member.node_id not in removed:
                 if member.node_id not in used:
                     return Place(cluster, member.node_id)
                 reason = (
@@ -148,6 +147,11 @@ def place_of(urls: Sequence[str], clusters: Sequence[ClusterDescription]) -> Pla
                     f"remove_member({member.node_id:#x}) and then admit at one of the other members"
                 )
     raise NotYet(reason)
+
+
+def started_ids(clusters: Iterable[ClusterDescription]) -> set[NodeId]:
+    """Return the ids that belong to a data directory, according to any of these descriptions."""
+    return {member.node_id for cluster in clusters for member in cluster.members if member.incarnation}
 
 
 async def catch_up(node: Node, *, is_learner: bool, due_s: float) -> None:
@@ -163,7 +167,7 @@ async def catch_up(node: Node, *, is_learner: bool, due_s: float) -> None:
     await _retry(attempt, due_s, "this member has not finished joining")
 
 
-def _overlap(urls: Iterable[str], others: Iterable[str]) -> bool:
+def overlap(urls: Iterable[str], others: Iterable[str]) -> bool:
     return not set(map(stored_address_of, urls)).isdisjoint(map(stored_address_of, others))
 
 

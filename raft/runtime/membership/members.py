@@ -145,7 +145,7 @@ class Members:
         """`moved`: where members may be besides the URLs in the configuration."""
         self._own_id = own_id
         self._moved = moved or {}
-        self._names = {node_id: member.name for node_id, member in initial.items()}
+        self.initial_names = {node_id: member.name for node_id, member in initial.items()}
         self._initial = infos_of(initial_membership(initial))
         self._all: dict[NodeId, MemberInfo] = {}
         self._former: dict[NodeId, MemberInfo] = {}
@@ -192,7 +192,7 @@ class Members:
         if leader in self._former and leader not in infos:
             infos = {**infos, leader: self._former[leader]}
         peers = [
-            Peer(node_id, self._names.get(node_id, ""), self._addresses(info))
+            Peer(node_id, self.initial_names.get(node_id, ""), self._addresses(info))
             for node_id, info in sorted(infos.items())
             if node_id != self._own_id and info.peer_urls
         ]
@@ -207,8 +207,11 @@ class Members:
         info = self.effective.get(node_id) or self.committed.get(node_id)
         return info.incarnation if info is not None else 0
 
-    def describe(self, cluster_id: int, application: bytes) -> ClusterDescription:
-        """Return what a new member needs to know in order to join.
+    def describe(
+        self, cluster_id: int, application: bytes, seen: Mapping[NodeId, int], *, has_begun: bool
+    ) -> ClusterDescription:
+        """Return what a new member needs to know in order to join. `seen`: the incarnations that this member
+        has met, which the configuration may not have yet. `has_begun`: whether it has a term or an entry.
 
         A single voter also reports its uncommitted configuration. To commit the addition of a second voter,
         that one must run, and nobody else could roll back the log of the only voter.
@@ -216,17 +219,18 @@ class Members:
         members = self.effective if len(self.view.committed.voters) == 1 else self.committed
         return ClusterDescription(
             cluster_id=cluster_id,
-            members=tuple(map(_described, members.values())),
+            members=tuple(_described(info, seen.get(node_id, 0)) for node_id, info in members.items()),
             initial=tuple(map(_described, self._initial.values())),
             removed=self.view.committed.removed,
             application=application,
+            is_founding=not has_begun and self._own_id in self._initial,
         )
 
 
-def _described(info: MemberInfo) -> DescribedMember:
+def _described(info: MemberInfo, seen: int = 0) -> DescribedMember:
     return DescribedMember(
         node_id=info.node_id,
         peer_urls=info.peer_urls,
         is_learner=info.is_learner,
-        incarnation=info.incarnation,
+        incarnation=info.incarnation or seen,
     )

@@ -1,0 +1,207 @@
+"""Carries out the rules of join_rules.py: `Discovery` at an empty member, and `JoinRequests` at the leader.
+
+Neither stores anything. If the empty member crashes after the leader has added it, and before it has stored
+its identity, its next process replaces that member.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Final, Protocol
+
+from raft.core.errors import RaftError, Stopping
+from raft.core.raft import Raft
+from raft.core.types import NodeId, Term
+from raft.runtime.membership import join_rules
+from raft.runtime.membership.join_rules import Answers, Decision, EmptyMember, Step, addresses_of, clusters_in
+from raft.runtime.membership.joining import NotYet, Place, catch_up
+from raft.runtime.membership.members import check_peer_urls, infos_of
+from raft.storage.directory import random_incarnation
+from raft.storage.record import Identity
+from raft.transport.interface import ClusterDescription, DescribeFailed, JoinRefused, JoinRequest
+
+if TYPE_CHECKING:
+    from raft.runtime.driver import Driver
+    from raft.runtime.node import Node
+
+logger = logging.getLogger(__name__)
+
+LISTEN_S: Final = 2.0
+"""With auto-join, a founder first listens for this long. Members that are not listed dial it every second."""
+
+ADDRESSES_MAX: Final = 256
+"""No more addresses are learned beyond this, since peers are untrusted."""
+
+BARRIER_S: Final = 2.0
+"""How long the leader may take to confirm its majority."""
+
+PROMOTION_RETRY_S: Final = 1.0
+
+
+class Peers(Protocol):
+    """The network of an empty member. Both calls raise DescribeFailed."""
+
+    async def describe(self, address: str) -> ClusterDescription: ...
+
+    async def join(self, address: str, request: JoinRequest) -> ClusterDescription: ...
+
+
+class Discovery:
+    """Finds out what an empty member is to become. Call `step` until it returns something final."""
+
+    def __init__(self, own: EmptyMember, peers: Peers, incarnation: int = 0) -> None:
+        self.incarnation = incarnation or random_incarnation()
+        """The new data directory must be created with this one."""
+        self._own = own
+        self._peers = peers
+        self._addresses = addresses_of(url for member in own.listed.values() for url in member.peer_urls)
+        self._founds_after_s = asyncio.get_running_loop().time() + LISTEN_S
+
+    def learn(self, addresses: Iterable[str]) -> None:
+        """Ask these members too from now on."""
+        for address in addresses:
+            if len(self._addresses) < ADDRESSES_MAX:
+                self._addresses.add(address)
+
+    async def is_obsolete(self, identity: Identity) -> bool:
+        """Whether the peers contradict the identity in a blank data directory."""
+        return join_rules.is_obsolete(identity, self._own, await self._ask_all(self._peers.describe))
+
+    async def step(self) -> Place | Decision:
+        """Ask all peers once. ASK_LEADER in the result means that there is a cluster, but no leader has
+        answered."""
+        answers = await self._ask_all(self._peers.describe)
+        decision = join_rules.decide(self._own, answers)
+        if not self._own.auto_join or isinstance(decision, Place):
+            return decision
+        for cluster in clusters_in(answers):
+            if not cluster.is_founding:
+                self.learn(sorted(addresses_of(url for each in cluster.members for url in each.peer_urls)))
+        if decision.step is Step.ASK_LEADER:
+            return await self._ask_leader(answers)
+        is_early = asyncio.get_running_loop().time() < self._founds_after_s
+        if decision.step is Step.FOUND and (is_early or self._others() - answers.keys()):
+            return Decision(Step.WAIT, "it listens for the members of an existing cluster first")
+        return decision
+
+    async def _ask_leader(self, described: Answers) -> Place | Decision:
+        own = self._own
+        cluster_id = next(each.cluster_id for each in clusters_in(described) if not each.is_founding)
+        request = JoinRequest(cluster_id, own.name, own.peer_urls, self.incarnation)
+        failed = [address for address, answer in described.items() if isinstance(answer, DescribeFailed)]
+        answers = await self._ask_all(lambda address: self._peers.join(address, request), failed)
+        for cluster in clusters_in(answers):
+            for member in cluster.members:
+                if member.incarnation == self.incarnation:
+                    return Place(cluster, member.node_id)
+        failures = [each for each in {**described, **answers}.values() if isinstance(each, DescribeFailed)]
+        if refusals := [str(each) for each in failures if isinstance(each, JoinRefused)]:
+            return Decision(Step.WAIT, refusals[0])
+        reasons = "; ".join(map(str, failures))
+        return Decision(Step.ASK_LEADER, f"no leader of cluster {cluster_id:x} answers ({reasons})")
+
+    def _others(self) -> set[str]:
+        return self._addresses - addresses_of(self._own.peer_urls)
+
+    async def _ask_all(
+        self, call: Callable[[str], Awaitable[ClusterDescription]], skipped: Iterable[str] = ()
+    ) -> Answers:
+        async def ask(address: str) -> ClusterDescription | DescribeFailed:
+            try:
+                return await call(address)
+            except DescribeFailed as error:
+                return error
+
+        addresses = sorted(self._others().difference(skipped))
+        return dict(zip(addresses, await asyncio.gather(*map(ask, addresses)), strict=True))
+
+
+class JoinPolicy(Protocol):
+    """The application's part in admitting empty members. Both methods are called after a read barrier."""
+
+    def refusal(self) -> str:
+        """Return why no member may join by itself, or "" if they may."""
+        ...
+
+    def names(self) -> Mapping[NodeId, str]:
+        """Return the names that present and former members have announced."""
+        ...
+
+
+class JoinRequests:
+    """Answers the requests of empty members to a running node."""
+
+    def __init__(self, node: Node, core: Raft, driver: Driver, policy: JoinPolicy) -> None:
+        self._node = node
+        self._core = core
+        self._driver = driver
+        self._policy = policy
+        self._unheard_since_s: dict[tuple[Term, NodeId], float] = {}
+
+    async def answer(self, request: JoinRequest) -> ClusterDescription | None:
+        """Return the cluster once the sender's addition is committed, and None unless this node leads a
+        majority. Raises JoinRefused otherwise."""
+        node = self._node
+        if node.leader != node.node_id:
+            return None
+        try:
+            await node.read_barrier(timeout_s=BARRIER_S)
+        except RaftError:
+            return None
+        if node.leader != node.node_id:
+            return None
+        if any(member.incarnation == request.incarnation for member in node.members.values()):
+            return self._driver.describe_cluster()
+        try:
+            self._admit(request)
+        except (RaftError, ValueError) as error:
+            raise JoinRefused(str(error)) from error
+        raise JoinRefused("its addition is not committed yet")
+
+    def _admit(self, request: JoinRequest) -> None:
+        """Check and append without yielding, so that no other change can come between."""
+        if refusal := self._policy.refusal():
+            raise NotYet(refusal)
+        check_peer_urls(request.peer_urls)
+        current = self._core.membership.effective
+        if any(member.incarnation == request.incarnation for member in infos_of(current).values()):
+            return
+        names = {**self._driver.group.members.initial_names, **self._policy.names()}
+        change = join_rules.admission(request, current, names, self._silent())
+        self._core.propose_change(change)
+        self._driver.wake()
+        role = "".join(f"in place of {old:x}" for old in change.removes) or "as a learner"
+        logger.info(
+            "adding the empty member %r under the id %x, %s", request.name, change.details[0][0], role
+        )
+
+    def _silent(self) -> set[NodeId]:
+        """Return the members that may be replaced. If one has never answered this leader, its silence counts
+        from the first request that found it so."""
+        config, status, now_s = self._node.config, self._core.status(), asyncio.get_running_loop().time()
+        unheard = [(status.term, peer.node_id) for peer in status.peers if peer.heard_ago_ticks is None]
+        self._unheard_since_s = {key: self._unheard_since_s.get(key, now_s) for key in unheard}
+        ticks: dict[NodeId, float] = {peer.node_id: peer.heard_ago_ticks or 0 for peer in status.peers}
+        for (_, node_id), since_s in self._unheard_since_s.items():
+            ticks[node_id] = (now_s - since_s) / config.tick_interval_s
+        limit = join_rules.SILENCE_ELECTION_TIMEOUTS * config.election_timeout_ticks
+        return {i for i in ticks if ticks[i] >= limit} - {status.node_id, *self._node.status().connected}
+
+
+async def finish_joining(node: Node, name: str) -> None:
+    """Have `node` promoted once it has caught up, if it is a learner that joined by itself. Run this as a
+    task after every start. Raises Stopping."""
+    while node.is_learner:
+        try:
+            await catch_up(node, is_learner=True, due_s=math.inf)
+            if join_rules.promotes_itself(node.members[node.node_id], name):
+                await catch_up(node, is_learner=False, due_s=math.inf)
+            return
+        except Stopping:
+            raise
+        except RaftError as error:
+            logger.info("this learner cannot be promoted yet: %s", error)
+            await asyncio.sleep(PROMOTION_RETRY_S)

@@ -1,0 +1,263 @@
+"""What becomes of a member with an empty data directory: pure functions, which do no I/O (ADR 0042).
+
+The empty member asks its peers, and `decide` applies the first rule that fits:
+
+    a cluster has its peer URLs under an id that never started    take that place
+    without auto-join
+        its cluster knows its id with another directory           refuse
+        it may found a cluster                                    found it
+        a cluster has answered                                    refuse
+    with auto-join
+        a cluster has begun                                       ask the leader
+        all listed members are empty, and it knows of no others   found the cluster
+    otherwise                                                     wait
+
+A leader that is asked confirms its majority. Then `admission` applies the first rule that fits:
+
+    a member has this name and these URLs, and is silent          replace it, under a new id
+    a member has this name or one of these URLs                   change nothing
+    a member of this name was removed                             change nothing
+    otherwise                                                     add a learner, which promotes itself
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final, NamedTuple, TypeAlias
+
+from raft.core.types import Membership, MembershipChange, NodeId
+from raft.runtime.membership.joining import NotYet, Place, overlap, place_of, started_ids
+from raft.runtime.membership.members import MemberInfo, encode_details, infos_of
+from raft.storage.directory import InitialMember
+from raft.storage.record import Identity
+from raft.transport.address import stored_address_of
+from raft.transport.interface import ClusterDescription, DescribeFailed, JoinRequest, MemberEmpty
+
+SILENCE_ELECTION_TIMEOUTS: Final = 5
+"""A member is replaced only if the leader has not heard from it for this long."""
+
+_NAME_BITS: Final = 32
+
+Answers: TypeAlias = Mapping[str, ClusterDescription | DescribeFailed]
+"""The outcome of one round of Describe calls, by address."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EmptyMember:
+    """The settings of a member that has no identity yet."""
+
+    name: str
+    peer_urls: tuple[str, ...]
+    listed: Mapping[NodeId, InitialMember]
+    """The members to ask. If they found a cluster, they have these ids."""
+    cluster_id: int
+    """The id of the cluster that they would found."""
+    node_id: NodeId
+    """This member's key in `listed`, or NO_NODE."""
+    may_found: bool
+    auto_join: bool
+
+
+class Step(Enum):
+    """What an empty member does if no cluster has a place for it."""
+
+    FOUND = auto()
+    ASK_LEADER = auto()
+    WAIT = auto()
+    REFUSE_USED_ID = auto()
+    REFUSE_NOT_ADDED = auto()
+
+
+class Decision(NamedTuple):
+    step: Step
+    reason: str = ""
+
+
+# The empty member
+
+
+def decide(own: EmptyMember, answers: Answers) -> Place | Decision:
+    """Decide the next step. `answers` has an entry for each address of every peer that is listed or known."""
+    clusters = clusters_in(answers)
+    if own.auto_join and len({each.cluster_id for each in clusters if not each.is_founding}) > 1:
+        return Decision(Step.WAIT, "its peers belong to different clusters")
+    if place := _added_place(own, clusters):
+        if own.auto_join and not _is_confirmed(place, answers):
+            reason = f"too few voters confirm that member {place.node_id:x} has never started"
+            return Decision(Step.WAIT, f"{reason}: {_failures(answers)}")
+        return place
+    if not own.auto_join:
+        return _decide_by_settings(own, answers)
+    if any(not cluster.is_founding for cluster in clusters):
+        return Decision(Step.ASK_LEADER)
+    if not own.may_found:
+        return Decision(
+            Step.WAIT, f"it is no founder, and no cluster has begun. {_failures(answers)}".strip()
+        )
+    if obstacles := _obstacles_to_founding(own, answers):
+        return Decision(Step.WAIT, f"a new cluster needs all members to be empty: {'; '.join(obstacles)}")
+    return Decision(Step.FOUND)
+
+
+def is_obsolete(identity: Identity, own: EmptyMember, answers: Answers) -> bool:
+    """Whether the peers contradict the identity in a data directory that has never voted or held an entry."""
+    same = [each for each in clusters_in(answers) if each.cluster_id == identity.cluster_id]
+    others = [each for each in clusters_in(answers) if each not in same and not each.is_founding]
+    known = {m.incarnation for each in same for m in each.members if m.node_id == identity.node_id}
+    return (
+        any(identity.node_id in each.removed for each in same)
+        or not known <= {0, identity.incarnation}
+        or (
+            all(each.is_founding for each in same)
+            and bool(others if own.auto_join else _added_place(own, others))
+        )
+    )
+
+
+def clusters_in(answers: Answers) -> list[ClusterDescription]:
+    return [answer for answer in answers.values() if isinstance(answer, ClusterDescription)]
+
+
+def addresses_of(urls: Iterable[str]) -> set[str]:
+    return set(map(stored_address_of, urls))
+
+
+def _added_place(own: EmptyMember, clusters: Sequence[ClusterDescription]) -> Place | None:
+    for cluster_id in sorted({each.cluster_id for each in clusters}):
+        try:
+            return place_of(own.peer_urls, [each for each in clusters if each.cluster_id == cluster_id])
+        except NotYet:
+            continue
+    return None
+
+
+def _is_confirmed(place: Place, answers: Answers) -> bool:
+    """Whether a majority of the other voters has answered. A single one may have missed a member's life."""
+    others = [each for each in place.cluster.members if not each.is_learner and each.node_id != place.node_id]
+    answered = {address for address, answer in answers.items() if isinstance(answer, ClusterDescription)}
+    return 2 * sum(bool(addresses_of(each.peer_urls) & answered) for each in others) > len(others)
+
+
+def _decide_by_settings(own: EmptyMember, answers: Answers) -> Place | Decision:
+    clusters = clusters_in(answers)
+    started = started_ids(clusters)
+    removed = {node_id for cluster in clusters for node_id in cluster.removed}
+    for cluster in clusters:
+        is_own = cluster.cluster_id == own.cluster_id
+        for member in cluster.members:
+            is_founder = member.node_id == own.node_id
+            if member.node_id in removed or not (is_founder or overlap(member.peer_urls, own.peer_urls)):
+                continue
+            if member.node_id in started and (is_own or not own.may_found):
+                who = f"member {member.node_id:x} of cluster {cluster.cluster_id:x}"
+                return Decision(Step.REFUSE_USED_ID, f"{who} was started before, with another data directory")
+            # A late founder. It adopts another list only from a cluster that has begun. The founders of a
+            # restored cluster must be restored too.
+            is_late = is_founder and member.node_id not in started and not cluster.application
+            if is_late and (not cluster.is_founding or (is_own and not own.may_found)):
+                return Place(cluster, member.node_id)
+    is_removed = any(each.cluster_id == own.cluster_id and own.node_id in each.removed for each in clusters)
+    if own.may_found and not is_removed:
+        return Decision(Step.FOUND)
+    if clusters:
+        reason = f"no member of cluster {clusters[0].cluster_id:x} has the peer URLs of this one"
+        return Decision(Step.REFUSE_NOT_ADDED, reason)
+    return Decision(Step.WAIT, _failures(answers))
+
+
+def _obstacles_to_founding(own: EmptyMember, answers: Answers) -> list[str]:
+    ids = {address: i for i, member in own.listed.items() for address in addresses_of(member.peer_urls)}
+    obstacles, agreed = [], {own.node_id}
+    for address, answer in answers.items():
+        if not isinstance(answer, ClusterDescription | MemberEmpty) or address not in ids:
+            continue
+        if answer.cluster_id != own.cluster_id:
+            obstacles.append(f"{address} has another list of members, cluster token or backup")
+        elif isinstance(answer, ClusterDescription) and own.node_id in started_ids([answer]):
+            obstacles.append(
+                f"{address} has met this member with another data directory, and has no data itself. If no "
+                "member has any, empty all data directories"
+            )
+        elif isinstance(answer, MemberEmpty) and answer.node_id != ids[address]:
+            obstacles.append(f"{address} is not the founder that is listed there")
+        agreed.add(ids[address])
+    # A member may have several addresses, of which one is enough.
+    return obstacles + [
+        str(answer)
+        for address, answer in answers.items()
+        if not isinstance(answer, ClusterDescription | MemberEmpty) and ids.get(address) not in agreed
+    ]
+
+
+def _failures(answers: Answers) -> str:
+    return "; ".join(str(answer) for answer in answers.values() if isinstance(answer, DescribeFailed))
+
+
+# The leader
+
+
+def admission(
+    request: JoinRequest, current: Membership, names: Mapping[NodeId, str], silent: Collection[NodeId]
+) -> MembershipChange:
+    """Return the change that admits an empty member. Raises NotYet with the reason if there is none.
+
+    `names`: those of present and former members, as far as they are known. `silent`: the members from which
+    the leader has not heard for SILENCE_ELECTION_TIMEOUTS.
+    """
+    name, members = request.name, infos_of(current).values()
+    old = next((each for each in members if overlap(each.peer_urls, request.peer_urls)), None)
+    if old is None:
+        if any(has_name(each.node_id, name, names) for each in members):
+            raise NotYet(f"the cluster has a member called {name} at other peer URLs")
+        if any(has_name(node_id, name, names) for node_id in current.removed):
+            raise NotYet(f"{name} was removed from the cluster, and returns only after `member add`")
+    elif not has_name(old.node_id, name, names):
+        raise NotYet(f"its peer URL belongs to member {old.node_id:x}, which is not called {name}")
+    elif addresses_of(old.peer_urls) != addresses_of(request.peer_urls):
+        raise NotYet(f"the cluster has a member called {name} at other peer URLs")
+    elif old.node_id not in silent:
+        raise NotYet(
+            f"member {old.node_id:x} is replaced once it has been silent for {SILENCE_ELECTION_TIMEOUTS} "
+            "election timeouts"
+        )
+    is_learner = old is None or old.is_learner
+    node_id = _joined_id(name, request.incarnation, promotes=old is None or promotes_itself(old, name))
+    ids = frozenset({node_id})
+    return MembershipChange(
+        voters=frozenset() if is_learner else ids,
+        learners=ids if is_learner else frozenset(),
+        removes=frozenset({old.node_id} if old else ()),
+        details=((node_id, encode_details(request.peer_urls, request.incarnation)),),
+        labels=((node_id, old.labels),) if old and old.labels else (),
+        is_strict=True,
+    )
+
+
+def promotes_itself(member: MemberInfo, name: str) -> bool:
+    """Whether this is a learner that joined by itself. One that an operator has added stays a learner."""
+    return member.is_learner and member.node_id == _joined_id(name, member.incarnation, promotes=True)
+
+
+# Names
+
+
+def id_with_name(node_id: NodeId, name: str) -> NodeId:
+    """Return the 64-bit `node_id` with its low bits replaced by a hash of `name`."""
+    return (node_id >> _NAME_BITS << _NAME_BITS | _hash(name) >> _NAME_BITS) or 1
+
+
+def has_name(node_id: NodeId, name: str, names: Mapping[NodeId, str]) -> bool:
+    """Whether a member is called `name`: according to `names`, or else to an id from `id_with_name`."""
+    return names[node_id] == name if node_id in names else id_with_name(node_id, name) == node_id
+
+
+def _joined_id(name: str, incarnation: int, *, promotes: bool) -> NodeId:
+    return id_with_name(_hash(f"{incarnation:x} {promotes:d}"), name)
+
+
+def _hash(text: str) -> int:
+    """Ids are stored, so this formula can never change."""
+    return int.from_bytes(hashlib.sha256(text.encode(errors="replace")).digest()[:8])

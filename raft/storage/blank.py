@@ -1,0 +1,59 @@
+"""A blank data directory has an identity, but its member has never voted or stored an entry. It has promised
+nothing, so it can be discarded."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import closing, suppress
+
+from raft.storage.directory import IDENTITY_NAME, PEERS_NAME, REMOVED_NAME, DataDirectory
+from raft.storage.high_water import find_high_water
+from raft.storage.inspection import Verdict, inspect_directory
+from raft.storage.last_append import LAST_APPEND_NAME
+from raft.storage.starts import STARTS_NAME
+from raft.storage.sync import sync_path
+
+
+def is_blank(directory: DataDirectory) -> bool:
+    """Whether the directory is certainly blank. The caller must know that its state did not come from a
+    backup. Quick for a directory that is in use. Raises StorageError, OSError."""
+    high_water = find_high_water(directory.disk, directory.log_path)
+    if high_water is None:
+        return not directory.incarnations and not os.listdir(directory.state_path)
+    with closing(high_water):
+        if high_water.mark.term or high_water.mark.is_recovering:
+            return False
+    found = inspect_directory(directory.path)  # the mark may lag behind the log
+    if found.verdict is not Verdict.SOUND or found.scan is None or found.installing:
+        return False
+    return not found.scan.hard_state.term and found.scan.positions.next_index <= 1
+
+
+def discard_blank(directory: DataDirectory) -> None:
+    """Make an open, blank directory an unused one. After a crash it is one or the other. Raises OSError."""
+    path = directory.path
+    for name in (REMOVED_NAME, PEERS_NAME, LAST_APPEND_NAME, STARTS_NAME):
+        with suppress(FileNotFoundError):
+            os.unlink(f"{path}/{name}")
+    discarded = f"{path}/discarded"
+    shutil.rmtree(discarded, ignore_errors=True)
+    for tree in (directory.state_path, directory.log_path):
+        if os.path.islink(tree) or os.path.ismount(tree):
+            _empty(tree)
+        else:
+            os.rename(tree, discarded)
+            sync_path(path)
+            shutil.rmtree(discarded)
+    os.unlink(f"{path}/{IDENTITY_NAME}")
+    sync_path(path)
+
+
+def _empty(path: str) -> None:
+    """Empty a directory on another disk. In this order, a log loses its high-water file last."""
+    for entry in sorted(os.scandir(path), key=lambda entry: entry.name):
+        if not entry.is_dir(follow_symlinks=False):
+            os.unlink(entry)
+        elif entry.name != "lost+found":
+            shutil.rmtree(entry)
+        sync_path(path)

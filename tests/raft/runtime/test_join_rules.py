@@ -1,0 +1,154 @@
+"""The rules for empty members, case by case."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+
+import pytest
+
+from raft import ClusterDescription, DescribedMember, SecondCluster, members_at
+from raft.core.changes import changed
+from raft.core.types import MembershipChange
+from raft.runtime.membership.join_rules import (
+    EmptyMember,
+    Step,
+    admission,
+    decide,
+    id_with_name,
+    is_obsolete,
+    promotes_itself,
+)
+from raft.runtime.membership.joining import NotYet, Place
+from raft.runtime.membership.members import encode_details, infos_of, initial_membership
+from raft.storage.record import Identity
+from raft.transport.codec import Handshake
+from raft.transport.handshake import Admission
+from raft.transport.interface import ClusterUnreachable, JoinRequest, MemberEmpty, Peer
+from raft.transport.options import LocalMember
+
+LISTED = members_at("n1:1", "n2:1", "n3:1")
+NAMES = {i: f"n{i}" for i in LISTED}
+THREE = initial_membership(LISTED)
+AUTO = EmptyMember(
+    name="n1",
+    peer_urls=("http://n1:1",),
+    listed=LISTED,
+    cluster_id=7,
+    node_id=1,
+    may_found=True,
+    auto_join=True,
+)
+NEW = replace(AUTO, auto_join=False)
+EXISTING = replace(NEW, may_found=False)
+DOWN = ClusterUnreachable("down")
+EMPTY_2, EMPTY_3 = MemberEmpty("", 7, 2), MemberEmpty("", 7, 3)
+
+
+def cluster(first_id: int = 1, incarnation: int = 0, **changes) -> ClusterDescription:
+    """Describe a cluster that has this member at n1, or none for the id 0."""
+    initial = tuple(DescribedMember(i, member.peer_urls, False, 0) for i, member in LISTED.items())
+    first = [replace(initial[0], node_id=first_id, incarnation=incarnation)] if first_id else []
+    members = (*first, *(replace(each, incarnation=5) for each in initial[1:]))
+    return replace(ClusterDescription(7, members, initial, () if first_id == 1 else (1,), b""), **changes)
+
+
+def from_peers(answers):
+    return {f"n{number}:1": answer for number, answer in enumerate(answers, 2)}
+
+
+DECISIONS = {
+    "all are empty": (AUTO, [EMPTY_2, EMPTY_3], Step.FOUND),
+    "one is down": (AUTO, [EMPTY_2, DOWN], Step.WAIT),
+    "one was quicker": (AUTO, [cluster(is_founding=True), EMPTY_3], Step.FOUND),
+    "lost while founding": (AUTO, [cluster(1, 5, is_founding=True), EMPTY_3], Step.WAIT),
+    "another list": (AUTO, [MemberEmpty("", 8, 2), EMPTY_3], Step.WAIT),
+    "one answers for two": (AUTO, [EMPTY_2, EMPTY_2], Step.WAIT),
+    "an unlisted member is down": (AUTO, [EMPTY_2, EMPTY_3, DOWN], Step.WAIT),
+    "an unlisted member has data": (AUTO, [EMPTY_2, EMPTY_3, cluster(1, 5)], Step.ASK_LEADER),
+    "no founder": (replace(AUTO, may_found=False), [EMPTY_2, EMPTY_3], Step.WAIT),
+    "the survivor never met it": (AUTO, [cluster(), EMPTY_3], Step.ASK_LEADER),
+    "two clusters": (AUTO, [cluster(), cluster(cluster_id=8)], Step.WAIT),
+    "added": (AUTO, [cluster(9), cluster(9)], 9),
+    "added, says one": (AUTO, [cluster(9), DOWN], Step.WAIT),
+    "added and started": (AUTO, [cluster(9), cluster(9, 5)], Step.ASK_LEADER),
+    "first to start": (NEW, [DOWN, DOWN], Step.FOUND),
+    "late founder": (EXISTING, [cluster(), DOWN], 1),
+    "late founder of a restored cluster": (EXISTING, [cluster(application=b"x")], Step.REFUSE_NOT_ADDED),
+    "lost": (NEW, [cluster(), cluster(1, 5)], Step.REFUSE_USED_ID),
+    "replaced, and one peer lags": (NEW, [cluster(1, 5), cluster(9)], 9),
+    "added to a cluster with another list": (NEW, [cluster(9, cluster_id=8)], 9),
+    "lost again": (NEW, [cluster(9, 5)], Step.REFUSE_USED_ID),
+    "removed": (NEW, [cluster(0)], Step.REFUSE_NOT_ADDED),
+    "an earlier cluster still runs": (NEW, [cluster(9, 5, cluster_id=8)], Step.FOUND),
+    "nobody answers": (EXISTING, [DOWN, DOWN], Step.WAIT),
+}
+
+
+@pytest.mark.parametrize(("own", "answers", "expected"), DECISIONS.values(), ids=DECISIONS)
+def test_what_an_empty_member_does(own, answers, expected) -> None:
+    outcome = decide(own, from_peers(answers))
+    assert (outcome.node_id if isinstance(outcome, Place) else outcome.step) == expected
+
+
+def test_a_blank_directory_is_obsolete_only_if_a_peer_contradicts_it() -> None:
+    for answer in (DOWN, cluster(), cluster(1, 5), cluster(1, 6, cluster_id=8)):
+        assert not is_obsolete(Identity(7, 1, 5), NEW, from_peers([answer]))
+    for answer in (cluster(1, 6), cluster(0), cluster(9), cluster(9, cluster_id=8)):
+        assert is_obsolete(Identity(7, 1, 5), NEW, from_peers([answer]))
+
+
+def request(name: str, *hosts: str, incarnation: int = 5) -> JoinRequest:
+    return JoinRequest(7, name, tuple(f"http://{host}:1" for host in hosts or [name]), incarnation)
+
+
+@pytest.mark.parametrize(
+    ("asked", "reason"),
+    [
+        (request("n2"), "once it has been silent"),
+        (request("n1", "n4"), "at other peer URLs"),
+        (request("n1", "n1", "n2"), "at other peer URLs"),
+        (request("n4", "n1"), "is not called n4"),
+        (request("published"), "was removed"),
+        (request("unstarted"), "was removed"),
+    ],
+)
+def test_whom_the_leader_refuses(asked: JoinRequest, reason: str) -> None:
+    current = replace(THREE, removed=(8, id_with_name(1 << 60, "unstarted")))
+    with pytest.raises(NotYet, match=reason):
+        admission(asked, current, {**NAMES, 8: "published"}, silent={1})
+
+
+@pytest.mark.parametrize("by_operator", [False, True])
+def test_a_learner_that_an_operator_added_stays_one_when_it_is_replaced(by_operator: bool) -> None:
+    added = MembershipChange(learners=frozenset({4}), details=((4, encode_details(["http://n4:1"], 5)),))
+    before = changed(THREE, added if by_operator else admission(request("n4"), THREE, NAMES, ()), 1)
+    after = changed(before, admission(request("n4", incarnation=6), before, {4: "n4"}, before.learners), 1)
+    [new_id] = after.learners - before.learners
+    assert promotes_itself(infos_of(after)[new_id], "n4") != by_operator
+
+
+def test_the_hash_of_a_name_never_changes() -> None:
+    assert id_with_name(0x1234 << 48, "abc") == 0x12340000_BA7816BF
+
+
+@pytest.mark.parametrize(
+    ("is_founder", "peers", "changes", "stops"),
+    [
+        (True, [2], {}, True),
+        (True, [], {"to_address": ""}, True),
+        (False, [], {}, False),
+        (True, [], {"cluster_id": 8}, False),
+        (True, [2], {"to_address": "n9:1"}, False),
+        (True, [2], {"to": 2}, False),
+        (True, [2], {"to": 1}, False),
+        (True, [2], {"sender": 2}, False),
+        (True, [], {"sender": 3}, False),
+    ],
+)
+def test_which_handshake_stops_a_founder(is_founder, peers, changes, stops) -> None:
+    own = LocalMember(7, 1, "n1", 5, 5, ("n1:1",), is_founder)
+    admission = Admission(own, [Peer(i, "", ("n2:1",)) for i in peers], None, None)
+    admission.removed = frozenset({3})
+    with pytest.raises(SecondCluster) if stops else nullcontext():
+        admission.check_founding(replace(Handshake(1, 7, 8, 9, 5, 5, "", to_address="n1:1"), **changes))

@@ -1,0 +1,213 @@
+"""Real members with empty data directories, in the process of the test. Their flags never change."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import Client
+from quorumlog_cli.commands.members import find_member
+from quorumlog_server.backup.restore import check_is_new
+from quorumlog_server.member.process import Member
+from raft import ConfigError, DataDirectory, IdentityRefused, MemberRemoved, SecondCluster
+from tests.support.members import config_for, served
+from tests.support.ports import free_port
+from tests.support.raft.cluster import until
+from tests.support.users import require_login
+
+pytestmark = pytest.mark.slow
+
+THREE = ("n1", "n2", "n3")
+
+
+class Pods:
+    def __init__(self, path: Path, caplog: pytest.LogCaptureFixture) -> None:
+        self.path, self.caplog = path, caplog
+        self.urls = {name: f"http://127.0.0.1:{free_port()}" for name in (*THREE, "n4")}
+        self.listed, self.flags = THREE, ["--auto-join"]
+        self.running, self.endpoints = {}, {}
+
+    def start(self, *names: str) -> None:
+        for name in names:
+            config = config_for(
+                self.path / name,
+                f"--name={name}",
+                f"--listen-peer-urls={self.urls[name]}",
+                f"--initial-advertise-peer-urls={self.urls[name]}",
+                "--initial-cluster=" + ",".join(f"{each}={self.urls[each]}" for each in self.listed),
+                "--election-timeout=500",
+                "--disk-reserve-bytes=0",
+                "--log-segment-bytes=1048576",
+                *self.flags,
+            )
+            member = Member(config)
+            self.running[name] = member, asyncio.create_task(member.run())
+            self.endpoints[name] = config.advertise_client_urls[0]
+
+    def client(self, name: str) -> Client:
+        return Client([self.endpoints[name]], timeout_s=30)
+
+    async def serve(self, *names: str) -> None:
+        """Start members, and wait until they serve as voters."""
+        self.start(*names)
+        await self.ready(*names)
+
+    async def ready(self, *names: str) -> None:
+        for name in names:
+            await self.logs(f"ready to serve client requests on {self.endpoints[name]}")
+            async with self.client(name) as client:
+                await served(client)
+
+    async def logs(self, text: str) -> None:
+        await until(lambda: text in self.caplog.text, text, 40)
+
+    async def exits(self, name: str) -> None:
+        await asyncio.wait_for(self.running.pop(name)[1], 40)
+
+    async def stop(self, *names: str) -> None:
+        for name in names:
+            self.running[name][0]._ended.set()
+        await asyncio.gather(*map(self.exits, names))
+
+    async def lose(self, *names: str) -> None:
+        await self.stop(*names)
+        for name in names:
+            shutil.rmtree(self.path / name)
+
+    async def is_refused(self, name: str, kind, text: str) -> None:
+        self.start(name)
+        with pytest.raises(kind, match=text):
+            await self.exits(name)
+
+    def has_identity(self, name: str) -> bool:
+        return DataDirectory.is_used(str(self.path / name))
+
+    async def replace(self, name: str, at: str) -> None:
+        async with self.client(at) as client:
+            await client.member_replace(await find_member(client, name), self.urls[name], name=name)
+
+
+@pytest.fixture
+async def pods(tmp_path: Path, caplog: pytest.LogCaptureFixture):
+    caplog.set_level("INFO")
+    pods = Pods(tmp_path, caplog)
+    yield pods
+    await pods.stop(*pods.running)
+
+
+async def test_members_found_join_and_replace_by_themselves(pods: Pods) -> None:
+    pods.start("n1", "n2", "n4")
+    await pods.logs("a new cluster needs all members")
+    assert not any(map(pods.has_identity, pods.running))
+    await pods.serve("n3")
+    await pods.ready("n1", "n2", "n4")
+    async with pods.client("n1") as client:
+        old_id = await find_member(client, "n2")
+        await pods.lose("n2")
+        await pods.serve("n2")
+        assert await find_member(client, "n2") != old_id
+
+        await pods.lose("n4")
+        await client.member_remove(await find_member(client, "n4"))
+        pods.start("n4")
+        await pods.logs("n4 was removed from the cluster")
+        await client.member_add(pods.urls["n4"], name="n4")
+        await pods.ready("n4")
+
+    await pods.lose(*THREE)  # only a member that is not listed is left
+    pods.caplog.clear()
+    pods.start(*THREE)
+    await pods.logs("quorumlog manual recovery")
+    for name in THREE:
+        check_is_new(str(pods.path / name))  # a backup can be restored there
+
+
+async def test_joining_is_no_way_around_authentication(pods: Pods) -> None:
+    pods.listed = ("n1",)
+    await pods.serve("n1")
+    await asyncio.to_thread(require_login, pods.endpoints["n1"])
+    pods.start("n2")
+    await pods.logs("--auto-join needs TLS between members")
+    assert not pods.has_identity("n2")
+
+
+async def test_a_leader_without_the_flag_admits_nobody(pods: Pods) -> None:
+    pods.listed, pods.flags = ("n1",), []
+    await pods.serve("n1")
+    await pods.is_refused("n2", ConfigError, "has no member called n2.*quorumlog member add n2")
+    pods.flags = ["--auto-join"]
+    pods.start("n2")
+    await pods.logs("the leader runs without --auto-join")
+
+
+async def test_a_refused_start_does_not_block_the_next_one(pods: Pods) -> None:
+    pods.flags = []
+    await pods.serve(*THREE)
+    await pods.lose("n3")
+    await pods.is_refused("n3", IdentityRefused, "quorumlog member replace n3 n3")
+    assert not pods.has_identity("n3")
+    await pods.replace("n3", at="n1")
+
+    await pods.stop("n1", "n2")  # nobody answers, so it stores its former id
+    pods.start("n3")
+    await until(lambda: pods.has_identity("n3"), "an identity")
+    await pods.serve("n1", "n2")
+    with pytest.raises((MemberRemoved, IdentityRefused)):
+        await pods.exits("n3")
+    await pods.serve("n3")
+
+
+async def test_a_second_cluster_stops_and_stays_stopped(pods: Pods) -> None:
+    pods.listed = ("n1",)
+    await pods.serve(*THREE)
+    await pods.lose("n1")
+    await pods.replace("n1", at="n2")
+    await pods.stop("n2", "n3")
+    pods.flags = []
+    await pods.serve("n1")
+    async with pods.client("n1") as client:
+        await client.put("only", "here")
+    pods.start("n2")
+    with pytest.raises(SecondCluster, match="expects member"):
+        await pods.exits("n1")
+    await pods.stop("n2")
+    await pods.is_refused("n1", SecondCluster, "delete .*second-cluster")
+
+    (pods.path / "n1" / "second-cluster").unlink()
+    await pods.serve("n1")
+    async with pods.client("n1") as client:
+        assert await client.get("only")
+
+
+async def test_founders_that_all_lost_their_disks_stop_when_another_member_returns(pods: Pods) -> None:
+    pods.listed = ("n1", "n2")
+    await pods.serve(*THREE)
+    await pods.stop("n3")
+    await pods.lose("n1", "n2")
+    await pods.serve("n1", "n2")
+    pods.start("n3")
+    for name in pods.listed:
+        with pytest.raises(SecondCluster):
+            await pods.exits(name)
+
+
+async def test_a_directory_with_data_is_never_discarded(pods: Pods) -> None:
+    await pods.serve(*THREE)
+    await pods.stop("n3")
+    await pods.replace("n3", at="n1")
+    await pods.is_refused("n3", MemberRemoved, "removed")
+    assert pods.has_identity("n3")
+
+
+async def test_members_that_never_started_are_found_by_name(pods: Pods) -> None:
+    pods.flags = ["--initial-cluster-allow-missing"]
+    await pods.serve("n1", "n2")
+    async with pods.client("n1") as one, pods.client("n2") as other:
+        await one.member_add(pods.urls["n4"], is_learner=True, name="nœud 4")
+        assert sorted(each.name for each in (await other.member_list()).members) == ["", "", "n1", "n2"]
+        for name in ("nœud 4", "n3"):
+            await other.member_remove(await find_member(other, name))
+        assert sorted(each.name for each in (await other.member_list()).members) == ["n1", "n2"]
