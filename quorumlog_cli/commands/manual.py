@@ -161,10 +161,10 @@ def _unlisted_pages() -> Iterator[tuple[str, str]]:
 
 
 def _title(path: str) -> str:
-    """Return the title of a schema. Of other files, return the first line: a heading, a comment or a
-    docstring."""
+    """Return the title of a schema. Of other files, return the first line after any shebang: a heading, a
+    comment or a docstring."""
     with open(path, encoding="utf-8") as page:
         if path.endswith(".json"):
             schema = json.load(page)
             return str(schema.get("info", schema)["title"])
-        return page.readline().strip('#" \n')
+        return next((line for line in page if not line.startswith("#!")), "").strip('#" \n')
