@@ -21,7 +21,7 @@ def connect() -> Awaitable[asyncpg.Connection]:
 
 async def sell(connection: asyncpg.Connection, kilos: int) -> int:
     left = await connection.fetchval(
-        "UPDATE apples SET kilos = kilos - $1 WHERE kilos >= $1 RETURNING kilos", kilos
+        "UPDATE harvest SET kilos = kilos - $1 WHERE kilos >= $1 RETURNING kilos", kilos
     )
     if left is None:
         raise Refused("sold out")
@@ -36,7 +36,7 @@ async def order(run: Run, kilos: int) -> str:
 
 async def main() -> None:
     connection = await connect()
-    await connection.execute("CREATE TABLE IF NOT EXISTS apples AS SELECT 10 AS kilos")
+    await connection.execute("CREATE TABLE IF NOT EXISTS harvest AS SELECT 10 AS kilos")
     await connection.close()
     async with flows:
         print(await order.run(ID, int(KILOS)))
