@@ -45,9 +45,7 @@ LOG_INTERVAL_S: Final = 10.0
 UNLISTED_S: Final = 5.0
 """How long a member that was added keeps asking after a refusal: the answering member may lag."""
 
-_NO_MAJORITY: Final = (
-    ". Nothing changes without a majority. If that is lost for good, see `quorumlog manual recovery`"
-)
+_NO_MAJORITY: Final = ". If a cluster has lost its majority for good, see `quorumlog manual recovery`"
 
 
 class StoreJoinPolicy:
@@ -153,9 +151,9 @@ async def _discover(
             gives_up_s = min(gives_up_s, now_s() + UNLISTED_S)
             if not config.is_joining or now_s() > gives_up_s:
                 raise error
-        if outcome.reason != logged or now_s() >= logged_s + LOG_INTERVAL_S:
+        if outcome.reason and (outcome.reason != logged or now_s() >= logged_s + LOG_INTERVAL_S):
             logged, logged_s = outcome.reason, now_s()
-            advice = _NO_MAJORITY if outcome.step is Step.ASK_LEADER else ""
+            advice = _NO_MAJORITY if config.auto_join and outcome.step is Step.WAIT else ""
             logger.info("cannot join the cluster yet, and keeps trying: %s%s", logged, advice)
         with suppress(TimeoutError):
             await asyncio.wait_for(ended.wait(), RETRY_INTERVAL_S)

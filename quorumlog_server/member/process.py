@@ -353,7 +353,8 @@ class Member:
         if config.labels is not None:
             self._run_in_background(stack, publish_labels(context, config.labels), "labels")
         node.serve_joins(StoreJoinPolicy(config, store))
-        self._run_in_background(stack, finish_joining(node, config.name), "promotion")
+        if config.auto_join:
+            self._run_in_background(stack, finish_joining(node, config.name), "promotion")
 
     def _log_addresses(self, directory: DataDirectory) -> None:
         config = self._config

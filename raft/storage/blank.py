@@ -7,6 +7,7 @@ import os
 import shutil
 from contextlib import closing, suppress
 
+from raft.core.errors import StorageError
 from raft.storage.directory import IDENTITY_NAME, PEERS_NAME, REMOVED_NAME, DataDirectory
 from raft.storage.high_water import find_high_water
 from raft.storage.inspection import Verdict, inspect_directory
@@ -17,8 +18,11 @@ from raft.storage.sync import sync_path
 
 def is_blank(directory: DataDirectory) -> bool:
     """Whether the directory is certainly blank. The caller must know that its state did not come from a
-    backup. Quick for a directory that is in use. Raises StorageError, OSError."""
-    high_water = find_high_water(directory.disk, directory.log_path)
+    backup. Quick for a directory that is in use. Raises OSError."""
+    try:
+        high_water = find_high_water(directory.disk, directory.log_path)
+    except (StorageError, OSError):
+        return False  # opening the log will report it
     if high_water is None:
         return not directory.incarnations and not os.listdir(directory.state_path)
     with closing(high_water):

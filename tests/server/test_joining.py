@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import subprocess
+import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,7 +15,18 @@ from kvstore.client import Client
 from quorumlog_cli.commands.members import find_member
 from quorumlog_server.backup.restore import check_is_new
 from quorumlog_server.member.process import Member
-from raft import ConfigError, DataDirectory, IdentityRefused, MemberRemoved, SecondCluster
+from raft import (
+    ConfigError,
+    DataDirectory,
+    DescribeFailed,
+    IdentityRefused,
+    MemberRemoved,
+    SecondCluster,
+    TransportOptions,
+    address_of,
+)
+from raft.bootstrap import EmptyMemberTransport
+from raft.transport.interface import JoinRequest
 from tests.support.members import config_for, served
 from tests.support.ports import free_port
 from tests.support.raft.cluster import until
@@ -105,6 +119,7 @@ async def test_members_found_join_and_replace_by_themselves(pods: Pods) -> None:
     await pods.serve("n3")
     await pods.ready("n1", "n2", "n4")
     async with pods.client("n1") as client:
+        await client.put("kept", "always")
         old_id = await find_member(client, "n2")
         await pods.lose("n2")
         await pods.serve("n2")
@@ -120,9 +135,25 @@ async def test_members_found_join_and_replace_by_themselves(pods: Pods) -> None:
     await pods.lose(*THREE)  # only a member that is not listed is left
     pods.caplog.clear()
     pods.start(*THREE)
+    await pods.logs("it does not lead")
     await pods.logs("quorumlog manual recovery")
     for name in THREE:
         check_is_new(str(pods.path / name))  # a backup can be restored there
+
+    await pods.stop("n4", *THREE)
+    force = [
+        sys.executable,
+        "-m",
+        "quorumlog",
+        "force-new-cluster",
+        "--yes",
+        f"--data-dir={pods.path / 'n4'}",
+    ]
+    await asyncio.to_thread(subprocess.run, force, check=True)
+    pods.listed = ("n1", "n4")
+    await pods.serve("n4", "n1")
+    async with pods.client("n1") as client:
+        assert await client.get("kept")
 
 
 async def test_joining_is_no_way_around_authentication(pods: Pods) -> None:
@@ -132,6 +163,24 @@ async def test_joining_is_no_way_around_authentication(pods: Pods) -> None:
     pods.start("n2")
     await pods.logs("--auto-join needs TLS between members")
     assert not pods.has_identity("n2")
+
+
+async def test_an_invalid_request_changes_nothing(pods: Pods) -> None:
+    pods.listed = ("n1",)
+    await pods.serve("n1")
+    peers, address = EmptyMemberTransport(TransportOptions()), address_of(pods.urls["n1"])
+    valid = JoinRequest((await peers.describe(address)).cluster_id, "n2", (pods.urls["n2"],), 5)
+    for changes, reason in (
+        ({"cluster_id": 0}, "belongs to cluster"),
+        ({"incarnation": 0}, "needs an incarnation"),
+        ({"name": "n" * 256}, "a name of"),
+        ({"peer_urls": ()}, "0 peer URLs"),
+        ({"peer_urls": ("n2",)}, "bad URL"),
+        ({"name": "n1", "peer_urls": (pods.urls["n1"],)}, "once it has been silent"),
+    ):
+        with pytest.raises(DescribeFailed, match=reason):
+            await peers.join(address, replace(valid, **changes))
+    assert len((await peers.describe(address)).members) == 1
 
 
 async def test_a_leader_without_the_flag_admits_nobody(pods: Pods) -> None:

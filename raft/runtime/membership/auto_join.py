@@ -71,8 +71,8 @@ class Discovery:
         return join_rules.is_obsolete(identity, self._own, await self._ask_all(self._peers.describe))
 
     async def step(self) -> Place | Decision:
-        """Ask all peers once. ASK_LEADER in the result means that there is a cluster, but no leader has
-        answered."""
+        """Ask all peers once. ASK_LEADER in the result has the leader's reason for not admitting this member.
+        WAIT has no reason while a founder only listens."""
         answers = await self._ask_all(self._peers.describe)
         decision = join_rules.decide(self._own, answers)
         if not self._own.auto_join or isinstance(decision, Place):
@@ -84,7 +84,7 @@ class Discovery:
             return await self._ask_leader(answers)
         is_early = asyncio.get_running_loop().time() < self._founds_after_s
         if decision.step is Step.FOUND and (is_early or self._others() - answers.keys()):
-            return Decision(Step.WAIT, "it listens for the members of an existing cluster first")
+            return Decision(Step.WAIT)
         return decision
 
     async def _ask_leader(self, described: Answers) -> Place | Decision:
@@ -99,9 +99,9 @@ class Discovery:
                     return Place(cluster, member.node_id)
         failures = [each for each in {**described, **answers}.values() if isinstance(each, DescribeFailed)]
         if refusals := [str(each) for each in failures if isinstance(each, JoinRefused)]:
-            return Decision(Step.WAIT, refusals[0])
+            return Decision(Step.ASK_LEADER, refusals[0])
         reasons = "; ".join(map(str, failures))
-        return Decision(Step.ASK_LEADER, f"no leader of cluster {cluster_id:x} answers ({reasons})")
+        return Decision(Step.WAIT, f"no leader of cluster {cluster_id:x} answers ({reasons})")
 
     def _others(self) -> set[str]:
         return self._addresses - addresses_of(self._own.peer_urls)
@@ -194,7 +194,8 @@ class JoinRequests:
 async def finish_joining(node: Node, name: str) -> None:
     """Have `node` promoted once it has caught up, if it is a learner that joined by itself. Run this as a
     task after every start. Raises Stopping."""
-    while node.is_learner:
+    # By the committed configuration: a promotion that is only in the log may be rolled back.
+    while node.node_id not in node.members or node.members[node.node_id].is_learner:
         try:
             await catch_up(node, is_learner=True, due_s=math.inf)
             if join_rules.promotes_itself(node.members[node.node_id], name):

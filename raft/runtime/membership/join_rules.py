@@ -95,7 +95,7 @@ def decide(own: EmptyMember, answers: Answers) -> Place | Decision:
         return Decision(Step.ASK_LEADER)
     if not own.may_found:
         return Decision(
-            Step.WAIT, f"it is no founder, and no cluster has begun. {_failures(answers)}".strip()
+            Step.WAIT, f"it is no founder, and no cluster has begun: {_failures(answers)}".rstrip(": ")
         )
     if obstacles := _obstacles_to_founding(own, answers):
         return Decision(Step.WAIT, f"a new cluster needs all members to be empty: {'; '.join(obstacles)}")
