@@ -45,7 +45,7 @@ LOG_INTERVAL_S: Final = 10.0
 UNLISTED_S: Final = 5.0
 """How long a member that was added keeps asking after a refusal: the answering member may lag."""
 
-_NO_MAJORITY: Final = ". If a cluster has lost its majority for good, see `quorumlog manual recovery`"
+_NO_MAJORITY: Final = ". If a cluster has lost its majority for good, see `quorumlog manual backup`"
 
 
 class StoreJoinPolicy:
@@ -170,7 +170,7 @@ def _refusal(config: ServeConfig, decision: Decision) -> ConfigError | IdentityR
             f"the cluster refuses this member: {decision.reason} than {config.data_dir}. Its votes and "
             "acknowledged writes are in that one, so start it there. If that is lost, remove and add the "
             f"member in one step, by `quorumlog member replace {name} {name} {flag}`, and start it with the "
-            "same settings. If the others have no majority, see `quorumlog manual recovery`"
+            "same settings. If the others have no majority, see `quorumlog manual backup`"
         )
         return ConfigError([text]) if config.is_joining else IdentityRefused(text)
     if config.node_id == NO_NODE and not config.auto_join and not config.is_joining:

@@ -136,7 +136,7 @@ async def test_members_found_join_and_replace_by_themselves(pods: Pods) -> None:
     pods.caplog.clear()
     pods.start(*THREE)
     await pods.logs("it does not lead")
-    await pods.logs("quorumlog manual recovery")
+    await pods.logs("quorumlog manual backup")
     for name in THREE:
         check_is_new(str(pods.path / name))  # a backup can be restored there
 
