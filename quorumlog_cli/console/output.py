@@ -90,11 +90,10 @@ class Output:
 
     def table(self, header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
         """Print aligned columns."""
-        lines = [list(map(printable, row)) for row in (header, *rows)]
-        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-        for cells in lines:
-            padded = (cell.ljust(width) for cell, width in zip(cells, widths, strict=True))
-            self.line("  ".join(padded).rstrip())
+        from quorumlog_cli.console.format import columns  # imported late: plain text does not need it
+
+        for line in columns(list(map(printable, row)) for row in (header, *rows)):
+            self.line(line)
 
     def flush(self) -> None:
         try:

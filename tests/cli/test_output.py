@@ -31,6 +31,12 @@ def test_names_and_messages() -> None:
     assert stream.getvalue() == b"member \\x1b[2J\nNAME  ROLE\nn\\r1  leader\n"
 
 
+def test_columns_are_aligned_by_their_width_in_a_terminal() -> None:
+    stream = io.BytesIO()
+    Output("table", is_hex=False, stream=stream).table(("KEY", "N"), [("订单号", "1"), ("e\u0301", "2")])
+    assert stream.getvalue().decode().splitlines() == ["KEY     N", "订单号  1", "e\u0301       2"]
+
+
 def test_complaints(capsys: pytest.CaptureFixture[str]) -> None:
     complain("quorumlog get", "refused: \x1b[2J\nquorumlog get: OK")
     assert capsys.readouterr().err == "quorumlog get: refused: \\x1b[2J\\nquorumlog get: OK\n"
