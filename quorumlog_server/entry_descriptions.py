@@ -22,6 +22,8 @@ from raft import LogEntry, Membership
 KEY_BYTES_MAX: Final = 60
 BATCH_READ_MAX: Final = 8
 """So many txns of a batch are searched for one that is not bookkeeping."""
+CALLS_MAX: Final = 2
+"""One write of a transaction usually records the result of one call, and the start of the next."""
 
 _RECORDS: Final = keys.PREFIX.encode()
 _STATUSES: Final = {"succeed": "succeeded", "failed": "rolled back", "aborting": "rolling back"}
@@ -90,6 +92,8 @@ def _command(command: bytes) -> Description:
             return Description(f"auth {AuthCommand.FromString(body).WhichOneof('command')}".replace("_", " "))
         case CommandKind.ALARM:
             return Description("alarm")
+        case CommandKind.FORMAT:
+            return Description("storage upgrade", is_bookkeeping=True)
         case CommandKind.PUBLISH:
             name = abbreviated(command_pb2.PublishRequest.FromString(body).name.encode(), KEY_BYTES_MAX)
             return Description(f"{name} publishes its attributes", is_bookkeeping=True)
@@ -132,4 +136,21 @@ def _transaction_steps(txn: rpc_pb2.TxnRequest) -> Iterator[Description]:
             match encoding.decode(op.request_put.value):
                 case {"model": str(model), "status": str(status)} as state:
                     word = "stopped" if state.get("stopped") else _STATUSES.get(status, status)
-                    yield Description(printable(f"{model:.20} {gid} {word:.20}"))
+                    text, calls = f"{model:.20} {gid} {word:.20}", _latest_calls(state.get("calls"))
+                    yield Description(printable(f"{text}: {calls}" if calls else text))
+
+
+def _latest_calls(calls: object) -> str:
+    """Describe the last calls in a transaction's state. That of a long transaction has none."""
+    found: list[tuple[int, str]] = []
+    for name, call in calls.items() if isinstance(calls, dict) else ():
+        match call:
+            case {"number": int(number), "attempts": int(attempts)} if attempts:
+                branch, _, op = name.rpartition("/")
+                step = f"step {branch.lstrip('0') or '0':.20}" + ("" if op == "action" else f" {op:.20}")
+                result = "running" if "running" in call else call.get("last", "pending")
+                if "running" in call and "ahead" in call:
+                    result = "pending"
+                retry = f" (attempt {attempts})" if attempts > 1 else ""
+                found.append((number, f"{step} {result!s:.20}{retry}"))
+    return ", ".join(text for _, text in sorted(found)[-CALLS_MAX:])

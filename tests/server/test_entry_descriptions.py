@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -87,6 +89,35 @@ def test_a_command(data, text):
 )
 def test_bookkeeping(data):
     assert described(data).is_bookkeeping
+
+
+def call(number, attempts=1, **fields):
+    return {"number": number, "attempts": attempts, **fields}
+
+
+@pytest.mark.parametrize(
+    ("calls", "text"),
+    [
+        (
+            {"01/action": call(1, running=0), "02/action": call(2, running=0, ahead=True)},
+            ": step 1 running, step 2 pending",
+        ),
+        ({"02/action": call(4, 3, last="unreachable")}, ": step 2 unreachable (attempt 3)"),
+        (
+            {"01/compensate": call(3, running=5), "01/action": call(1), "02/action": call(2, last="refused")},
+            ": step 2 refused, step 1 compensate running",
+        ),
+        ({"01/action": call(0, 0), "02/action": None}, ""),
+        (7, ""),
+    ],
+)
+def test_a_transaction_names_its_latest_steps(calls, text):
+    fields = json.dumps({"model": "saga", "status": "submitted", "calls": calls})
+    assert described(state(fields.encode())).text == f"saga order/7 submitted{text}"
+
+
+def test_every_kind_of_command_is_known():
+    assert not [kind for kind in CommandKind if "of kind" in described(bytes([kind])).text]
 
 
 def test_the_entries_of_raft_itself():
