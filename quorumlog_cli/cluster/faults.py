@@ -1,4 +1,4 @@
-"""Injects faults into the links between the nodes.
+"""Injects faults into the links between the nodes, and forces log compactions.
 
 A cut is set at both ends of a link, so it holds even if one end is unreachable, or restarts and so forgets
 its own faults.
@@ -18,6 +18,7 @@ from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output, OutputError
 from quorumlog_cli.console.runner import report_output_failure
 from quorumlog_server.faults.client import (
+    COMPACT_TIMEOUT_S,
     AskError,
     NotRunning,
     PendingRequest,
@@ -165,6 +166,23 @@ def send_and_report(requests: Requests, output: Output, program: str, *, first_l
             report.refuse(f"{node.name} is paused, and keeps its faults")
         else:
             report.say(f"{node.name}  {state}: will start without faults of its own")
+    return report.end()
+
+
+def compact_logs(cluster: Cluster, output: Output) -> int:
+    """Make all running nodes compact their Raft logs. Return the exit status, as `send_and_report` does."""
+    answers = ask({node: {"op": "compact"} for node in cluster.nodes}, COMPACT_TIMEOUT_S + TIMEOUT_S)
+    report = _Report(output, cluster.name)
+    for node in cluster.nodes:
+        match answers.get(node):
+            case None:
+                report.say(f"{node.name}  {node.state}: keeps its log")
+            case {"compacted_index": index}:
+                report.say(f"{node.name}  compacted its log up to entry {index}")
+            case {"error": reason} | reason:
+                report.refuse(f"{node.name}: {reason}")
+    if not answers:
+        report.refuse("no node is running")
     return report.end()
 
 

@@ -19,6 +19,9 @@ from kvstore.text.words import plain
 SOCKET_NAME: Final = "faults.sock"
 _DESCRIPTORS: Final = "/proc/self/fd"
 
+COMPACT_TIMEOUT_S: Final = 15.0
+"""How long a member tries to compact its log, which takes a new segment and a flush of the store."""
+
 LINE_BYTES_MAX: Final = 64 * 1024
 """Size limit of a request. The largest useful one names every member twice."""
 

@@ -6,6 +6,7 @@ gets a line as its answer:
 
     {"op": "show"}
     {"op": "observe", "after": 120}
+    {"op": "compact"}
     {"op": "heal"}
     {"op": "set", "links": [{"peers": ["n2", "http://127.0.0.1:2400"], "direction": "both", "cut": true},
                             {"peers": "all", "delay_ms": 100, "loss_percent": 5}]}
@@ -16,6 +17,7 @@ gets a line as its answer:
 `set` changes what it names, link by link in the given order, and leaves the rest. If anything in it is
 wrong, it changes nothing. A member is named by its name, its id (in hexadecimal) or a peer URL.
 `observe` is `show` with one more field, "raft": see observation.py.
+`compact` drops the applied entries from the Raft log. Its answer has the last of them as "compacted_index".
 """
 
 from __future__ import annotations
@@ -24,13 +26,13 @@ import asyncio
 import json
 import os
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Any, Final, NamedTuple
 
 from quorumlog_server.faults.client import LINE_BYTES_MAX, SOCKET_NAME, peer_name, socket_path
-from raft import Direction, FaultyTransport, Link, LinkRule, ListenError, LogIndex, NodeId, StorageError
+from raft import Direction, FaultyTransport, Link, LinkRule, ListenError, LogIndex, NodeId, RaftError
 
 SOCKET_MODE: Final = 0o600
 
@@ -70,20 +72,23 @@ class FaultControl:
         transport: FaultyTransport,
         members: Callable[[], Iterable[MemberName]],
         observe: Callable[[LogIndex], dict[str, Any]],
+        compact: Callable[[], Awaitable[LogIndex]],
     ) -> None:
-        """`members` returns all members known now, including this one. `observe` answers that request."""
+        """`members` returns all members known now, including this one. `observe` and `compact` carry out
+        those requests."""
+        self._compact = compact
         self._observe = observe
         self._own = own
         self._transport = transport
         self._members = members
 
-    def answer(self, line: bytes) -> dict[str, Any]:
+    async def answer(self, line: bytes) -> dict[str, Any]:
         """Return the answer to one line, whatever it holds."""
         try:
             # Numbers may be too large for Python, and brackets nested too deeply.
             request = json.loads(line)
-            more = self._carry_out(request)
-        except (FaultRequestError, StorageError) as error:
+            more = await self._carry_out(request)
+        except (FaultRequestError, RaftError, TimeoutError) as error:
             return failure(str(error))
         except (ValueError, OverflowError, RecursionError):
             return failure(
@@ -91,7 +96,7 @@ class FaultControl:
             )
         return self._state() | more
 
-    def _carry_out(self, request: Any) -> dict[str, Any]:
+    async def _carry_out(self, request: Any) -> dict[str, Any]:
         """Return the fields that only the answer to this operation has."""
         if not isinstance(request, dict):
             raise FaultRequestError("a request is a JSON object")
@@ -101,12 +106,14 @@ class FaultControl:
             if type(after := request.get("after", 0)) is not int:
                 raise FaultRequestError("after: an index of the log")
             return {"raft": self._observe(after)}
+        if op == "compact":
+            return {"compacted_index": await self._compact()}
         if op == "heal":
             self._transport.set_rules({})
         elif op == "set":
             self._set(request.get("links"))
         elif op != "show":
-            raise FaultRequestError(f"no operation {op!r}: show, observe, set or heal")
+            raise FaultRequestError(f"no operation {op!r}: show, observe, compact, set or heal")
         return {}
 
     def _set(self, changes: Any) -> None:
@@ -286,7 +293,7 @@ class FaultSocket:
                 return
             if not line or self._server is None:
                 return
-            _say(writer, self._control.answer(line))
+            _say(writer, await self._control.answer(line))
             await writer.drain()
 
 

@@ -28,6 +28,7 @@ def observe(node: Node, store: Store, after: LogIndex) -> dict[str, Any]:
         "term": status.term,
         "leader": status.leader,
         "first_index": status.first_index,
+        "snapshot_index": status.snapshot_index,
         "last_index": status.last_index,
         "stable_index": status.stable_index,
         "commit_index": status.commit_index,

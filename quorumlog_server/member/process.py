@@ -66,7 +66,7 @@ from kvstore.server.http import Handler, StoreHttpServer
 from ngrpc.tls import server_credentials
 from quorumlog_server.compiled import CONSEQUENCE, REMEDY, missing_modules
 from quorumlog_server.descriptors import reserved_descriptors
-from quorumlog_server.faults.client import SOCKET_NAME
+from quorumlog_server.faults.client import COMPACT_TIMEOUT_S, SOCKET_NAME
 from quorumlog_server.faults.control import FaultControl, FaultSocket, MemberName
 from quorumlog_server.faults.observation import observe
 from quorumlog_server.files import second_cluster
@@ -430,7 +430,8 @@ class Member:
                 name = published[node_id].name if node_id in published else ""
                 yield MemberName(node_id, name, tuple(map(self._shown_url, member.peer_urls)))
 
-        control = FaultControl(node.node_id, faults, members, partial(observe, node, store))
+        compact = partial(node.compact_log, timeout_s=COMPACT_TIMEOUT_S)
+        control = FaultControl(node.node_id, faults, members, partial(observe, node, store), compact)
         faults_socket = FaultSocket(self._config.data_dir, control)
         await faults_socket.start()
         stack.push_async_callback(faults_socket.stop)

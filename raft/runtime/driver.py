@@ -423,6 +423,9 @@ class Driver:
         self.wake()
 
     def _compact(self) -> None:
+        self._compact_to_size(self._log_bytes_max)
+
+    def _compact_to_size(self, bytes_max: int) -> None:
         """Compact the log. Without snapshots the whole log is kept, since otherwise a member that is far
         behind could not catch up."""
         if self.snapshots is None or self._stopped:
@@ -433,16 +436,31 @@ class Driver:
         is_short_of_space = self._log_bytes_max < self._config.log_bytes_max
         pinned_bytes_max = 2 * self._log_bytes_max + (0 if is_short_of_space else pin.sent_bytes)
         note = partial(self._past_terms.note, self._past_terms.through(flushed_index, self._log))
-        self.writer.maybe_compact(flushed_index, self._log_bytes_max, pin.after_index, pinned_bytes_max, note)
+        self.writer.maybe_compact(flushed_index, bytes_max, pin.after_index, pinned_bytes_max, note)
+
+    def compact_through(self, index: LogIndex) -> None:
+        """Begin whatever is still needed to drop the entries up to `index`: seal their segment, flush the
+        state machine, and compact. The caller repeats this until they are gone."""
+        if self.snapshots is None or self.snapshots.installer.is_busy or self._stopped:
+            return
+        status = self._core.status()
+        self.snapshots.unpin_arrived()
+        self.writer.seal(index, min(status.applied_index, status.stable_index))
+        self._compact_to_size(0)
+        if self.applier.flushed_index < status.applied_index:
+            self._flush()
 
     def keep_log(self, bytes_max: int) -> None:
         is_less = bytes_max < self._log_bytes_max
         self._log_bytes_max = bytes_max
         if is_less and not self._stopped:
-            try:
-                self.applier.flush()  # the log is then compacted up to the flushed index
-            except RaftError as error:
-                self._fail(error)
+            self._flush()  # the log is then compacted up to the flushed index
+
+    def _flush(self) -> None:
+        try:
+            self.applier.flush()
+        except RaftError as error:
+            self._fail(error)
 
     def _on_tick(self) -> None:
         now_s = self._loop.time()

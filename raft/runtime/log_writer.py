@@ -36,6 +36,8 @@ class WritableLog(Protocol):
 
     def prepare_segment(self) -> None: ...
 
+    def seal(self, index: LogIndex, commit_index: LogIndex) -> None: ...
+
     def compactable_index(self, flushed_index: LogIndex, log_bytes_max: int) -> LogIndex: ...
 
     def compact(self, index: LogIndex) -> LogIndex: ...
@@ -105,6 +107,14 @@ class LogWriter:
         self._held = []
         if self._waiting and not self.is_busy:
             self._write_next()
+
+    def seal(self, index: LogIndex, commit_index: LogIndex) -> None:
+        """Queue `LogStore.seal`. Like `maybe_compact`, this does nothing while a compaction is in
+        progress."""
+        if not (self._compacting or self._broken):
+            # These are written later, and must not lower the commit index again.
+            later = [append.hard_state.commit_index for append in self._waiting if append.hard_state]
+            self._submit(partial(self._log.seal, index, min([commit_index, *later])), lambda _: None)
 
     def maybe_compact(
         self,

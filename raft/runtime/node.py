@@ -129,6 +129,8 @@ class NodeStatus:
     """With a JsonMachine: the members whose state differed from this one's when they were last compared."""
     state_problem: str = ""
     """With a JsonMachine: why this member does not serve, or cannot save its state. Empty if all is well."""
+    snapshot_index: LogIndex = 0
+    """The index of the last snapshot that this node has installed since it started; 0 if there is none."""
 
 
 class Node:
@@ -506,6 +508,7 @@ class Node:
             outpaced=snapshots.outpaced & transport.connected() if snapshots else frozenset(),
             mismatched=frozenset(comparison.mismatched if comparison else ()),
             state_problem=comparison.problem if comparison else "",
+            snapshot_index=snapshots.installer.installed_index if snapshots else 0,
         )
 
     def _member_delays_s(self) -> dict[NodeId, float]:
@@ -800,6 +803,27 @@ class Node:
         """Change `log_bytes_max` at run time, for example when the disk is nearly full. Cheap if the value is
         unchanged."""
         self._driver.keep_log(bytes_max)
+
+    async def compact_log(self, *, timeout_s: float = TIMEOUT_S) -> LogIndex:
+        """Drop all applied entries from this node's log now, however short it is. Return the last index that
+        is dropped. A member that still needs one of them gets a snapshot, so this is a way to test snapshots.
+
+        Raises TypeError unless the state machine supports snapshots, Stopping, and TimeoutError, after which
+        a retry is safe.
+        """
+        _check_timeout(timeout_s)
+        if self._running().snapshots is None:
+            raise TypeError("the log cannot be compacted: the state machine does not support snapshots")
+        index, deadline_s = self._core.applied_index, self._loop.time() + timeout_s
+        while (first_index := self._parts.log.first_index) <= index:
+            if self._loop.time() >= deadline_s:
+                raise TimeoutError(
+                    f"the log was not compacted within {timeout_s:g} s: it has uncommitted entries, a "
+                    "snapshot is in transfer, or the disk is slow or nearly full. A retry is safe"
+                )
+            self._running().compact_through(index)
+            await asyncio.sleep(self.config.tick_interval_s)
+        return first_index - 1
 
     async def drain(self) -> None:
         """Do the first half of `stop`: refuse new requests, wait up to `stop_drain_s` for those in flight,

@@ -2,9 +2,9 @@
 
 Two threads use a LogStore, and each owns one half of it:
 
-* The writer thread calls `write`, `compact`, `prepare_segment` and `close`. It owns the files, the batch
-  number and the chain of checksums. It also tracks the terms (`_written`) and configurations of everything
-  that was given to it.
+* The writer thread calls `write`, `seal`, `compact`, `prepare_segment` and `close`. It owns the files, the
+  batch number and the chain of checksums. It also tracks the terms (`_written`) and configurations of
+  everything that was given to it.
 * The event loop calls `publish` and everything that reads. It owns the positions and the terms of published
   entries. To read entries it calls pread on a file to which the writer only appends.
 
@@ -260,6 +260,24 @@ class LogStore:
         self._hard_state = HardState(term, voted_for, self._hard_state.commit_index)
         self._write_batch([hard_state_part(self._hard_state)])
         self._mark_high_water()
+
+    def seal(self, index: LogIndex, commit_index: LogIndex) -> None:
+        """Prepare for `compact` to drop entry `index`: if it is in the segment being written, begin the next
+        segment, unless the disk is nearly full. Raises StorageError like `write`.
+
+        The entries up to `commit_index` must be written and committed. Otherwise the log would learn that
+        only from the next append, which an idle member does not make.
+        """
+        self._check_usable()
+        if commit_index > self._hard_state.commit_index:
+            self._hard_state = self._hard_state._replace(commit_index=commit_index)
+        try:
+            if any(span.first_index <= index <= span.last_index for span in self.segments()[-1:]):
+                self._make_room(self._options.segment_bytes)
+                self._write_batch([hard_state_part(self._hard_state)])
+                self._mark_high_water()
+        except OSError as error:
+            raise self._fail(error, "written") from error
 
     def compact(self, index: LogIndex) -> LogIndex:
         """Drop the oldest segments that have only entries up to `index`. Return the first index that is kept.

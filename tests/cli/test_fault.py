@@ -11,6 +11,7 @@ import stat
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -48,7 +49,10 @@ class Target:
         self.path = self.data_dir / "faults.sock"
         self.transport = FaultyTransport(MemoryNetwork().transport(0xA1), random.Random(0))
         self.members = list(MEMBERS)
-        control = FaultControl(0xA1, self.transport, lambda: self.members, lambda after: {"after": after})
+        self.compact = AsyncMock()
+        control = FaultControl(
+            0xA1, self.transport, lambda: self.members, lambda after: {"after": after}, self.compact
+        )
         self.socket = FaultSocket(str(self.data_dir), control)
 
     async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -222,6 +226,12 @@ async def test_too_many_clients_are_refused(target: Target) -> None:
     assert await reader.read() == b""
     for each in (*clients, writer):
         each.close()
+
+
+async def test_compact_answers_with_the_index_or_the_failure(target: Target) -> None:
+    target.compact.side_effect = [7, TimeoutError("too slow")]
+    assert (await target.ask({"op": "compact"}))["compacted_index"] == 7
+    assert await target.ask({"op": "compact"}) == {"ok": False, "error": "too slow"}
 
 
 async def test_observe_adds_the_state_of_raft(target: Target) -> None:

@@ -253,6 +253,12 @@ COMMANDS: Final[Mapping[str, Command]] = {
         _faults(faults.show),
         changes=False,
     ),
+    "compact-logs": Command(
+        "",
+        "make the running nodes drop all applied entries from their Raft logs now. A node that has missed "
+        "some then catches up by a snapshot. Keys and their history stay",
+        faults.compact_logs,
+    ),
     "add": Command(
         "[--learner]",
         "add a node and start it. It becomes a voter once it has caught up; with --learner it stays a "

@@ -91,6 +91,7 @@ class Installer:
         loop. `installed` is called when the core knows of the new state, `failed` with a fatal error."""
         self._machine = machine
         self.is_lost = is_lost
+        self.installed_index: LogIndex = 0
         self._core = core
         self._log = log
         self._applier = applier
@@ -243,6 +244,7 @@ class Installer:
 
     def _resume(self, meta: SnapshotMeta) -> None:
         self.is_lost = False
+        self.installed_index = meta.index
         self._stats.snapshots_installed += 1
         logger.info("the state is that of entry %d now, by a snapshot", meta.index)
         self._applier.restored(meta.index)

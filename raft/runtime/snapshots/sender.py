@@ -154,6 +154,12 @@ class SnapshotSender:
             )
             self._tasks[node_id] = task
 
+    def unpin_arrived(self) -> None:
+        """Stop keeping the log for the members whose snapshots have arrived."""
+        for node_id in list(self._arrived):
+            self._forget_arrived(node_id)
+            self.outpaced.discard(node_id)
+
     async def stop(self) -> None:
         """Cancel all attempts and release all snapshots."""
         tasks = list(self._tasks.values())
@@ -162,8 +168,7 @@ class SnapshotSender:
         await asyncio.gather(*tasks, return_exceptions=True)
         for node_id in list(self._held):
             self._release(node_id)
-        for node_id in list(self._arrived):
-            self._forget_arrived(node_id)
+        self.unpin_arrived()
 
     async def _send(self, node_id: NodeId, index: LogIndex) -> None:
         has_index: LogIndex = 0

@@ -121,6 +121,9 @@ class Snapshots:
     def outpaced(self) -> frozenset[NodeId]:
         return frozenset(self._sender.outpaced if self._core.leadership else ())
 
+    def unpin_arrived(self) -> None:
+        self._sender.unpin_arrived()
+
     def tick(self) -> None:
         """Request a snapshot periodically, while this member's state is lost and none is arriving."""
         if not (self.is_lost and self.may_ask) or self.installer.is_busy or self._receiver.is_receiving:

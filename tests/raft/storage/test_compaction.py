@@ -59,6 +59,22 @@ def test_only_whole_segments_are_dropped(disk):
     assert image(log) == before
 
 
+@pytest.mark.parametrize(("commit_index", "first_index"), [(2, 1), (3, 4)])
+def test_a_sealed_segment_is_dropped_once_it_is_committed(disk, commit_index, first_index):
+    log = open_log(disk)
+    write(log, make_append(make_entries(1, 3, 1, 40), HardState(1, 0, 0)))
+    for _ in range(2):
+        log.seal(2, commit_index)
+    assert len(log.segments()) == 2
+    assert compact(log, 3) == first_index
+    before = image(log)
+    disk.crash(random.Random(0))
+    log = open_log(disk)
+    assert image(log) == before
+    fill(log, 10)
+    assert image(open_log(clone(disk))) == image(log)
+
+
 def test_dropped_entries_are_compacted_and_the_term_before_the_first_is_known(disk):
     log = open_log(disk)
     fill(log, 30, term=3)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -45,6 +46,31 @@ async def test_less_of_the_log_may_be_kept_while_the_node_runs(tmp_path: Path) -
         node.keep_log(1 << 30)
         await cluster.add(300)
         assert node.status().first_index == first_index
+
+
+async def test_a_compaction_on_request_makes_an_absent_member_need_a_snapshot(tmp_path: Path) -> None:
+    async with Shelves(tmp_path, log_bytes_max=1 << 30, snapshot_keep_s=600) as cluster:
+        absent = await cluster.a_follower()
+        for _ in range(2):  # the first snapshot must not hold up the second compaction
+            await cluster.stop(absent)
+            await cluster.add(3)
+            await cluster.applied_everywhere()
+            for node in cluster.nodes.values():
+                applied_index = node.status().applied_index
+                assert await node.compact_log(timeout_s=60) == node.status().first_index - 1 >= applied_index
+            returned = await cluster.start(absent)
+            await cluster.same_everywhere()
+            assert returned.status().snapshot_index >= applied_index
+
+
+async def test_compactions_on_request_among_writes_lose_nothing(tmp_path: Path) -> None:
+    async with Shelves(tmp_path, size=1, log_bytes_max=1 << 30) as cluster:
+        for _ in range(3):
+            await asyncio.gather(cluster.add(20), cluster.nodes[1].compact_log(timeout_s=60))
+        await cluster.stop(1)
+        assert (await cluster.start(1)).status().first_index > 40
+        await cluster.add(1)
+        await cluster.same_everywhere()
 
 
 async def test_the_log_behind_a_state_stays_until_its_receiver_can_have_read_it(tmp_path: Path) -> None:
