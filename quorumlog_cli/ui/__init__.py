@@ -2,7 +2,7 @@
 
 This process polls the nodes through their fault sockets, and the page polls this process. It stores nothing
 on disk, and the nodes do not depend on it: if it is killed, only the timeline and the load's history are
-lost.
+lost, and a scenario in progress is not cleaned up.
 
     server       listens, and prints the address
     api          the routes, and what their requests may contain
@@ -11,6 +11,8 @@ lost.
     store        put, get and the list of keys, at one node
     write_trace  when each node had a write
     load         background clients, and the check of their history
+    scenario     prepares the cluster for a guided scenario, and cleans up after it
+    policy       the ack policy of a scenario, and the one to restore
     saga         the services and the order of the guided saga
     sampler      polls the nodes while somebody watches
     timeline     what changed between two samples

@@ -1,13 +1,15 @@
 """The routes of the live view. They are internal to it, and may change with any release.
 
 A request is a POST with a JSON object, and so is its response. It can name nodes of this cluster and choose
-among fixed commands, but no address, path or program.
+among fixed commands, but no address, path or program. An action with the field `scenario` is a step of the
+scenario with that id.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final, TypeAlias, TypeVar
@@ -23,8 +25,8 @@ from quorumlog_cli.tx.client import AskError
 from quorumlog_cli.ui import commands, store
 from quorumlog_cli.ui.access import Access
 from quorumlog_cli.ui.load import Load
-from quorumlog_cli.ui.saga import GuidedSaga
 from quorumlog_cli.ui.sampler import Sampler
+from quorumlog_cli.ui.scenario import Scenario
 from quorumlog_cli.ui.states import Json
 
 ACTIONS_MAX: Final = 8
@@ -34,23 +36,26 @@ EXPECTED_ERRORS: Final = (ClusterError, AskError, TransactionError)
 _STATIC: Final = Path(__file__).parent / "static"
 _SHARED_FILES: Final = ("/page.css", "/dialog.js", "/dom.js", "/refresh.js", "/time.js")
 _NODE_COMMANDS: Final = ("isolate", "pause", "resume", "kill", "restart")
-_WAIT_TIMEOUT: Final = "1s"
-"""Of the ack policy: long enough for a slowed node, and short enough to watch it end."""
 
 T = TypeVar("T")
 Route: TypeAlias = Callable[[Json], Awaitable[Json]]
 
 
 class Api:
-    def __init__(self, sampler: Sampler, access: Access, load: Load, saga: GuidedSaga) -> None:
+    def __init__(self, sampler: Sampler, access: Access, load: Load, scenario: Scenario) -> None:
         self._cluster = sampler.cluster
         self._sampler = sampler
         self._timeline = sampler.timeline
         self._access = access
         self._load = load
+        self._scenario = scenario
         self._actions_in_flight = 0
         self._files = {path: page.files()[path] for path in _SHARED_FILES} | page.files(_STATIC)
-        self._views: Mapping[str, Route] = {"/api/view": self._view, "/api/frame": self._frame}
+        self._views: Mapping[str, Route] = {
+            "/api/view": self._view,
+            "/api/frame": self._frame,
+            "/api/scenario/renew": lambda body: scenario.renew(_field(body, "id", str)),
+        }
         self._actions: Mapping[str, Route] = {
             "/api/put": self._put,
             "/api/get": self._get,
@@ -59,8 +64,11 @@ class Api:
             "/api/policy": self._policy,
             "/api/load": self._switch_load,
             "/api/check": lambda _: load.check(),
-            "/api/saga/begin": lambda _: saga.begin(),
-            "/api/saga/finish": lambda _: saga.finish(),
+            "/api/scenario/begin": lambda body: scenario.begin(_field(body, "id", str)),
+            "/api/scenario/end": lambda body: scenario.end(_field(body, "id", str)),
+            "/api/temporary-policy": lambda body: scenario.policy.require(_field(body, "replicas", int)),
+            "/api/saga/begin": lambda _: scenario.saga.begin(),
+            "/api/saga/finish": lambda _: scenario.saga.finish(),
         }
 
     def begin(self, request: Request) -> Callable[[Request], Awaitable[Response]]:
@@ -89,7 +97,9 @@ class Api:
             raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, f"{ACTIONS_MAX} actions are in flight: retry later")
         self._actions_in_flight += 1
         try:
-            return Response(orjson.dumps(await self._actions[request.path](body)))
+            is_step = "scenario" in body and not request.path.startswith("/api/scenario/")
+            async with self._scenario.step(_field(body, "scenario", str)) if is_step else nullcontext():
+                return Response(orjson.dumps(await self._actions[request.path](body)))
         finally:
             self._actions_in_flight -= 1
 
@@ -126,7 +136,7 @@ class Api:
 
     async def _fault(self, body: Json) -> Json:
         match name := _field(body, "name", str):
-            case "heal" | "start":
+            case "heal" | "compact-logs":
                 arguments = []
             case "partition":
                 arguments = [",".join(self._node(each).name for each in _field(body, "nodes", list))]
@@ -142,11 +152,7 @@ class Api:
         flags = ["--off"]
         if replicas := _field(body, "replicas", int):
             on_timeout = "degrade" if _field(body, "degrades", bool) else "fail"
-            flags = [
-                f"--replicas={replicas}",
-                f"--on-timeout={on_timeout}",
-                f"--wait-timeout={_WAIT_TIMEOUT}",
-            ]
+            flags = [f"--replicas={replicas}", f"--on-timeout={on_timeout}"]
         if (leader := self._timeline.present()["leader"]) is not None:
             flags.append(f"--endpoints={self._node(leader).endpoint}")
         return await commands.run(self._cluster, ["ctl", "ack", "set", *flags])

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from subprocess import PIPE, STDOUT
 
 from kvstore.printable import printable_lines
+from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.numbering import COORDINATOR_PORT_VARIABLE, PORT_VARIABLE
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.ui.states import Json
@@ -38,9 +39,20 @@ async def run(cluster: Cluster, arguments: Sequence[str]) -> Json:
         stderr=STDOUT,
         env=os.environ | place,
     )
-    printed, _ = await process.communicate(cluster.login.password.encode() if needs_login else b"")
+    try:
+        printed, _ = await process.communicate(cluster.login.password.encode() if needs_login else b"")
+    finally:
+        await process.wait()  # even if cancelled, or the command could take effect after a scenario's cleanup
     return {
         "command": command_line(cluster, arguments),
         "is_ok": process.returncode == 0,
         "output": printable_lines(printed.decode(errors="replace").strip()),
     }
+
+
+async def run_checked(cluster: Cluster, arguments: Sequence[str]) -> Json:
+    """Like `run`, but raises ClusterError if the command fails."""
+    result = await run(cluster, arguments)
+    if not result["is_ok"]:
+        raise ClusterError(f"`{result['command']}` has failed: {result['output']}")
+    return result

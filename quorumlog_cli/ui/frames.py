@@ -9,13 +9,14 @@ from quorumlog_cli.ui.network import link_faults, sides
 from quorumlog_cli.ui.states import Json, NodeState, leader_of
 
 _NODE_FIELDS: Final = ("name", "process", "problem", "zone", "is_voter", "role", "term", "leader")
+_LOG_FIELDS: Final = ("first_index", "last_index", "snapshot_index")
 
 
 def frame(states: Sequence[NodeState], rows: Sequence[Json]) -> Json:
     leader = leader_of(states)
     replication = leader.replication if leader else None
     return {
-        "nodes": [{name: getattr(state, name) for name in _NODE_FIELDS} for state in states],
+        "nodes": [{name: getattr(state, name) for name in _NODE_FIELDS + _LOG_FIELDS} for state in states],
         "leader": leader.name if leader else None,
         "faults": [fault._asdict() for fault in link_faults(states)],
         "sides": sides(states),

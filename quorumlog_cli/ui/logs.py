@@ -99,6 +99,9 @@ def rows(
     spans = {state.name: tails[state.name].spans() for state in states}
     end = max((state.last_index for state in states), default=0) + 1
     starts = {end, *(index for state in states for index in _starts(spans[state.name], tails[state.name]))}
+    for state in states:
+        if state.first_index > 1:
+            starts.update((1, state.first_index, state.snapshot_index + 1))
     bounds = sorted(index for index in starts if index <= end)
     ranges = [range(*pair) for pair in pairwise(bounds)]
     shown = {*range(len(ranges))[-ROWS_MAX:], *(bisect_right(bounds, index) - 1 for index in pinned)}
@@ -145,6 +148,10 @@ def _cell(indexes: range, state: NodeState, spans: Sequence[Span], tail: LogTail
 
 
 def _entry_state(index: int, state: NodeState) -> str:
+    if index < state.first_index:
+        if index > state.applied_index:  # a snapshot is being installed
+            return "committed"
+        return "snapshot" if index <= state.snapshot_index else "compacted"
     if index <= state.commit_index:
         return "applied" if index <= state.applied_index else "committed"
     return "stored" if index <= state.stable_index else "received"

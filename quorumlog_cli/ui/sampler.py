@@ -69,7 +69,7 @@ class Sampler:
             self._threads.shutdown(wait=False)
 
     async def _sample(self, timeout_s: float) -> None:
-        self._follow_members()
+        self.follow_members()
         nodes, now_s = self.cluster.nodes, time.monotonic()
         for node in nodes:
             if node not in self._questions and node.state == "running":
@@ -85,7 +85,7 @@ class Sampler:
             states = {name: replace(state, **members.get(name, {})) for name, state in states.items()}
         self.timeline.add(states, reports, time.time())
 
-    def _follow_members(self) -> None:
+    def follow_members(self) -> None:
         """Notice nodes that commands have added or removed, and a wipe."""
         with suppress(ClusterError, OSError):  # the nodes run even if the file is damaged
             now = load(Settings(self.cluster.directory))

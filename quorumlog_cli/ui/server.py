@@ -17,8 +17,8 @@ from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.ui.access import HOST, Access
 from quorumlog_cli.ui.api import EXPECTED_ERRORS, Api, answer_error
 from quorumlog_cli.ui.load import Load
-from quorumlog_cli.ui.saga import GuidedSaga
 from quorumlog_cli.ui.sampler import Sampler
+from quorumlog_cli.ui.scenario import Scenario
 
 PORT_OFFSET: Final = 3
 """From the first client port. The first node has the three ports before it."""
@@ -28,18 +28,22 @@ _HTTP: Final = HttpSettings(body_bytes_max=64 * 1024, connections_max=64, header
 
 
 async def serve(cluster: Cluster, announce: Callable[[str], None]) -> None:
-    """Pass the page's address to `announce`, and serve until SIGINT or SIGTERM. Raises ClusterError."""
+    """Pass the page's address to `announce`, and serve until a signal ends it. Raises ClusterError."""
     loop, interrupted = asyncio.get_running_loop(), asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, interrupted.set)
-    sampler, load, saga = Sampler(cluster), Load(cluster), GuidedSaga(cluster)
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as it is under nohup
+        loop.add_signal_handler(signal.SIGHUP, interrupted.set)
+    sampler, load = Sampler(cluster), Load(cluster)
+    scenario = Scenario(sampler)
     async with AsyncExitStack() as stack:
         listener = stack.enter_context(_listen(cluster.port + PORT_OFFSET))
         access = Access(cluster, listener.getsockname()[1])
         sampling = asyncio.create_task(sampler.run())
         sampling.add_done_callback(lambda _: interrupted.set())
         stack.push_async_callback(_cancel, sampling)
-        stack.push_async_callback(saga.close)
+        stack.push_async_callback(scenario.close)
+        stack.push_async_callback(_cancel, asyncio.create_task(scenario.expire()))
         stack.push_async_callback(load.stop)
         await sampler.watch()
         try:
@@ -47,7 +51,7 @@ async def serve(cluster: Cluster, announce: Callable[[str], None]) -> None:
         except HttpError as error:
             raise ClusterError(str(error)) from None
         http = HttpServer(
-            Api(sampler, access, load, saga).begin,
+            Api(sampler, access, load, scenario).begin,
             _HTTP,
             request_type=Request,
             answer_error=answer_error,

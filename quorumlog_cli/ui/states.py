@@ -67,6 +67,9 @@ class NodeState:
     role: str = ""
     term: int = 0
     leader: str = ""
+    first_index: int = 1
+    snapshot_index: int = 0
+    """Of the last snapshot that it has installed since it started."""
     last_index: int = 0
     stable_index: int = 0
     commit_index: int = 0
@@ -119,6 +122,8 @@ def _report(name: str, answer: Json, nodes: Sequence[Node]) -> Report:
         role=raft["role"],
         term=raft["term"],
         leader=names.get(raft["leader"], ""),
+        first_index=raft["first_index"],
+        snapshot_index=raft.get("snapshot_index", 0),  # release 0.5.0 does not report it
         last_index=raft["last_index"],
         stable_index=raft["stable_index"],
         commit_index=raft["commit_index"],

@@ -53,7 +53,7 @@ class Timeline:
         if not is_first:
             self._add_faults(states)
             self._add_role_changes(change for report in reports for change in report.role_changes)
-        self.states, self._sampled_s = dict(states), now_s
+        before, self.states, self._sampled_s = self.states, dict(states), now_s
         lost = {
             each.state.name: self.tails[each.state.name].update(each.state, each.entries) for each in reports
         }
@@ -68,6 +68,17 @@ class Timeline:
                 rows = logs.rows([*states.values()], self.tails, pinned=[entry.index for entry in named])
                 texts = [entry.text for entry in named]
                 self._note(now_s, "replaced", rows, node=name, count=len(entries), texts=texts)
+        for name in () if is_first else sorted(before.keys() & states.keys()):
+            self._add_compaction(before[name], states[name])
+
+    def _add_compaction(self, old: NodeState, new: NodeState) -> None:
+        """Note why a log begins later than it did. While a snapshot is being installed, the log already
+        begins after entries that are not applied."""
+        dropped, was_seen = new.first_index - 1, old.last_index > 0
+        if new.snapshot_index > old.snapshot_index:
+            self._note(self._sampled_s, "snapshot", node=new.name, index=new.snapshot_index)
+        elif was_seen and max(old.first_index - 1, new.snapshot_index) < dropped <= new.applied_index:
+            self._note(self._sampled_s, "compacted", node=new.name, index=dropped)
 
     def _add_faults(self, states: Mapping[str, NodeState]) -> None:
         """Nobody records when a fault began. It gets the time of the last sample without it."""
@@ -94,6 +105,8 @@ class Timeline:
             new = replace(old, role=change.role, term=change.term, leader=change.leader, replication=None)
             self.states[change.node] = new
             fields = change._asdict()
+            if not 0 < old.term < change.term:  # a node reports its vote for as long as the term lasts
+                fields["voted_for"] = ""
             self._note(fields.pop("unix_s"), "role", was_leader=old.role == "leader", **fields)
 
     def _note(self, unix_s: float, kind: str, rows: list[Json] | None = None, **fields: Any) -> None:

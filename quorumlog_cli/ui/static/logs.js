@@ -1,17 +1,20 @@
 // The logs side by side: a column for each node, and a row for each index or folded range of indexes.
 
+import { described } from "./descriptions.js";
 import { $, counted, fill, make, minor, urgent } from "./dom.js";
-import { roleOf, termClass } from "./parts.js";
+import { t, word } from "./language.js";
+import { roleOf, termClass, termText } from "./parts.js";
 
-const FOLDS = { bookkeeping: "book\u00adkeeping", load: "load" }; // with a soft hyphen, for narrow columns
+const FOLDS = { bookkeeping: ["book\u00adkeeping", "内部记录"], load: ["load", "负载"] }; // with a soft hyphen, for narrow columns
 
 export function showLogs({ nodes, rows }) {
-  const heads = nodes.map((node) => make("th", { scope: "col" }, make("b", {}, node.name), ` ${roleOf(node)}`));
+  const heads = nodes.map((node) => make("th", { scope: "col" }, make("b", {}, node.name), ` ${word(roleOf(node))}`, beginning(node)));
   const body = rows.flatMap((row, i) => [i && rows[i - 1].last + 1 < row.first ? gap() : "", tableRow(row, nodes)]);
   $("logs").style.setProperty("--nodes", nodes.length);
-  fill("logs", make("thead", {}, make("tr", {}, make("th", { scope: "col" }, "index"), ...heads)), make("tbody", {}, ...body));
+  fill("logs", make("thead", {}, make("tr", {}, make("th", { scope: "col" }, t("index", "索引")), ...heads)), make("tbody", {}, ...body));
 }
 
+const beginning = ({ first_index: first }) => (first > 1 ? t(`, log begins at ${first}`, `，日志从 ${first} 开始`) : "");
 const gap = () => make("tr", {}, make("th", { scope: "row" }, "⋮"));
 
 function tableRow({ first, last, cells }, nodes) {
@@ -24,13 +27,15 @@ function tableRow({ first, last, cells }, nodes) {
 }
 
 function entry({ term, text, fold, state, count, uncommitted, replaced }) {
-  const folded = term ? `${count.toLocaleString()} × ${FOLDS[fold]}` : `${counted(count, "entry", "entries")}, not sampled`;
-  const progress = uncommitted && uncommitted < count ? `${uncommitted.toLocaleString()} not committed` : state;
+  const why = state === "compacted" || state === "snapshot" ? "" : t(", not sampled", "，未采样");
+  const folded = fold ? `${count.toLocaleString()} × ${t(...FOLDS[fold])}` : t(counted(count, "entry", "entries"), `${count} 个条目`) + why;
+  const stage = state === "snapshot" ? t("in snapshot", "在快照中") : word(state);
+  const progress = uncommitted && uncommitted < count ? `${uncommitted.toLocaleString()} ${t("not committed", "个未提交")}` : stage;
   return make(
     "div",
     { class: `entry ${state} ${termClass(term)} ${text ? "" : "folded"}` },
-    make("span", { class: "text" }, text || folded),
-    minor(term ? `term ${term}, ` : "", progress),
-    replaced ? urgent("replaced ", make("del", {}, replaced.text), ` of term ${replaced.term}`) : "",
+    make("span", { class: "text" }, text ? described(text) : folded),
+    minor(term ? termText(term) + t(", ", "，") : "", progress),
+    replaced ? urgent(t("replaced ", "覆盖了 "), make("del", {}, described(replaced.text)), t(` of term ${replaced.term}`, `（任期 ${replaced.term}）`)) : "",
   );
 }

@@ -1,6 +1,7 @@
 // What several sections of the page show in the same way.
 
-import { fill, make } from "./dom.js";
+import { $, counted, fill, make } from "./dom.js";
+import { onLanguage, t, word } from "./language.js";
 
 const TERM_COLOURS = 6;
 
@@ -16,3 +17,24 @@ export function fillNodeChoice(id, { nodes }) {
 }
 
 export const policyState = (policy) => (policy ? policy.state : "off");
+
+export const termText = (term) => t(`term ${term}`, `任期 ${term}`);
+export const replicasText = (count) => t(counted(count, "replica"), `${count} 个副本`);
+export const requirement = ({ replicas, rules }) => [replicas && replicasText(replicas), ...rules].filter(Boolean).join(", ");
+
+export function onSubmit(id, action) {
+  $(id).onsubmit = (event) => {
+    event.preventDefault();
+    action();
+  };
+}
+
+/** Return a function that fills an element with what `draw` returns, and again when the language changes. */
+export function statusArea(id) {
+  let latest = () => [];
+  onLanguage(() => fill(id, ...latest()));
+  return (draw) => {
+    latest = draw;
+    fill(id, ...draw());
+  };
+}

@@ -1,45 +1,46 @@
 // Put, get and the list of keys at one node, with the outcome in words.
 
 import { $, badge, code, counted, fill, make, minor } from "./dom.js";
-import { command, fillNodeChoice } from "./parts.js";
+import { onLanguage, t, word } from "./language.js";
+import { command, fillNodeChoice, onSubmit } from "./parts.js";
 import { call } from "./server.js";
 
 const RESULTS_MAX = 5;
 
-// An outcome: its tone, and its meaning.
+// An outcome: its tone, and its meaning in English and Chinese.
 const OUTCOMES = {
-  waiting: ["idle", ""],
-  acknowledged: ["good", ""],
-  degraded: ["warn", "Committed by a majority, but acknowledged without the replicas of the ack policy."],
-  unmet: ["warn", "Committed by a majority, but not acknowledged: the ack policy was not met."],
-  committed: ["warn", "The write took effect, although the answer is an error."],
-  refused: ["bad", "The request had no effect."],
-  unknown: ["warn", "The write may or may not take effect. The logs will tell."],
-  current: ["good", "A majority has confirmed that nothing newer was committed."],
-  local: ["busy", "This is the node's own copy. It asked no other node."],
-  stale: ["warn", "This is the node's own copy, and it is out of date."],
-  listed: ["busy", ""],
-  error: ["bad", ""],
+  waiting: ["idle"],
+  acknowledged: ["good"],
+  degraded: ["warn", "Committed by a majority, but acknowledged without the replicas of the ack policy.", "多数派已提交，但确认时没有等到策略要求的副本。"],
+  unmet: ["warn", "Committed by a majority, but not acknowledged: the ack policy was not met.", "多数派已提交，但没有确认：确认策略未满足。"],
+  committed: ["warn", "The write took effect, although the answer is an error.", "虽然返回了错误，写入已经生效。"],
+  refused: ["bad", "The request had no effect.", "请求没有生效。"],
+  unknown: ["warn", "The write may or may not take effect. The logs will tell.", "写入可能生效，也可能不生效。结果要看日志。"],
+  current: ["good", "A majority has confirmed that nothing newer was committed.", "多数派已证实没有更新的提交。"],
+  local: ["busy", "This is the node's own copy. It asked no other node.", "这是该节点的本地数据，它没有询问其他节点。"],
+  stale: ["warn", "This is the node's own copy, and it is out of date.", "这是该节点的本地数据，已经过期。"],
+  listed: ["busy"],
+  error: ["bad"],
 };
 
 let results = [];
 
-/** Return the answer. Its outcome is "error" if the node could not be asked. */
-async function request(title, route, body) {
-  const result = { title: `${title} at ${body.node}`, answer: { outcome: "waiting" } };
+/** `action` is its name in both languages. Return the answer. Its outcome is "error" if the node could not be asked. */
+async function request(action, route, body) {
+  const result = { action, node: body.node, key: shortened(body.key ?? `${body.prefix}*`), answer: { outcome: "waiting" } };
   results = [result, ...results].slice(0, RESULTS_MAX);
   showResults();
-  result.answer = await call(route, body).catch((error) => ({ outcome: "error", error: error.message }));
+  result.answer = await call(route, body).catch((error) => ({ outcome: "error", error }));
   showResults();
   return result.answer;
 }
 
 /** With `isolates`, the node is cut off just before it gets the write. */
-export const put = (node, key, value, isolates = false) => request(`put ${shortened(key)}`, "put", { node, key, value, isolates });
+export const put = (node, key, value, isolates = false) => request(["put", "写入"], "put", { node, key, value, isolates });
 
 export function get(node, key, isSerializable) {
-  const title = `${isSerializable ? "serializable" : "linearizable"} get ${shortened(key)}`;
-  return request(title, "get", { node, key, is_serializable: isSerializable });
+  const action = isSerializable ? ["serializable get", "串行化读"] : ["linearizable get", "线性一致读"];
+  return request(action, "get", { node, key, is_serializable: isSerializable });
 }
 
 export const showStoreControls = (frame) => fillNodeChoice("store-node", frame);
@@ -50,14 +51,14 @@ function showResults() {
   fill("results", ...results.map(item));
 }
 
-function item({ title, answer }) {
-  const [tone, meaning] = OUTCOMES[answer.outcome];
+function item({ action, node, key, answer }) {
+  const [tone, ...meaning] = OUTCOMES[answer.outcome];
   return make(
     "li",
     {},
-    badge(tone, answer.outcome),
-    make("b", {}, ` ${title} `),
-    meaning,
+    badge(tone, word(answer.outcome)),
+    make("b", {}, t(` ${action[0]} ${key} at ${node} `, ` 在 ${node} ${action[1]} ${key} `)),
+    t(...meaning) ?? "",
     ...details(answer).map((line) => make("div", {}, ...line)),
     answer.command ? command(shortened(answer.command, 400)) : "",
   );
@@ -66,33 +67,39 @@ function item({ title, answer }) {
 function details({ found, newer, newer_at: newerAt, keys, count, trace, error }) {
   return [
     found !== undefined && version(found),
-    newerAt && [`${newerAt} has: `, ...version(newer)],
+    newerAt && [t(`${newerAt} has: `, `${newerAt} 上的值：`), ...version(newer)],
     ...(keys ?? []).map((each) => [code(each.key), " = ", ...version(each)]),
-    keys && [minor(`${keys.length} of ${counted(count, "key")}, from the node's own copy`)],
+    keys && [minor(t(`${keys.length} of ${counted(count, "key")}, from the node's own copy`, `共 ${count} 个键，显示 ${keys.length} 个，来自该节点的本地数据`))],
     trace && [replication(trace)],
-    error && [minor(error)],
+    error && [minor(error.message ?? error)],
   ].filter(Boolean);
 }
 
 function version(found) {
-  return found ? [code(found.value), minor(` revision ${found.revision}, ${counted(found.value_bytes, "byte")}`)] : ["no such key"];
+  if (!found) return [t("no such key", "键不存在")];
+  const { value, revision, value_bytes: bytes } = found;
+  return [code(value), minor(t(` revision ${revision}, ${counted(bytes, "byte")}`, ` 修订版本 ${revision}，${bytes} 字节`))];
 }
 
 /** The times are upper bounds, since they come from polling the leader. */
 function replication({ index, term, stored_ms: stored, majority_ms: majority, policy_ms: policy }) {
-  const nodes = Object.keys(stored).join(", ") || "no node so far";
-  const marks = [majority === null ? "No majority was seen." : `Majority within ${majority} ms.`];
-  if (policy !== null) marks.push(`Ack policy met within ${policy} ms.`);
-  return `Entry ${index} of term ${term}, stored by ${nodes}. ${marks.join(" ")}`;
+  const nodes = Object.keys(stored);
+  const sentences = [
+    t(`Entry ${index} of term ${term}, stored by ${nodes.join(", ") || "no node so far"}.`, `条目 ${index}，任期 ${term}，已落盘的节点：${nodes.join("、") || "暂无"}。`),
+    majority === null ? t("No majority was seen.", "未观察到多数派落盘。") : t(`Majority within ${majority} ms.`, `${majority} ms 内达到多数派。`),
+  ];
+  if (policy !== null) sentences.push(t(`Ack policy met within ${policy} ms.`, `${policy} ms 内满足确认策略。`));
+  return sentences.join(t(" ", ""));
 }
 
 const chosen = () => [$("store-node").value, $("key").value];
 
-$("put").onclick = () => put(...chosen(), $("value").value);
+onLanguage(showResults);
+onSubmit("store", () => put(...chosen(), $("value").value));
 $("isolate-and-put").onclick = () => put(...chosen(), $("value").value, true);
 $("get").onclick = () => get(...chosen(), false);
 $("get-serializable").onclick = () => get(...chosen(), true);
 $("list").onclick = () => {
   const [node, prefix] = chosen();
-  request(`list ${shortened(prefix)}*`, "keys", { node, prefix });
+  request(["list", "列出"], "keys", { node, prefix });
 };

@@ -1,12 +1,19 @@
 // The events, newest first. Selecting one shows the cluster as it was just after it.
 
+import { described } from "./descriptions.js";
 import { $, counted, fill, make, minor, say } from "./dom.js";
-import { policyState } from "./parts.js";
+import { onLanguage, t, word } from "./language.js";
+import { policyState, requirement } from "./parts.js";
 import { reload } from "./refresh.js";
 import { call } from "./server.js";
 import { clock } from "./time.js";
 
-const PROCESSES = { running: "runs", silent: "does not answer yet", paused: "is paused", stopped: "has stopped" };
+const PROCESSES = {
+  running: ["runs", "正在运行"],
+  silent: ["does not answer yet", "尚未响应"],
+  paused: ["is paused", "已暂停"],
+  stopped: ["has stopped", "已停止"],
+};
 
 let events = [];
 let past = null; // the selected event, and its frame
@@ -30,7 +37,7 @@ function showEvents() {
   fill("events", ...events.toReversed().map((event) => make("li", {}, button(event))));
   $("past").hidden = !past;
   if (!past) return;
-  say("past-text", `Showing ${time(past.event)}: ${describe(past.event)}`);
+  say("past-text", t(`Showing ${time(past.event)}: `, `正在回看 ${time(past.event)}：`) + describe(past.event));
   $("earlier").disabled = !neighbour(-1);
   $("later").disabled = !neighbour(1);
 }
@@ -46,36 +53,46 @@ async function select(event) {
 function describe(event) {
   switch (event.kind) {
     case "process":
-      return `${event.node} ${PROCESSES[event.process]}`;
+      return `${event.node} ${t(...PROCESSES[event.process])}`;
     case "network":
       return describeNetwork(event);
     case "role":
       return `${event.node} ${describeRole(event)}`;
     case "policy":
-      return `the ack policy is ${policyState(event.policy)}${event.policy ? `, with ${counted(event.policy.replicas, "replica")}` : ""}`;
+      return t("the ack policy is ", "确认策略：") + word(policyState(event.policy)) + (event.policy ? t(", with ", "，要求 ") + requirement(event.policy) : "");
     case "replaced":
-      return `${event.node} drops ${counted(event.count, "uncommitted entry", "uncommitted entries")}: ${event.texts.join(", ")}`;
+      return t(
+        `${event.node} drops ${counted(event.count, "uncommitted entry", "uncommitted entries")}: ${event.texts.join(", ")}`,
+        `${event.node} 丢弃了 ${event.count} 个未提交的条目：${event.texts.map(described).join("，")}`,
+      );
+    case "compacted":
+      return t(`${event.node} compacts its log up to entry ${event.index}`, `${event.node} 压缩了日志，截至条目 ${event.index}`);
+    case "snapshot":
+      return t(`${event.node} installs a snapshot of the state at entry ${event.index}`, `${event.node} 安装了快照，即截至条目 ${event.index} 的状态`);
     default:
-      return "observation begins";
+      return t("observation begins", "开始观察");
   }
 }
 
 function describeNetwork({ sides, faults }) {
-  if (sides.length > 1) return `partition: ${sides.map((names) => names.join(" ")).join(" | ")}`;
+  if (sides.length > 1) return `${t("partition: ", "网络分区：")}${sides.map((names) => names.join(" ")).join(" | ")}`;
   const cut = faults.filter((fault) => fault.is_cut).length;
-  const parts = [cut && `${cut} cut`, faults.length > cut && `${faults.length - cut} slow or lossy`].filter(Boolean);
-  return faults.length ? `links, counting each direction: ${parts.join(", ")}` : "the network is healed";
+  const parts = [cut && `${cut} ${t("cut", "条中断")}`, faults.length > cut && `${faults.length - cut} ${t("slow or lossy", "条有延迟或丢包")}`].filter(Boolean);
+  if (!faults.length) return t("the network is healed", "网络已恢复");
+  return t(`links, counting each direction: ${parts.join(", ")}`, `链路（每个方向各算一条）：${parts.join("，")}`);
 }
 
 function describeRole({ node, role, term, leader, voted_for: vote, was_leader: wasLeader }) {
-  if (role === "leader") return `is elected leader of term ${term}`;
-  if (role === "candidate") return `asks for votes in term ${term}`;
-  if (role.startsWith("pre")) return "hears no leader, and asks whether it could win an election (pre-vote)";
-  if (leader) return `follows ${leader} in term ${term}`;
-  if (wasLeader) return "steps down";
-  return vote && vote !== node ? `has voted for ${vote} in term ${term}` : `knows no leader in term ${term}`;
+  if (role === "leader") return t(`is elected leader of term ${term}`, `当选为任期 ${term} 的 leader`);
+  if (role === "candidate") return t(`asks for votes in term ${term}`, `在任期 ${term} 请求投票`);
+  if (role.startsWith("pre")) return t("hears no leader, and asks whether it could win an election (pre-vote)", "联系不上 leader，询问自己能否当选（预投票）");
+  if (leader) return t(`follows ${leader} in term ${term}`, `在任期 ${term} 跟随 ${leader}`);
+  if (wasLeader) return t("steps down", "退位");
+  if (vote && vote !== node) return t(`has voted for ${vote} in term ${term}`, `在任期 ${term} 投票给 ${vote}`);
+  return t(`knows no leader in term ${term}`, `在任期 ${term} 没有已知的 leader`);
 }
 
+onLanguage(showEvents);
 $("events").onclick = ({ target }) => {
   const id = target.closest("button")?.dataset.event;
   if (!id) return;

@@ -1,6 +1,7 @@
 // The live view. This module polls for the present frame, and draws it or the one that the timeline selects.
 //
 //   server     requests, and the last frame that has arrived
+//   language   English or Chinese; descriptions.js translates log entries
 //   parts      what several sections show in the same way
 //   picture    the nodes, their links and the sides of a partition
 //   logs       the logs, side by side

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import re
 
 import pytest
 
 from kvstore.client import Client
-from tests.cli.ui.running import open_view, running_view, shown_log, step
+from tests.cli.ui.running import START_S_MAX, open_view, running_view, shown_log, step
 from tests.support.browser import Browser
 from tests.support.cluster.script import Script
 
 pytestmark = pytest.mark.slow
 
 MARKUP = "<img src=x onerror=alert(1)>"
+PLACES = "[...document.querySelectorAll('.node')].map((n) => n.dataset.node + n.getAttribute('transform'))"
 
 
 def inspected_log(script: Script, node: str) -> dict[int, tuple[int, str]]:
@@ -29,6 +32,16 @@ async def request(browser: Browser, button: str, node: str, key: str, outcome: s
     await browser.click(button)
     await browser.wait(f"document.querySelector('#results li')?.innerText.includes({json.dumps(key)})")
     await browser.wait_for_text(outcome, "#results li .badge")
+
+
+async def english_words(browser: Browser) -> list[str]:
+    """Return those of the Chinese page, apart from commands, keys, roles and the nodes' error messages."""
+    shown = await browser.run(
+        "document.querySelectorAll('code, del, #results .minor, #sides .warn').forEach((e) => e.remove());"
+        "document.querySelector('main').innerText"
+    )
+    shown = re.sub(r"未提交的条目.*|put \w+|order-\w+|ui-load|greeting|lonely|count", "", shown)
+    return [word for word in re.findall("[A-Za-z]{3,}", shown) if word not in ("leader", "follower", "saga")]
 
 
 async def test_the_entry_of_an_isolated_leader_is_replaced(browser: Browser, script: Script) -> None:
@@ -78,7 +91,8 @@ async def test_the_entry_of_an_isolated_leader_is_replaced(browser: Browser, scr
     [
         ("leader", 2, "equal again"),
         ("minority", 3, "have replaced"),
-        ("replica", 3, "is off"),
+        ("snapshot", 3, "reads “three”"),
+        ("replica", 3, "has undone"),
         ("saga", 3, "tx show order-"),
     ],
 )
@@ -89,17 +103,57 @@ async def test_scenario(browser: Browser, script: Script, name: str, steps: int,
         assert last_words in texts[-1]
         if name == "saga":
             assert "7 apples and 4 euros" in texts[-2]
-            await browser.wait_for_text(" succeeded", "#logs")
+            await browser.wait_for_text(" succeeded: step 1 done, step 2 done", "#logs")
+        if name == "snapshot":
+            for text in ("compacted", "in snapshot", "log begins at"):
+                await browser.wait_for_text(text, "#logs")
+            await browser.wait_for_text("installs a snapshot", "#events")
         if name == "replica":
             await browser.wait_for_text("Ack policy met within", "#results")
         await browser.click("#language")
         await browser.wait_for_text("。", "#guide-text")
+        await browser.wait_for_text("索引", "#logs")
+        assert await english_words(browser) == []
     assert not browser.console
+
+
+async def test_an_abandoned_scenario_is_undone(browser: Browser, script: Script) -> None:
+    script.ok("start", QUORUMLOG_CLUSTER_LABELS="zone=a zone=b zone=c")
+    script.ok("ctl", "ack", "set", "--replicas=1", "--require=zone:2", "--wait-timeout=4s")
+
+    def settings() -> str:
+        return script.ok("ctl", "ack", "show").splitlines()[0]
+
+    async def restored() -> None:
+        async with asyncio.timeout(START_S_MAX):
+            while await asyncio.to_thread(settings) != before:
+                pass
+
+    before = settings()
+    async with running_view(script) as view:
+        await open_view(browser, view)
+        assert "Your own ack policy is off" in await step(browser, "[data-scenario=replica]")
+        await step(browser)
+        await step(browser, "#guide-close")
+        assert settings() == before
+
+        await step(browser, "[data-scenario=replica]")
+        await browser.send("Page.reload")
+        await restored()
+        assert script.ok("faults").count("no faults") == 3
+
+        await view.call("scenario/begin", id="crashed")  # which never renews its lease
+        await restored()
+
+        await view.call("scenario/begin", id="interrupted")
+        script.ok("ctl", "ack", "set", "--wait-timeout=2s")
+    assert settings() == before.replace("4000 ms", "2000 ms")
 
 
 async def test_faults_under_load(browser: Browser, script: Script) -> None:
     async with running_view(script) as view:
         await browser.choose("#fault-node", leader := await open_view(browser, view))
+        places = await browser.run(PLACES)
         await browser.click("#load")
         await browser.wait_for_text("acknowledged", "#load-state")
         for button, selector, text in (
@@ -116,6 +170,7 @@ async def test_faults_under_load(browser: Browser, script: Script) -> None:
             await browser.click(button)
             await browser.wait_for_text(text, selector)
             await browser.wait_for_text("cluster.sh", "#fault-result")
+            assert await browser.run(PLACES) == places
         await browser.click("#check")
         await browser.wait_for_text("linearizable", "#verdict .badge")
     assert not browser.console
@@ -127,6 +182,9 @@ async def test_keys_and_values_stay_text(browser: Browser, script: Script) -> No
         async with Client(f"127.0.0.1:{script.port}") as client:
             await client.put(f"a{MARKUP}", MARKUP)
             await client.put(b"a\xff\x00" + b"k" * 100_000, b"\xfe" * 1_000_000)
+        await browser.enter("#value", "typed")
+        await browser.press("Enter")
+        await browser.wait_for_text("greeting typed", "#results")
         await request(browser, "#list", "n1", "a", "listed")
         await browser.wait_for_text(f"a{MARKUP} = {MARKUP}", "#results")
         await browser.wait_for_text("1,000,000 bytes", "#results")

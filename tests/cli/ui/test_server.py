@@ -23,6 +23,7 @@ async def test_requests_that_are_refused(script: Script) -> None:
             (KILL | {"node": "n2"}, {}, 400),
             (KILL | {"node": "--help"}, {}, 400),
             (KILL | {"name": "slow", "delay_ms": "1"}, {}, 400),
+            (KILL | {"scenario": "ended"}, {}, 409),
             ([KILL], {}, 400),
         ):
             assert (await view.post("fault", body, **headers))[0] == status, (body, headers)
@@ -46,4 +47,8 @@ async def test_authentication_needs_a_login(script: Script) -> None:
         policy = await view.call("policy", replicas=0)
         assert put["outcome"] == "acknowledged"
         assert policy["is_ok"], policy
+        await view.call("scenario/begin", id="a")
+        await view.call("temporary-policy", scenario="a", replicas=0)
+        assert (await view.call("fault", scenario="a", name="compact-logs"))["is_ok"]
+        await view.call("scenario/end", id="a")
         assert ROOT_PASSWORD not in f"{put} {policy}"

@@ -58,6 +58,43 @@ def test_an_election_between_two_samples_has_a_frame_for_each_step() -> None:
     assert [frame and frame["nodes"][0]["role"] for frame in frames] == ["candidate", "leader"]
 
 
+def changed(one: Report, **fields) -> Report:
+    return replace(one, state=replace(one.state, **fields))
+
+
+def test_a_vote_is_reported_only_when_it_is_cast() -> None:
+    timeline, follower = Timeline(), changed(report("n1", 0), role="follower", term=2, leader="n2")
+    add(timeline, follower)
+    changes = [
+        RoleChange(1.1, "n1", "follower", 2, voted_for="n2"),
+        RoleChange(1.2, "n1", "follower", 3, voted_for="n3"),
+        RoleChange(1.3, "n1", "follower", 3, voted_for="n3"),
+    ]
+    add(timeline, replace(follower, role_changes=changes), now_s=2)
+    assert [event["voted_for"] for event in timeline.events if event["kind"] == "role"] == ["", "n3", ""]
+
+
+def test_a_compaction_and_a_snapshot_are_told_apart() -> None:
+    timeline, entries = Timeline(), [Entry(i, 1, f"put {i}") for i in (1, 2, 3)]
+    add(timeline, report("n1", 3, *entries), report("n2", 1, entries[0]))
+    compacted = changed(report("n1", 3), first_index=3)
+    add(timeline, compacted, changed(report("n2", 2), first_index=3, applied_index=1))
+    add(timeline, compacted, changed(report("n2", 3, entries[2]), first_index=3, snapshot_index=2))
+    events = [(event["kind"], event["node"], event["index"]) for event in [*timeline.events][1:]]
+    assert events == [("compacted", "n1", 2), ("snapshot", "n2", 2)]
+    rows = [
+        [(cell.get("text"), cell["state"]) for cell in row["cells"]] for row in timeline.present()["rows"]
+    ]
+    assert rows[1:] == [[("put 2", "compacted"), (None, "snapshot")], [("put 3", "applied")] * 2]
+
+
+def test_a_log_that_was_compacted_before_the_first_sample() -> None:
+    timeline = Timeline()
+    add(timeline, changed(report("n1", 9), first_index=10))
+    [row] = timeline.present()["rows"]
+    assert (row["first"], row["last"], row["cells"][0]["state"]) == (1, 9, "compacted")
+
+
 def test_memory_is_bounded() -> None:
     timeline = Timeline()
     for index in range(1, 2 * SPANS_MAX):
