@@ -22,8 +22,8 @@ _BAR_MAX: Final = 250
 _CLUSTER_LEFT: Final = 120
 _CAPTION_COLUMNS: Final = 140
 _LEGEND: Final = (
-    "A bar shows all rounds together, and a dot one round. Bars whose dots overlap may differ only by noise. "
-    "Each chart has its own scale."
+    "A bar shows all rounds together, and a dot one round. Each chart has its own scale. "
+    "The report says which differences exceed the noise."
 )
 
 

@@ -17,10 +17,14 @@ from kvstore.client import AckSettings
 Workload: TypeAlias = Literal["put", "get", "semi-sync put", "saga"]
 
 _ROUND_S: Final = 0.5
+_LONG_ROUND_S: Final = 2.0
+_LONG_ROUND_BYTES: Final = 1024 * 1024
+"""With more than this in flight, a single put may take as long as a short round."""
 _ROUND_TRIPS_MIN: Final = 20
 """Responses that wait for a distant replica arrive in bursts, one per round trip. Among this many, one burst
 more or less changes the throughput by 5%."""
-_WARMUP_S: Final = 0.1
+_WARMUP_S_MIN: Final = 0.1
+_WARMUP_S_MAX: Final = 0.3
 
 
 class Topology(NamedTuple):
@@ -75,7 +79,7 @@ class Settings:
     @property
     def warmup_s(self) -> float:
         """The time under load before each measurement, which is not counted."""
-        return max(_WARMUP_S, 2 * _round_trip_s(self.delay_ms))
+        return max(_WARMUP_S_MIN, min(self.round_s / 5, _WARMUP_S_MAX), 2 * _round_trip_s(self.delay_ms))
 
     @property
     def steps(self) -> list[Step]:
@@ -112,8 +116,10 @@ class Settings:
         }
 
 
-def default_duration_s(rounds: int, delay_ms: int) -> float:
-    return max(rounds * _ROUND_S, shortest_duration_s(rounds, delay_ms))
+def default_duration_s(rounds: int, delay_ms: int, bytes_in_flight: int) -> float:
+    """Return a duration whose rounds are short, but much longer than a request."""
+    round_s = _LONG_ROUND_S if bytes_in_flight > _LONG_ROUND_BYTES else _ROUND_S
+    return max(rounds * round_s, shortest_duration_s(rounds, delay_ms))
 
 
 def shortest_duration_s(rounds: int, delay_ms: int) -> float:

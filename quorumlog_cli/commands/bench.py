@@ -69,7 +69,7 @@ def add_arguments(subparsers: Any) -> None:
         type=duration_s,
         metavar="TIME",
         help="how long each row is measured in all rounds together, e.g. 10, 10s, 500ms (default: 0.5 s per "
-        "round, or 20 round trips of --delay if that is longer)",
+        "round, or 2 s with over 1 MiB in flight, and at least 20 round trips of --delay)",
     )
     parser.add_argument(
         "--rounds",
@@ -140,11 +140,12 @@ def run_bench(args: argparse.Namespace) -> int:
     from quorumlog_cli.bench.run import run
 
     rounds = args.rounds or (8 if args.delay or len(args.nodes) > 1 else 4)
+    bytes_in_flight = max(args.in_flight) * args.value_bytes
     settings = Settings(
         sizes=args.nodes,
         in_flight=args.in_flight,
         rounds=rounds,
-        duration_s=args.duration or default_duration_s(rounds, args.delay),
+        duration_s=args.duration or default_duration_s(rounds, args.delay, bytes_in_flight),
         value_bytes=args.value_bytes,
         timeout_s=args.timeout,
         delay_ms=args.delay,

@@ -91,6 +91,19 @@ def test_cluster_sh_passes_its_options_on_and_needs_no_cluster(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize(
+    ("words", "rounds", "round_s"),
+    [("--nodes 3,5", 8, 0.5), ("--delay 50ms", 8, 2), ("--value-bytes 65536", 4, 2), ("--duration 12", 4, 3)],
+)
+def test_the_rounds_suit_the_options(
+    words: str, rounds: int, round_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started = []
+    monkeypatch.setattr(run, "run", lambda settings, *_: started.append(settings) or 0)
+    assert main(["bench", *words.split()]) == 0
+    assert (started[0].rounds, started[0].round_s) == (rounds, round_s)
+
+
 def test_only_semi_sync_puts_wait_for_followers() -> None:
     five = settings(5)
     policies = {step.workload: step.ack_policy.replicas for step in five.steps}
