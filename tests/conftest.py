@@ -43,10 +43,10 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-class OneClusterAtATime(LoadScopeScheduling):
-    """Gives all tests of real processes to one worker. They are in the directories named below.
+class FewClustersAtATime(LoadScopeScheduling):
+    """Gives the tests of real processes to two workers. They are in the directories named below.
 
-    On a small machine, two clusters at the same time would cause elections in each other, and a failure
+    On a small machine, more clusters at the same time would cause elections in each other, and a failure
     would say nothing about the code. All other tests go to the next free worker.
     """
 
@@ -54,8 +54,9 @@ class OneClusterAtATime(LoadScopeScheduling):
         directories = nodeid.split("::")[0].split("/")
         if "databases" in directories:  # one worker starts the servers for all of them
             return "databases"
-        has_processes = {"process", "compatibility", "release", "lab", "soak"} & set(directories)
-        return "processes" if has_processes else nodeid
+        if {"compatibility", "release"} & set(directories):
+            return "releases"
+        return "processes" if {"process", "lab", "soak"} & set(directories) else nodeid
 
     def mark_test_complete(self, node: Any, item_index: int, duration: float = 0) -> None:
         """Also forget the test. Otherwise, xdist searches all earlier tests of the worker each time."""
@@ -66,8 +67,8 @@ class OneClusterAtATime(LoadScopeScheduling):
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> OneClusterAtATime:
-    return OneClusterAtATime(config, log)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> FewClustersAtATime:
+    return FewClustersAtATime(config, log)
 
 
 @pytest.hookimpl(wrapper=True)

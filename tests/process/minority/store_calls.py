@@ -25,7 +25,9 @@ async def connected(case: Case, endpoints=None, **options) -> Client:
 
 
 async def healthy(case: Case) -> Client:
-    client = Client(case.cluster.endpoints(*case.nodes[1:]), timeout_s=TIMEOUT_S)
+    """Return a client of the other nodes. It connects while all rows compete for the CPU."""
+    endpoints = case.cluster.endpoints(*case.nodes[1:])
+    client = Client(endpoints, timeout_s=TIMEOUT_S, connect_timeout_s=TIMEOUT_S)
     return await case.stack.enter_async_context(client)
 
 
