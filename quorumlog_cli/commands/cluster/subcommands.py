@@ -302,7 +302,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "bench": Command(
         "[OPTIONS...]",
         "measure throughput and latency, and print a table. The benchmark starts a temporary cluster of its "
-        "own, and takes about 30 seconds; `bench --help` lists its options",
+        "own, and takes under a minute; `bench --help` lists its options",
         _bench,
         changes=False,
     ),
