@@ -25,6 +25,7 @@ x-member: &member
     start_period: 60s
 
 x-settings: &settings
+  QUORUMLOG_AUTO_JOIN: "true" # a member whose volume was deleted rejoins by itself
   QUORUMLOG_INSECURE: "true"
   QUORUMLOG_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
   QUORUMLOG_LISTEN_PEER_URLS: http://0.0.0.0:2380

@@ -1,0 +1,54 @@
+# An idle pod with the volume of a stopped member, in which to restore a backup or force a new cluster
+#
+# Apply it only while the StatefulSet is scaled to zero: see `quorumlog manual backup`. For another member,
+# replace quorumlog-0 everywhere.
+#
+# Afterwards delete only the pod. `kubectl delete -f` would also delete the recovered volume.
+
+# Creates the member's claim if it has been deleted. Keep it equal to the template in kubernetes.yaml.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: data-quorumlog-0
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests: {storage: 10Gi}
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  name: quorumlog-recovery
+spec:
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  terminationGracePeriodSeconds: 1
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 999
+    fsGroup: 999
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  containers:
+    - name: recovery
+      image: quorumlog
+      imagePullPolicy: IfNotPresent
+      command: [sleep, infinity]
+      env: # `quorumlog snapshot restore` makes this member a cluster of one, which the others then join
+        - name: NAMESPACE
+          valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+        - {name: QUORUMLOG_NAME, value: quorumlog-0}
+        - {name: QUORUMLOG_DATA_DIR, value: /var/lib/quorumlog/data}
+        - name: QUORUMLOG_INITIAL_CLUSTER
+          value: quorumlog-0=https://quorumlog-0.quorumlog-members.$(NAMESPACE).svc:2380
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/quorumlog}
+        - {name: backups, mountPath: /var/lib/backups}
+  volumes:
+    - {name: data, persistentVolumeClaim: {claimName: data-quorumlog-0}}
+    # force-new-cluster needs no backups. If their volume is missing or in another zone, use `emptyDir: {}`.
+    - {name: backups, persistentVolumeClaim: {claimName: quorumlog-backups}}

@@ -1,0 +1,7 @@
+"""Tests of the files in deploy/ for Kubernetes and compose. They need no container engine.
+
+containers      runs a container's command line in network and mount namespaces
+kubernetes      does with the manifests what the controllers, the kubelet and the cluster's DNS do
+scenarios       the life of a cluster, with writes running
+admission       the real API server and controllers take the manifests
+"""

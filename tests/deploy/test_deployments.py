@@ -1,0 +1,44 @@
+"""Each test is a program of its own, since it needs its own namespaces."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import ROOT
+from tests.support.cluster import netns
+from tests.support.servers.process import DIE_WITH_PARENT, find
+
+pytestmark = pytest.mark.slow
+
+
+def run(directory: Path, module: str, *arguments: str) -> None:
+    if lacking := netns.missing():
+        pytest.skip(lacking)
+    command = [*DIE_WITH_PARENT, sys.executable, "-m", f"tests.deploy.{module}", *arguments, directory]
+    if subprocess.run(command, cwd=ROOT, timeout=800).returncode != 0:
+        logs = (f"{log.name}:\n{log.read_text()[-2000:]}" for log in sorted(directory.glob("*.log")))
+        pytest.fail("\n".join(logs), pytrace=False)
+
+
+@pytest.mark.skipif(
+    not all(map(find, ("kube-apiserver", "kube-controller-manager", "kubectl"))),
+    reason="needs tests/install-servers",
+)
+def test_kubernetes_accepts_the_manifests(tmp_path: Path) -> None:
+    run(tmp_path, "admission")
+
+
+def test_no_write_is_lost_while_pods_lose_volumes_scale_and_move(tmp_path: Path) -> None:
+    run(tmp_path, "scenarios", "lifecycle")
+
+
+def test_pods_recover_from_one_volume_and_from_a_backup_of_the_cron_job(tmp_path: Path) -> None:
+    run(tmp_path, "scenarios", "recovery")
+
+
+def test_a_member_under_compose_rejoins_without_its_volume(tmp_path: Path) -> None:
+    run(tmp_path, "scenarios", "compose")
