@@ -123,7 +123,7 @@ def _report(name: str, answer: Json, nodes: Sequence[Node]) -> Report:
         term=raft["term"],
         leader=names.get(raft["leader"], ""),
         first_index=raft["first_index"],
-        snapshot_index=raft.get("snapshot_index", 0),  # release 0.5.0 does not report it
+        snapshot_index=answer["raft"].get("snapshot_index", 0),  # release 0.5.0 does not report it
         last_index=raft["last_index"],
         stable_index=raft["stable_index"],
         commit_index=raft["commit_index"],

@@ -51,7 +51,7 @@ async def test_less_of_the_log_may_be_kept_while_the_node_runs(tmp_path: Path) -
 async def test_a_compaction_on_request_makes_an_absent_member_need_a_snapshot(tmp_path: Path) -> None:
     async with Shelves(tmp_path, log_bytes_max=1 << 30, snapshot_keep_s=600) as cluster:
         absent = await cluster.a_follower()
-        for _ in range(2):  # the first snapshot must not hold up the second compaction
+        for count in (1, 2):  # the first snapshot must not hold up the second compaction
             await cluster.stop(absent)
             await cluster.add(3)
             await cluster.applied_everywhere()
@@ -61,6 +61,12 @@ async def test_a_compaction_on_request_makes_an_absent_member_need_a_snapshot(tm
             returned = await cluster.start(absent)
             await cluster.same_everywhere()
             assert returned.status().snapshot_index >= applied_index
+            await until(
+                lambda count=count: (
+                    sum(node.stats.snapshots_sent for node in cluster.nodes.values()) >= count
+                ),
+                "the transfer has ended at its sender",
+            )
 
 
 async def test_compactions_on_request_among_writes_lose_nothing(tmp_path: Path) -> None:
