@@ -5,6 +5,7 @@ These are the public names; whatever is not listed here may change without notic
 
 import logging
 
+from raft import bootstrap
 from raft.core.acks.types import (
     ACK_REPLICAS_MAX,
     LABELS_MAX,
@@ -208,6 +209,7 @@ __all__ = [
     "WriteFate",
     "WrongIdentity",
     "address_of",
+    "bootstrap",
     "check_can_listen",
     "check_label",
     "check_peer_urls",

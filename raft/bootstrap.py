@@ -1,7 +1,7 @@
 """What a server needs to start a member from an empty data directory, without being told whether it founds a
 cluster, joins one, or has lost its disk. raft/runtime/membership/join_rules.py has the rules.
 
-These names may change between releases. Most programs need only `Node.admit` and `Node.join`.
+Most programs need only `Node.admit` and `Node.join`.
 """
 
 from raft.runtime.membership.auto_join import Discovery, JoinPolicy, finish_joining

@@ -44,9 +44,9 @@ from raft import (
     ChangeRefused,
     RaftError,
     address_of,
+    bootstrap,
     check_peer_urls,
 )
-from raft.bootstrap import has_name, id_with_name
 
 logger = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ class ClusterService:
         members = self._listed()
         if name := _name_in(call):
             for member in members:
-                if not member.name and has_name(member.ID, name, context.initial_names):
+                if not member.name and bootstrap.has_name(member.ID, name, context.initial_names):
                     member.name = name
         return context.with_header(MemberListResponse(members=members))
 
@@ -321,7 +321,7 @@ class ClusterService:
     def _new_id(self, urls: Sequence[str], call: Call) -> int:
         replica = self._context.replica
         new_id = new_member_id(urls, replica.cluster_id, sorted(replica.members), replica.removed_members)
-        return id_with_name(new_id, name) if (name := _name_in(call)) else new_id
+        return bootstrap.id_with_name(new_id, name) if (name := _name_in(call)) else new_id
 
     def _listed(self, *, added: Member | None = None, without: int = 0) -> list[Member]:
         """Return the members by id. Only those in the configuration: published attributes outlive a member.

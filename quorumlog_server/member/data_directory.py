@@ -19,8 +19,7 @@ from quorumlog_server.ids import NO_TOKEN, member_id
 from quorumlog_server.member.join import create_directory, is_obsolete, open_as_founder
 from quorumlog_server.settings.addresses import urls_of_members
 from quorumlog_server.settings.flags import ServeConfig
-from raft import DataDirectory, StorageError, WrongIdentity
-from raft.bootstrap import discard_blank, is_blank
+from raft import DataDirectory, StorageError, WrongIdentity, bootstrap
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -52,7 +51,7 @@ async def _discard_if_obsolete(config: ServeConfig, directory: DataDirectory) ->
     """Return whether the directory was blank, and has lost its identity. Raises SecondCluster."""
     if not (directory.is_joined or has_founded(directory)):
         return False
-    if not is_blank(directory) or not await is_obsolete(config, directory):
+    if not bootstrap.is_blank(directory) or not await is_obsolete(config, directory):
         second_cluster.check(config.data_dir)
         return False
     logger.info(
@@ -61,7 +60,7 @@ async def _discard_if_obsolete(config: ServeConfig, directory: DataDirectory) ->
         directory.identity.node_id,
     )
     second_cluster.forget(config.data_dir)
-    discard_blank(directory)
+    bootstrap.discard_blank(directory)
     return True
 
 

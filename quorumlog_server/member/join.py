@@ -34,8 +34,8 @@ from raft import (
     NodeId,
     StorageError,
     address_of,
+    bootstrap,
 )
-from raft.bootstrap import Decision, Discovery, EmptyMember, EmptyMemberTransport, Place, Step
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -45,7 +45,10 @@ LOG_INTERVAL_S: Final = 10.0
 UNLISTED_S: Final = 5.0
 """How long a member that was added keeps asking after a refusal: the answering member may lag."""
 
-_NO_MAJORITY: Final = ". If a cluster has lost its majority for good, see `quorumlog manual backup`"
+_NO_MAJORITY: Final = (
+    ". An existing cluster admits nobody without a majority. If it has lost its majority for good, "
+    "see `quorumlog manual backup`"
+)
 
 
 class StoreJoinPolicy:
@@ -74,7 +77,9 @@ class StoreJoinPolicy:
 
 async def is_obsolete(config: ServeConfig, blank: DataDirectory) -> bool:
     """Return whether the peers contradict the identity in a blank directory."""
-    discovery = Discovery(_empty_member(config), EmptyMemberTransport(transport_options(config)))
+    discovery = bootstrap.Discovery(
+        _empty_member(config), bootstrap.EmptyMemberTransport(transport_options(config))
+    )
     return await discovery.is_obsolete(blank.identity)
 
 
@@ -87,8 +92,8 @@ async def create_directory(config: ServeConfig, ended: asyncio.Event) -> DataDir
         raise ConfigError(
             ["--initial-cluster-state existing: --initial-cluster must name the other members too"]
         )
-    own, transport = _empty_member(config), EmptyMemberTransport(transport_options(config))
-    discovery = Discovery(own, transport)
+    own, transport = _empty_member(config), bootstrap.EmptyMemberTransport(transport_options(config))
+    discovery = bootstrap.Discovery(own, transport)
     async with AsyncExitStack() as stack:
         if config.auto_join:
             listening = transport.listening(
@@ -105,7 +110,7 @@ async def create_directory(config: ServeConfig, ended: asyncio.Event) -> DataDir
     if DataDirectory.is_used(config.data_dir):
         raise StorageError(f"{config.data_dir} was initialized by another process meanwhile: start again")
     mark(config.data_dir)
-    if isinstance(outcome, Place):
+    if isinstance(outcome, bootstrap.Place):
         return _take_place(config, outcome, discovery.incarnation)
     logger.info(
         "no data in %s: this member begins a new, empty cluster with the others. If they have lost data, "
@@ -125,8 +130,8 @@ def open_as_founder(config: ServeConfig) -> DataDirectory:
     )
 
 
-def _empty_member(config: ServeConfig) -> EmptyMember:
-    return EmptyMember(
+def _empty_member(config: ServeConfig) -> bootstrap.EmptyMember:
+    return bootstrap.EmptyMember(
         name=config.name,
         peer_urls=tuple(sorted(config.advertise_peer_urls)),
         listed=config.members,
@@ -138,14 +143,14 @@ def _empty_member(config: ServeConfig) -> EmptyMember:
 
 
 async def _discover(
-    config: ServeConfig, discovery: Discovery, ended: asyncio.Event
-) -> Place | Decision | None:
+    config: ServeConfig, discovery: bootstrap.Discovery, ended: asyncio.Event
+) -> bootstrap.Place | bootstrap.Decision | None:
     """Ask until this member has a place, or may found the cluster."""
     now_s = asyncio.get_running_loop().time
     gives_up_s, logged, logged_s = math.inf, "", 0.0
     while not ended.is_set():
         outcome = await discovery.step()
-        if isinstance(outcome, Place) or outcome.step is Step.FOUND:
+        if isinstance(outcome, bootstrap.Place) or outcome.step is bootstrap.Step.FOUND:
             return outcome
         if error := _refusal(config, outcome):
             gives_up_s = min(gives_up_s, now_s() + UNLISTED_S)
@@ -153,19 +158,19 @@ async def _discover(
                 raise error
         if outcome.reason and (outcome.reason != logged or now_s() >= logged_s + LOG_INTERVAL_S):
             logged, logged_s = outcome.reason, now_s()
-            advice = _NO_MAJORITY if config.auto_join and outcome.step is Step.WAIT else ""
+            advice = _NO_MAJORITY if config.auto_join and outcome.step is bootstrap.Step.WAIT else ""
             logger.info("cannot join the cluster yet, and keeps trying: %s%s", logged, advice)
         with suppress(TimeoutError):
             await asyncio.wait_for(ended.wait(), RETRY_INTERVAL_S)
     return None
 
 
-def _refusal(config: ServeConfig, decision: Decision) -> ConfigError | IdentityRefused | None:
+def _refusal(config: ServeConfig, decision: bootstrap.Decision) -> ConfigError | IdentityRefused | None:
     """Return the error that ends the start, or None if this member keeps waiting."""
     name, urls = shlex.quote(config.name), config.advertise_peer_urls
     flag = f"--peer-urls {','.join(map(shown_with_tls, urls) if config.peer_tls else urls)}"
     add = f"add it first (quorumlog member add {name} {flag}), or give all members --auto-join"
-    if decision.step is Step.REFUSE_USED_ID:
+    if decision.step is bootstrap.Step.REFUSE_USED_ID:
         text = (
             f"the cluster refuses this member: {decision.reason} than {config.data_dir}. Its votes and "
             "acknowledged writes are in that one, so start it there. If that is lost, remove and add the "
@@ -178,12 +183,12 @@ def _refusal(config: ServeConfig, decision: Decision) -> ConfigError | IdentityR
         return ConfigError(
             [f"{fault}. To join a running cluster, {add}. It cannot join now: {decision.reason}"]
         )
-    if decision.step is Step.REFUSE_NOT_ADDED:
+    if decision.step is bootstrap.Step.REFUSE_NOT_ADDED:
         return ConfigError([f"{decision.reason}: {add}"])
     return None
 
 
-def _take_place(config: ServeConfig, place: Place, incarnation: int) -> DataDirectory:
+def _take_place(config: ServeConfig, place: bootstrap.Place, incarnation: int) -> DataDirectory:
     cluster, node_id = place
     if cluster.application:
         try:

@@ -97,9 +97,9 @@ from raft import (
     Stopping,
     Transport,
     address_of,
+    bootstrap,
     check_can_listen,
 )
-from raft.bootstrap import finish_joining
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -354,7 +354,7 @@ class Member:
             self._run_in_background(stack, publish_labels(context, config.labels), "labels")
         node.serve_joins(StoreJoinPolicy(config, store))
         if config.auto_join:
-            self._run_in_background(stack, finish_joining(node, config.name), "promotion")
+            self._run_in_background(stack, bootstrap.finish_joining(node, config.name), "promotion")
 
     def _log_addresses(self, directory: DataDirectory) -> None:
         config = self._config
