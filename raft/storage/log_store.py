@@ -272,7 +272,8 @@ class LogStore:
         if commit_index > self._hard_state.commit_index:
             self._hard_state = self._hard_state._replace(commit_index=commit_index)
         try:
-            if any(span.first_index <= index <= span.last_index for span in self.segments()[-1:]):
+            is_open = any(span.first_index <= index <= span.last_index for span in self.segments()[-1:])
+            if is_open and (self._generation + 1 in self._files or self._has_room_for_spare):
                 self._make_room(self._options.segment_bytes)
                 self._write_batch([hard_state_part(self._hard_state)])
                 self._mark_high_water()
