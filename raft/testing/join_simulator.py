@@ -5,7 +5,7 @@ their disks and are cut off, also while they found the cluster. An operator only
 policy, and may remove one host. These properties are checked:
 
     one_cluster             all members apply the same commands in the same order
-    one_disk_for_each_id    no two data directories send Raft messages under one id
+    one_disk_for_each_id    no two data directories vote or acknowledge entries under one id
     all_hosts_return        after the faults, each host is a voter with every acknowledged write, the labels
                             and the policy. The removed host is no member
 
@@ -89,13 +89,14 @@ class JoinSimulation:
 
     def note_speaker(self, process: Process) -> None:
         """Check a process that sends Raft messages, and record the configuration that it may spread."""
+        if process.node is None or not process.node.term:
+            return  # a pre-vote promises nothing
         if self._speakers.setdefault(process.host.node_id, process.incarnation) != process.incarnation:
             process.loop.add_finding(Violation("one_disk_for_each_id", f"{process.host.name} uses a lost id"))
-        if process.node is not None:
-            view = process.node._core.membership
-            known = self._quorums.get(view.effective_index, ())
-            sets = (view.effective.voters, view.effective.voters_outgoing)
-            self._quorums[view.effective_index] = tuple({*known, *filter(None, sets)})
+        view = process.node._core.membership
+        known = self._quorums.get(view.effective_index, ())
+        sets = (view.effective.voters, view.effective.voters_outgoing)
+        self._quorums[view.effective_index] = tuple({*known, *filter(None, sets)})
 
     # Faults
 

@@ -70,7 +70,8 @@ class MixedCluster(LocalCluster):
 
         async def are_ready() -> bool:
             texts = (member.log_path.read_text() for member in self.members)
-            return all("ready to serve" in text.rpartition("listens for clients")[2] for text in texts)
+            # Each start logs this line before it serves, so an earlier "ready" does not count.
+            return all("ready to serve" in text.rpartition("the log holds")[2] for text in texts)
 
         await wait_until(are_ready, "all members are ready")
 
