@@ -17,6 +17,7 @@ import math
 import shlex
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
+from pathlib import Path
 from typing import Final
 
 from kvstore import Store, shown_with_tls
@@ -117,6 +118,7 @@ async def create_directory(config: ServeConfig, ended: asyncio.Event) -> DataDir
         "stop them all, and restore a backup (`quorumlog manual backup`)",
         config.data_dir,
     )
+    _forget_earlier_join(config.data_dir)
     return open_as_founder(config)
 
 
@@ -128,6 +130,12 @@ def open_as_founder(config: ServeConfig) -> DataDirectory:
         node_id=config.node_id,
         members=config.members,
     )
+
+
+def _forget_earlier_join(data_dir: str) -> None:
+    """Remove a restored.json that has no state beside it. That of an interrupted restore has one."""
+    if not any(Path(data_dir).glob("state/*")):
+        forget_base(data_dir)
 
 
 def _empty_member(config: ServeConfig) -> bootstrap.EmptyMember:

@@ -82,6 +82,12 @@ async def test_a_partly_made_new_cluster_must_be_completed(tmp_path: Path) -> No
         await opened_by(config(tmp_path, "n3", URL["n3"]))
 
 
+async def test_an_interrupted_join_does_not_make_a_founder_look_restored(tmp_path: Path) -> None:
+    (tmp_path / "restored.json").write_text(f'{{"snapshot_sha256": "{"0" * 64}", "bump_revision": 0}}')
+    settings = config(tmp_path, "n1", URL["n1"], f"n1={URL['n1']}")
+    assert await opened_by(settings) == (settings.cluster_id, settings.node_id)
+
+
 def test_at_the_first_start_the_list_must_fit(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="--initial-advertise-peer-urls are"):
         config(tmp_path, "n3", URL["moved"])

@@ -75,7 +75,7 @@ class Discovery:
         WAIT has no reason while a founder only listens."""
         answers = await self._ask_all(self._peers.describe)
         decision = join_rules.decide(self._own, answers)
-        if not self._own.auto_join or isinstance(decision, Place):
+        if isinstance(decision, Place) or not (self._own.auto_join or decision.step is Step.WAIT):
             return decision
         for cluster in clusters_in(answers):
             if not cluster.is_founding:

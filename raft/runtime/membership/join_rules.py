@@ -2,7 +2,7 @@
 
 The empty member asks its peers, and `decide` applies the first rule that fits:
 
-    a cluster has its peer URLs under an id that never started    take that place
+    a cluster has its peer URLs under an id that never started    take that place, once enough voters confirm
     without auto-join
         its cluster knows its id with another directory           refuse
         it may found a cluster                                    found it
@@ -82,10 +82,10 @@ class Decision(NamedTuple):
 def decide(own: EmptyMember, answers: Answers) -> Place | Decision:
     """Decide the next step. `answers` has an entry for each address of every peer that is listed or known."""
     clusters = clusters_in(answers)
-    if own.auto_join and len({each.cluster_id for each in clusters if not each.is_founding}) > 1:
-        return Decision(Step.WAIT, "its peers belong to different clusters")
+    if own.auto_join and (doubt := _doubt(own, answers)):
+        return Decision(Step.WAIT, doubt)
     if place := _added_place(own, clusters):
-        if own.auto_join and not _is_confirmed(place, answers):
+        if (own.auto_join or own.may_found) and not _is_confirmed(place, answers):
             reason = f"too few voters confirm that member {place.node_id:x} has never started"
             return Decision(Step.WAIT, f"{reason}: {_failures(answers)}")
         return place
@@ -125,6 +125,23 @@ def addresses_of(urls: Iterable[str]) -> set[str]:
     return set(map(stored_address_of, urls))
 
 
+def _doubt(own: EmptyMember, answers: Answers) -> str:
+    """Return why the answers may not all come from this member's cluster, or ""."""
+    begun = {
+        at: each
+        for at, each in answers.items()
+        if isinstance(each, ClusterDescription) and not each.is_founding
+    }
+    members = [member for cluster in begun.values() for member in cluster.members]
+    disks = {(each.node_id, each.incarnation) for each in members if each.incarnation}
+    ids = {cluster.cluster_id for cluster in begun.values()}
+    if len(ids) > 1 or len(disks) > len(dict(disks)):
+        return "its peers belong to different clusters"
+    if ids - {own.cluster_id} and not any(addresses_of(each.peer_urls) & begun.keys() for each in members):
+        return f"{min(begun)} leads to a cluster that has no member with this address"  # stale DNS
+    return ""
+
+
 def _added_place(own: EmptyMember, clusters: Sequence[ClusterDescription]) -> Place | None:
     for cluster_id in sorted({each.cluster_id for each in clusters}):
         try:
@@ -135,9 +152,14 @@ def _added_place(own: EmptyMember, clusters: Sequence[ClusterDescription]) -> Pl
 
 
 def _is_confirmed(place: Place, answers: Answers) -> bool:
-    """Whether a majority of the other voters has answered. A single one may have missed a member's life."""
+    """Whether a majority of the other voters lists the place. One alone may have missed a member's life."""
     others = [each for each in place.cluster.members if not each.is_learner and each.node_id != place.node_id]
-    answered = {address for address, answer in answers.items() if isinstance(answer, ClusterDescription)}
+    answered = {
+        address
+        for address, answer in answers.items()
+        if isinstance(answer, ClusterDescription)
+        and any(each.node_id == place.node_id for each in answer.members)
+    }
     return 2 * sum(bool(addresses_of(each.peer_urls) & answered) for each in others) > len(others)
 
 
@@ -151,7 +173,9 @@ def _decide_by_settings(own: EmptyMember, answers: Answers) -> Place | Decision:
             is_founder = member.node_id == own.node_id
             if member.node_id in removed or not (is_founder or overlap(member.peer_urls, own.peer_urls)):
                 continue
-            if member.node_id in started and (is_own or not own.may_found):
+            if member.node_id in started and (
+                is_own or not own.may_found or (is_founder and cluster.application)
+            ):
                 who = f"member {member.node_id:x} of cluster {cluster.cluster_id:x}"
                 return Decision(Step.REFUSE_USED_ID, f"{who} was started before, with another data directory")
             # A late founder. It adopts another list only from a cluster that has begun. The founders of a
