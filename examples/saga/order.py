@@ -5,7 +5,7 @@ python order.py ID COUNT
 
 import sys
 
-from quorumlog import OutcomeUnknown, RolledBack, Saga, run_sync
+from quorumlog import OutcomeUnknown, RolledBack, Saga, TransactionError, run_sync
 
 count = int(sys.argv[2])
 saga = Saga(gid=sys.argv[1], tags=["apples"], retry_interval_s=1)
@@ -18,3 +18,5 @@ except RolledBack as error:
     print(error)
 except OutcomeUnknown:
     print("not done yet: the coordinator keeps retrying")
+except TransactionError as error:
+    sys.exit(str(error))

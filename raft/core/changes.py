@@ -116,7 +116,7 @@ def impossible(requirement: AckRequirement, membership: Membership) -> Sequence[
     faults = []
     others = max(len(counts) - 1, 0)
     if requirement.replicas > others:
-        faults.append(f"{requirement.replicas} replicas beside the leader; there are {others} that count")
+        faults.append(f"it needs {requirement.replicas} replicas besides the leader, but has only {others}")
     labels = [label for member, labels in membership.labels if member in counts for label in labels]
     for rule in requirement.rules:
         values = [value for name, value in labels if name == rule.label]

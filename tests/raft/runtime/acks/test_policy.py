@@ -204,8 +204,8 @@ def test_nothing_is_impossible_while_nothing_is_known() -> None:
 @pytest.mark.parametrize(
     ("requirement", "text"),
     [
-        (AckRequirement(3), "3 replicas beside the leader; there are 2 that count"),
-        (AckRequirement(4, counts_learners=True), "4 replicas beside the leader; there are 3 that count"),
+        (AckRequirement(3), "it needs 3 replicas besides the leader, but has only 2"),
+        (AckRequirement(4, counts_learners=True), "it needs 4 replicas besides the leader, but has only 3"),
         (AckRequirement(rules=(LabelRule("zone", "x", 1),)), "zone=x:1"),
         (AckRequirement(rules=(LabelRule("zone", "", 3),)), "zone:3"),
     ],
