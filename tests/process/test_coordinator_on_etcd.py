@@ -214,8 +214,9 @@ async def test_a_shorter_retention_empties_a_full_etcd(etcd: LocalCluster) -> No
             return not any(kv.key.endswith(b"/request") for kv in await client.get_prefix(keys.GROUP))
 
         await wait_until(is_trimmed, "the payloads are deleted", poll_s=0.2)
-        for excess in range(12, number + 1):  # etcd notices late that it is full
-            await client.delete(f"foreign{excess}")
+        # etcd overshoots its quota, and a write copies the large values in its page. Neither is predictable.
+        for each in range(number + 1):
+            await client.delete(f"foreign{each}")
         await client.compact((await client.range("foreign")).header.revision, physical=True)
         await etcdctl(etcd.endpoints[0], "defrag")
         await etcdctl(etcd.endpoints[0], "alarm", "disarm")
