@@ -124,7 +124,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         complain(name, f"{error} (try '{name} --help')")
         return int(Exit.USAGE)
     except ModuleNotFoundError as error:
-        complain(name, _LIBRARY_MISSING if error.name == "quorumlog" else f"{error}. {_INSTALL_DEPENDENCIES}")
+        # pip leaves pytest's bytecode behind, so the library's directory may still be there.
+        is_library = (error.name or "").partition(".")[0] == "quorumlog"
+        complain(name, _LIBRARY_MISSING if is_library else f"{error}. {_INSTALL_DEPENDENCIES}")
         return int(Exit.USAGE)
     except KeyboardInterrupt:
         complain(name, "interrupted")
