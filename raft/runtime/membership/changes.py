@@ -32,7 +32,9 @@ from raft.core.errors import (
     Stopping,
 )
 from raft.core.ready import ChangeAnswer, MembershipView, Proposed
-from raft.core.types import Entry, EntryKind, LogIndex, MembershipChange, Term
+from raft.core.types import Entry, EntryKind, LogIndex, MembershipChange, NodeId, Term
+from raft.runtime.membership.joining import overlap
+from raft.runtime.membership.members import decode_details, infos_of
 
 CHANGES_WAITING_MAX: Final = 64
 
@@ -53,6 +55,8 @@ class _Waiter:
     change: MembershipChange
     future: asyncio.Future[None]
     due_s: float
+    known: frozenset[NodeId]
+    """The committed members when the change was requested."""
     refused: RaftError | None = None
     """Why it still waits."""
     ticket: int = 0
@@ -79,7 +83,7 @@ class MembershipChanges:
         Overloaded."""
         if len(self.waiting) >= CHANGES_WAITING_MAX:
             raise Overloaded(f"{len(self.waiting)} membership changes are already pending on this node")
-        waiter = _Waiter(change, loop.create_future(), due_s)
+        waiter = _Waiter(change, loop.create_future(), due_s, self._view.committed.members)
         self.waiting.append(waiter)
         self._try(waiter)
         return waiter.future
@@ -158,6 +162,7 @@ class MembershipChanges:
 
     def _try(self, waiter: _Waiter) -> None:
         try:
+            self._check_urls(waiter)
             proposed = self._propose(waiter.change)
         except (ChangeRefused, NotLeader) as error:
             self._refused(waiter, error)
@@ -167,6 +172,15 @@ class MembershipChanges:
                 proposed.first_index,
                 proposed.ticket,
             )
+
+    def _check_urls(self, waiter: _Waiter) -> None:
+        """Refuse peer URLs that another member has taken while the change waited, as by auto-join."""
+        effective = self._view.effective
+        for newcomer in sorted(effective.members - waiter.known):
+            taken = infos_of(effective)[newcomer].peer_urls
+            for node_id, details in waiter.change.details:
+                if node_id != newcomer and overlap(decode_details(details)[0], taken):
+                    raise ChangeRefused(ChangeRefusal.ALREADY_MEMBER, newcomer)
 
     def _refused(self, waiter: _Waiter, error: RaftError) -> None:
         if isinstance(error, ChangeRefused) and error.refusal not in _RETRYABLE:

@@ -59,6 +59,20 @@ async def test_a_group_grows_by_a_learner_and_by_a_voter(cluster: GrowingCluster
     assert cluster.machines[5].sums == {"a": 1}
 
 
+@pytest.mark.parametrize("second", [4, 5])
+async def test_concurrent_additions_need_different_urls(cluster: GrowingCluster, second: int) -> None:
+    leader = cluster.nodes[await cluster.leader()]
+    await cluster.put(b"a")
+    outcomes = await asyncio.gather(
+        leader.add_member(4, [url(4)], **MADE),
+        leader.add_member(5, [url(second)], **MADE),
+        return_exceptions=True,
+    )
+    refusals = [each.refusal for each in outcomes if each]
+    assert refusals == ([ChangeRefusal.ALREADY_MEMBER] if second == 4 else [])
+    assert len(leader.members) == 5 - len(refusals)
+
+
 async def test_a_learner_that_never_runs_is_not_promoted(cluster: GrowingCluster) -> None:
     """As a voter it would count towards the majority, and could not help it (trap 44)."""
     leader = cluster.nodes[await cluster.leader()]
