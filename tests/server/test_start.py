@@ -135,6 +135,11 @@ async def test_writes_are_refused_above_the_quota_until_a_compaction(tmp_path: P
     config = config_for(tmp_path, "--quota-backend-bytes", "2000000")
     async with running(config), Client(config.listen_client_urls, timeout_s=20) as client:
         await served(client)
+
+        async def has_name() -> bool:
+            return any(member.name for member in (await client.member_list()).members)
+
+        await wait_until(has_name, "the member has published its name")
         with pytest.raises(RequestRefused, match="database space exceeded"):
             while True:
                 await client.put(b"k", os.urandom(100_000))
