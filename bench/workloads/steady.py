@@ -1,7 +1,7 @@
 """Run a steady load like Kubernetes' against three members of quorumlog, then against three of etcd.
 
 Each cluster is filled with values of 1 to 100 KB: 140 keys make a megabyte. Then come phases of requests at
-fixed rates, with watchers, leases and compactions. docs/benchmarks.md describes the method.
+fixed rates, with watchers, leases and compactions. bench/README.md describes the method.
 
 Exit status: as for `python -m bench.workloads`, except that failed requests are only counted.
 """

@@ -19,8 +19,9 @@ def cells(row: str) -> list[str]:
     return [cell.partition(" (")[0] for cell in found[1].split(" | ")]
 
 
-def ratios(kind: str, in_flight: int) -> list[str]:
-    return [cells(f"{kind} | {each}")[2] for each in (in_flight, 1)]
+def ratios_of_workloads() -> list[float]:
+    rows = BENCH.split("\n| workload | quorumlog, per second |")[1].split("\n\n")[0].splitlines()[2:]
+    return [float(row.split(" | ")[3].partition(" (")[0]) for row in rows]
 
 
 @pytest.mark.parametrize(("page", "heading"), [("README.md", "Speed"), ("README.zh.md", "性能")])
@@ -28,33 +29,18 @@ def test_the_headlines(page: str, heading: str) -> None:
     section = (ROOT / page).read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
     results = re.findall(r"^\|.* \| (.*) \|$", section, re.M)[1:]
     measured = [
-        [
-            cells(row)[2]
-            for row in (
-                "write p50 with relists, ms",
-                "write p99 with relists, ms",
-                "loading, requests per second",
-            )
-        ],
-        cells("all 27"),
-        ratios("put", 256),
-        ratios("get", 256),
-        [cells("resident memory")[2], cells("memory without mapped files")[2]],
-        [cells("quorumlog")[0], cells("etcd")[0]],
-        ratios("durable function", 32),
-        ratios("saga", 32),
-        ratios("three nodes", 256),
+        [cells(f"write {p} at {rate}/s, ms")[2] for rate in ("1,000", "3,000") for p in ("p50", "p99")],
+        [str(of(ratios_of_workloads())) for of in (median, min)],
+        [cells(f"writes to {system}, leader killed")[0] for system in ("quorumlog", "etcd")],
+        [cells("workflow | 32")[column] for column in (2, 4)],
     ]
     for result, figures in zip(results, measured, strict=True):
         for text, figure in zip(re.findall(r"\d+\.\d+", result), figures, strict=True):
             assert is_rounded(text, figure), f"{text}, but docs/benchmarks.md has {figure}"
 
 
-@pytest.mark.parametrize(("summary", "column"), [("all 27", 3), ("25 by CPU time", 7)])
-def test_the_summary_of_the_workloads_follows_from_their_table(summary: str, column: int) -> None:
-    rows = BENCH.split("\n| workload | quorumlog, per second |")[1].split("\n\n")[0].splitlines()[2:]
-    found = [float(cell) for row in rows if (cell := row.split(" | ")[column]) != "-"]
-    assert cells(summary) == [f"{of(found):.2f}" for of in (median, min, max)]
+def test_the_median_of_the_workloads_follows_from_their_table() -> None:
+    assert f"The median of their ratios is {median(ratios_of_workloads()):.2f}." in BENCH
 
 
 def is_rounded(text: str, figure: str) -> bool:
