@@ -55,12 +55,12 @@ async def test_proposals_forwarded_to_a_vanished_leader_go_to_the_next(led: Clus
     await led.applied_everywhere()
     voter = led.nodes[3]._core
     assert voter is not None
-    voter._random = Late()
+    voter.election_timer._random = Late()
     await vanish(led, 1)
     assert await writing == 1
     await reading
     survivors = [led.nodes[i].status() for i in (2, 3)]
-    assert {status.leader for status in survivors} <= {2, 3}
+    assert {status.leader for status in survivors} == {2}
     assert {status.term for status in survivors} == {2}
     assert stats.proposals_repeated == 1
 
