@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import hypothesis
 import pytest
+from hypothesis import strategies
 from xdist.scheduler import LoadScopeScheduling
 
 if TYPE_CHECKING:
@@ -76,6 +77,8 @@ def pytest_collection() -> Generator[None, object, object]:
     """Thousands of tests stay in memory until the end, so the garbage collector need not check them."""
     gc.disable()
     result = yield
+    # Hypothesis' first run looks for references to its random generator, and overlooks frozen objects.
+    hypothesis.given(strategies.none())(lambda _: None)()
     gc.collect()
     gc.freeze()
     gc.enable()
