@@ -372,16 +372,31 @@ def test_without_a_majority_the_advice_changes_no_members() -> None:
 
 
 def test_the_manual_has_each_section_and_each_section_its_state() -> None:
-    """Except for the section that explains the last line of a dead member."""
+    """Except for sections that explain a command or the last line of a dead member."""
     for section in Section:
         assert section.heading in headings(section.page), section
     explained = {section.heading for section in Section}
     problems = headings("docs/operations/troubleshooting.md") - {"Ask doctor", "Symptoms", "Error messages"}
     assert problems - explained == {"A disk fails"}
+    assert headings("docs/operations/members.md") - explained == {
+        "Join and replace automatically",
+        "Move the leader",
+        "Priorities",
+    }
+    assert headings("docs/reference/failures.md", start="## Lost or damaged data") - explained == {
+        "Verdicts of wal verify",
+        "A disk is an older copy",
+        "Two histories",
+        "Scarce resources",
+        "A disk is nearly full",  # details of "No space for new writes"
+        "A disk cannot keep up",  # details of "Writes are slow"
+    }
+    assert "The majority is lost for good" in explained
 
 
-def headings(page: str) -> set[str]:
-    return set(re.findall("^##+ (.*)$", (Path(__file__).parents[2] / page).read_text(), re.MULTILINE))
+def headings(page: str, start: str = "\n") -> set[str]:
+    text = (Path(__file__).parents[2] / page).read_text().partition(start)[2]
+    return set(re.findall("^##+ (.*)$", text, re.MULTILINE))
 
 
 def test_a_finding_of_all_members_is_reported_once() -> None:

@@ -1,4 +1,4 @@
-"""The guide to the patterns: its example and commands are right, in both languages."""
+"""The guide to the patterns: its example and commands are right, and both languages have the same rows."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from tests.support import ROOT
 ENGLISH, CHINESE = (
     (ROOT / "docs/transactions" / name).read_text("utf-8") for name in ("patterns.md", "patterns.zh.md")
 )
+both = pytest.mark.parametrize("page", [ENGLISH, CHINESE], ids=["English", "Chinese"])
 
 
-def test_the_example_is_a_saga_that_can_be_undone_until_it_is_decided() -> None:
-    """The English page quotes an example file instead, which tests/docs runs."""
-    blocks = re.findall(r"^```python\n(.*?)^```", CHINESE, re.M | re.S)
-    [program] = (each for each in blocks if "Saga(" in each)
+@both
+def test_the_example_is_a_saga_that_can_be_undone_until_it_is_decided(page: str) -> None:
+    [program] = (each for each in re.findall(r"^```python\n(.*?)^```", page, re.M | re.S) if "Saga()" in each)
     names = 'STOCK, WALLET, POINTS = "http://a.example", "http://b.example", "http://c.example"'
     whole = f"import json; from quorumlog import Saga; {names}\n{program}\nprint(json.dumps(saga.to_wire()))"
     sent = subprocess.run([sys.executable, "-c", whole], cwd=ROOT, capture_output=True, check=True).stdout
@@ -33,7 +33,7 @@ def test_the_example_is_a_saga_that_can_be_undone_until_it_is_decided() -> None:
     assert not late_refusals(body, Options())
 
 
-@pytest.mark.parametrize("page", [ENGLISH, CHINESE], ids=["English", "Chinese"])
+@both
 def test_every_command_exists(page: str) -> None:
     commands = re.findall(r"`quorumlog ([^`]+)`", page)
     assert commands
@@ -41,8 +41,11 @@ def test_every_command_exists(page: str) -> None:
         build_parser().parse_args(command.split())
 
 
-def test_both_languages_compare_as_many_patterns() -> None:
-    def rows_of_each_table(page: str) -> list[int]:
-        return [table.count("\n") for table in re.findall(r"(?:^\|.*\n)+", page, re.M)]
+def test_both_languages_compare_the_same_patterns() -> None:
+    def examples(page: str) -> list[str]:
+        """Return the link of each row. Headings are translated, so links to them are numbered instead."""
+        links = re.findall(r"^\|.*\]\((.+?)\)", page.replace("(patterns.md#", "(#"), re.M)
+        return [f"#{links.index(link)}" if link.startswith("#") else link for link in links]
 
-    assert rows_of_each_table(ENGLISH) == rows_of_each_table(CHINESE) != []
+    assert len(examples(ENGLISH)) >= 7
+    assert examples(ENGLISH) == examples(CHINESE)
