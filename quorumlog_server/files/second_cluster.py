@@ -15,7 +15,7 @@ NAME: Final = "second-cluster"
 
 
 def record(data_dir: str, error: SecondCluster) -> None:
-    """Raises OSError."""
+    """Create the file, with the error as its text. Raises OSError."""
     Path(data_dir, NAME).write_text(f"{error}\n", encoding="utf-8")
     sync_path(data_dir)
 
@@ -30,5 +30,5 @@ def check(data_dir: str) -> None:
         raise SecondCluster(
             f"{data_dir} belongs to a second cluster with the id of an existing one, and may hold writes "
             "that the first one lacks. What to do: move it away, and join the first cluster (`quorumlog "
-            f"manual members`). If you have shut that down for good, delete {path} instead"
+            f"manual members`). If the first cluster is gone for good, delete {path} instead"
         )

@@ -133,7 +133,8 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "initial-cluster",
             "",
-            "all members at the first start, as NAME=URL,NAME=URL,... (default: this member alone)",
+            "all members of a new cluster, as NAME=URL,NAME=URL,... To join a cluster, one running member "
+            "is enough (default: this member alone)",
             "MEMBERS",
         ),
         Option(
