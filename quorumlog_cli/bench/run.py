@@ -44,7 +44,7 @@ def run(settings: Settings, directory: Path | None, chart_file: Path | None, out
     raise_limit()  # each saga in flight takes up to four file descriptors
     try:
         parent = directory or first_on_disk([Path(tempfile.gettempdir()), _ON_DISK])
-        rows = uvloop.run(_run(settings, parent, chart_file, output))
+        return uvloop.run(_run(settings, parent, chart_file, output))
     except asyncio.CancelledError:
         complain(_COMMAND, "interrupted; the temporary cluster and its data are removed")
         return Exit.INTERRUPTED
@@ -53,7 +53,6 @@ def run(settings: Settings, directory: Path | None, chart_file: Path | None, out
     except (ClusterError, ClientError, DriverError, MemberDied, OSError) as error:
         complain(_COMMAND, f"the benchmark could not finish: {error}")
         return Exit.REFUSED
-    return Exit.OK if all(row.total.ok and not row.total.errors for row in rows) else Exit.REFUSED
 
 
 def first_on_disk(directories: Sequence[Path]) -> Path:
@@ -64,7 +63,7 @@ def first_on_disk(directories: Sequence[Path]) -> Path:
     return directories[0]
 
 
-async def _run(settings: Settings, parent: Path, chart_file: Path | None, output: Output) -> list[Row]:
+async def _run(settings: Settings, parent: Path, chart_file: Path | None, output: Output) -> Exit:
     def show(*lines: str) -> None:
         if not output.is_json:
             for line in lines:
@@ -86,8 +85,13 @@ async def _run(settings: Settings, parent: Path, chart_file: Path | None, output
         output.flush()
     if chart_file:  # last, so that a full disk does not cost the figures
         svg = chart.as_svg(settings, rows, [*introduction, *caveats])
-        await asyncio.to_thread(chart_file.write_text, svg, encoding="utf-8")
-    return rows
+        try:
+            await asyncio.to_thread(chart_file.write_text, svg, encoding="utf-8")
+        except OSError as error:
+            reason = error.strerror or error
+            complain(_COMMAND, f"the report is complete, but {chart_file} cannot be written: {reason}")
+            return Exit.REFUSED
+    return Exit.OK if all(row.total.ok and not row.total.errors for row in rows) else Exit.REFUSED
 
 
 async def _measure(settings: Settings, parent: Path, on_started: Callable[[], None]) -> list[Row]:
@@ -113,8 +117,11 @@ def _cancel_on_signals() -> None:
     up."""
     task = asyncio.current_task()
     assert task is not None
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, task.cancel)
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as it is under nohup
+        loop.add_signal_handler(signal.SIGHUP, task.cancel)
 
 
 async def _with_progress(text: str, work: Awaitable[T]) -> T:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import random
+import signal
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
@@ -215,6 +219,46 @@ def test_the_data_goes_to_a_disk_if_there_is_one(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(run, "mount_of", lambda directory: (directory.name, "rw"))
     assert run.first_on_disk([memory, disk]) == run.first_on_disk([disk, memory]) == disk
     assert run.first_on_disk([memory, missing]) == memory
+
+
+@pytest.fixture
+def restored_signals() -> Iterator[None]:
+    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    yield
+    for number, handler in before.items():
+        signal.signal(number, handler)
+
+
+@pytest.mark.usefixtures("restored_signals")
+@pytest.mark.parametrize(("inherited", "status"), [(signal.SIG_IGN, 0), (signal.SIG_DFL, 130)])
+def test_a_hangup_ends_the_run_except_under_nohup(
+    inherited: signal.Handlers, status: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def measure(plan: Settings, *_, **__) -> list[Row]:
+        signal.raise_signal(signal.SIGHUP)
+        await asyncio.sleep(60 if status else 0.05)
+        return rows_of(plan)
+
+    monkeypatch.setattr(run, "_measure", measure)
+    signal.signal(signal.SIGHUP, inherited)
+    assert main(["bench", "--directory", str(tmp_path)]) == status
+
+
+@pytest.mark.usefixtures("restored_signals")
+def test_a_chart_that_cannot_be_written_is_not_called_an_unfinished_run(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "chart.svg"
+
+    async def measure(plan: Settings, *_, **__) -> list[Row]:
+        file.mkdir()
+        return rows_of(plan)
+
+    monkeypatch.setattr(run, "_measure", measure)
+    assert main(["bench", "--directory", str(tmp_path), "--chart", str(file), "-o", "json"]) == 1
+    out, err = capfd.readouterr()
+    assert json.loads(out)["runs"]
+    assert err == f"quorumlog bench: the report is complete, but {file} cannot be written: Is a directory\n"
 
 
 def test_the_json_has_the_names_that_are_documented(tmp_path: Path) -> None:
