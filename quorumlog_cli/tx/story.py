@@ -409,12 +409,13 @@ AFTER_RESTORE: Final = (
 )
 
 
-def resume_warning(cluster: Json) -> Iterator[str]:
+def resume_warning(cluster: Json, *, may_have_workflows: bool) -> Iterator[str]:
     """Explain the consequences of resuming after a restore."""
     yield f"The state was restored from a backup. {cluster['unfinished']} transactions in it are unfinished."
     yield "Their participants will be called, even if they were already called after the backup was made."
     yield "If the cluster that the backup comes from still runs, everything is done twice."
-    yield from AFTER_RESTORE
+    if may_have_workflows:
+        yield from AFTER_RESTORE
 
 
 def _uncompensated(transaction: Json) -> list[Row]:

@@ -329,6 +329,14 @@ def test_list_has_a_line_for_each_and_says_how_to_get_the_next_page(run: Run, fa
     assert "until `quorumlog tx resume`" in run("list", at=fake).text
 
 
+def test_list_explains_succeed_and_accepts_both_spellings(run: Run, fake: FakeCoordinator) -> None:
+    fake.add(transaction("a", status="succeed", finished=at(8)), stuck_saga())
+    for spelling in ("succeed", "succeeded"):
+        _, row = ok(run("list", "--status", spelling, at=fake)).splitlines()
+        assert row.split()[:3] == ["a", "saga", "succeed"]
+    assert "succeeded" in ok(run("list", "--help"))
+
+
 def test_list_sends_its_filters(run: Run, fake: FakeCoordinator) -> None:
     filters = ["--status", "failed", "--type", "saga", "--tag", "a&b=c", "--stuck", "5m", "--attention"]
     run("list", "x/y", *filters, "--since", "2026-12-20", "--until", "2026-12-20T03:00:00+01:00", at=fake)
@@ -696,6 +704,7 @@ def test_what_a_stop_leaves_behind() -> None:
 
 
 def test_resume(run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake.add(transaction("w", type="workflow"))
     assert_one_line(run("resume", at=fake), 2, "--yes")
     resumed = run("resume", "--yes", at=fake)
     assert (resumed.status, resumed.text) == (0, "the coordinator has resumed; unfinished transactions: 12\n")
@@ -706,6 +715,39 @@ def test_resume(run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
         run("resume", at=fake)
         assert "everything is done twice" in terminal.shown()
         assert fake.status["is_paused"] is is_paused
+
+
+@pytest.mark.parametrize(
+    ("kind", "status", "can_search", "warns"),
+    [
+        ("workflow", {}, True, True),
+        ("workflow", {"unfinished": 0}, True, False),
+        ("saga", {}, True, False),
+        ("saga", {}, False, True),
+        ("saga", {"unreadable": [{"key": "k", "problem": "damaged"}]}, True, True),
+    ],
+)
+def test_resume_warns_of_workflows_unless_none_can_be_affected(
+    run: Run,
+    fake: FakeCoordinator,
+    monkeypatch: pytest.MonkeyPatch,
+    kind: str,
+    status: dict[str, object],
+    can_search: bool,
+    warns: bool,
+) -> None:
+    fake.add(transaction("t", type=kind))
+    fake.status = cluster_status(is_paused=True, **status)
+    if not can_search:
+        fake.failures["/v1/transactions"] = 400, {"error": "no such type", "applied": "no"}
+    resumed = run("resume", "--yes", at=fake)
+    assert (resumed.status, "workflow" in resumed.stderr) == (0, warns)
+    fake.status = cluster_status(is_paused=True, **status)
+    terminal = Terminal(monkeypatch, "yes\n")
+    assert run("resume", at=fake).status == 0
+    shown = terminal.shown()
+    assert "everything is done twice" in shown
+    assert ("workflow" in shown) == warns
 
 
 def test_export(run: Run, fake: FakeCoordinator) -> None:

@@ -24,7 +24,7 @@ from quorumlog_cli.console.output import Output, OutputError
 from quorumlog_cli.console.runner import report_output_failure
 
 if TYPE_CHECKING:
-    from quorumlog_cli.tx.client import CoordinatorClient
+    from quorumlog_cli.tx.client import CoordinatorClient, Json
 
 _HELP = """\
 Inspect distributed transactions and intervene: see the state of each, what happens next, and who has to act.
@@ -43,6 +43,9 @@ Select transactions by id, or with filters.
 
 _LIST_HELP = f"""\
 List transactions, newest first.
+
+The STATUS column uses DTM's names, as the JSON does. So a transaction that has succeeded has the status
+`succeed`. --status accepts both `succeed` and `succeeded`.
 
 {_FILTER_HELP}"""
 
@@ -580,20 +583,35 @@ def run_resume(args: argparse.Namespace) -> Exit:
             if not cluster["is_paused"]:
                 complain(f"quorumlog {args.command}", "the coordinator is not paused: nothing was changed")
                 return Exit.OK
-            if not confirms(story.resume_warning(cluster)):
+            warning = story.resume_warning(cluster, may_have_workflows=_may_have_workflows(client, cluster))
+            if not confirms(warning):
                 return not_confirmed(args)
         cluster = client.resume()
         if output.is_json:
             output.json(cluster)
         else:
             output.line(f"the coordinator has resumed; unfinished transactions: {cluster['unfinished']}")
-        if args.yes and cluster["unfinished"]:
+        if args.yes and _may_have_workflows(client, cluster):
             output.flush()
             complain(f"quorumlog {args.command}", " ".join(story.AFTER_RESTORE))
         return Exit.OK
 
     check_confirmation(args)
     return _run(args, action)
+
+
+def _may_have_workflows(client: CoordinatorClient, cluster: Json) -> bool:
+    """Return False only if it is certain that no workflow is unfinished. `cluster` is /v1/status."""
+    from quorumlog_cli.tx.client import AskError
+
+    if not cluster["unfinished"]:
+        return False
+    if cluster.get("unreadable"):  # a search leaves these out
+        return True
+    try:
+        return bool(client.transactions([("type", "workflow"), ("limit", "1")])["transactions"])
+    except AskError:
+        return True
 
 
 def run_export(args: argparse.Namespace) -> Exit:
