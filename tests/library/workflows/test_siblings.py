@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from datetime import date
+from datetime import UTC, date, datetime
 from functools import partial
 from itertools import count, permutations
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from pydantic import SecretStr
 
 from quorumlog import NeedsAttention, Run
 from tests.library.workflows.world import World, outcome, run_for, virtually
@@ -37,6 +38,7 @@ class ObjectId:
 VALUES = {
     "string": lambda n: f"{n}.pdf",
     "date": lambda n: date(2026, 1, 1 + n),
+    "time": lambda n: datetime(2026, 1, 1, n, tzinfo=UTC),
     "path": lambda n: Path(f"{n}.pdf"),
     "bytes": lambda n: bytes([n]),
     "object": lambda n: SimpleNamespace(id=n),
@@ -162,21 +164,66 @@ def with_pool(order, tokens: str, kind: str):
     return fetching(in_tasks, order, lambda n: (VALUES[kind](n), next(pool)))
 
 
-@pytest.mark.parametrize(("kind", "keys"), [("date", []), ("string", ["0.pdf", "1.pdf"])])
+@pytest.mark.parametrize("kind", ["date", "time", "string"])
 @pytest.mark.parametrize(("order", "tokens"), [((1, 0), "ab"), ((0, 1), "ba")])
 @virtually
-async def test_a_date_or_a_recorded_value_outranks_a_token(world: World, kind, keys, order, tokens) -> None:
+async def test_a_recorded_value_outranks_a_token(world: World, kind, order, tokens) -> None:
+    keys = ["2026-01-01", "2026-01-02", "2026-01-01T00:00:00Z", "2026-01-01T01:00:00Z", "0.pdf", "1.pdf"]
     await run_for(2, world, with_pool((0, 1), "ab", kind), keys)
     await world.send("1", "go")
     assert await outcome(world, with_pool(order, tokens, kind), keys) == [[0, 0], [1, 1]]
 
 
 @virtually
-async def test_values_that_identify_two_siblings_halt_the_workflow(world: World) -> None:
-    await run_for(2, world, with_pool((0, 1), "ab", "string"))
+async def test_values_that_identify_two_other_siblings_halt_the_workflow(world: World) -> None:
+    await run_for(3, world, with_pool((0, 1, 2), "abc", "string"))
     await world.send("1", "go")
     with pytest.raises(NeedsAttention, match="have changed places"):
-        await outcome(world, with_pool((1, 0), "ab", "string"))
+        await outcome(world, with_pool((1, 0, 2), "cab", "string"))
+
+
+MONDAY, TUESDAY = date(2026, 3, 2), date(2026, 3, 3)
+SUPPLIED = {
+    "pool": ("abcd", "dabc"),
+    "small pool": ("abab", "baba"),
+    "rotated token": ("aaab", "bbbb"),
+    "midnight": ([MONDAY, MONDAY, TUESDAY, TUESDAY], [TUESDAY] * 4),
+}
+"""What the process gives each of four steps: in the first run, and in the replay."""
+
+
+@pytest.mark.parametrize("combine", [in_tasks, in_branches, two_at_a_time])
+@pytest.mark.parametrize("kind", ["string", "grid"])
+@pytest.mark.parametrize("supplied", SUPPLIED)
+@pytest.mark.parametrize("seconds", [0.5, 5])
+@virtually
+async def test_a_fixed_order_is_kept_whatever_else_differs(world, combine, kind, supplied, seconds) -> None:
+    first, replay = (
+        fetching(combine, range(4), lambda n, values=values: (VALUES[kind](n), values[n]))
+        for values in SUPPLIED[supplied]
+    )
+    await run_for(seconds, world, first)
+    await world.send("1", "go")
+    assert await outcome(world, replay) == [[n, n] for n in range(4)]
+
+
+@pytest.mark.parametrize(
+    ("version", "warnings"),
+    [
+        pytest.param(lambda tokens: with_pool((2, 3, 4), tokens, "string"), 1, id="conflict"),
+        pytest.param(lambda _: fetching(partial(two_at_a_time, limit=1), (2, 3, 4)), 1, id="one had begun"),
+        pytest.param(lambda _: fetching(in_tasks, (2, 3, 4), lambda n: SecretStr(f"{n}")), 1, id="secrets"),
+        pytest.param(lambda _: fetching(in_tasks, (2, 3, 4), lambda n: SecretStr("s")), 0, id="equal"),
+        pytest.param(lambda _: fetching(in_tasks, (2, 3, 4)), 0, id="identified"),
+    ],
+)
+@virtually
+async def test_a_replay_warns_once_if_it_relies_on_the_order(world: World, caplog, version, warnings) -> None:
+    await run_for(1, world, version("abc"))
+    assert "by position" not in caplog.text
+    await world.send("1", "go")
+    assert await outcome(world, version("cab")) == [[2, 2], [3, 3], [4, 4]]
+    assert caplog.text.count("by position") == warnings
 
 
 @virtually

@@ -192,7 +192,7 @@ class Execution:
         legacy, recorded = await self.journal.open()
         recorded = recorded and self.actions.open(recorded)
         arguments = self.claimed.get("arguments", "[[], {}]")
-        self._siblings = Siblings(recorded, arguments)
+        self._siblings = Siblings(self.claimed["function"], recorded, arguments)
         if recorded:
             self.children.receive(recorded)
             self.divergence = Divergence(recorded, arguments, self._siblings)

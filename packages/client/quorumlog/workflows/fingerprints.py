@@ -42,12 +42,16 @@ class Value(NamedTuple):
     path: tuple[object, ...]
     text: str
 
+    @property
+    def is_date(self) -> bool:
+        return _DATE.fullmatch(self.text) is not None
+
     def fingerprint(self, salt: str) -> str:
         return f"{self.input}.{blake2s(repr((salt, *self)).encode(), digest_size=4).hexdigest()}"
 
 
 class PublicValues:
-    """The values whose hashes reveal no secret: dates, and the strings and numbers that a journal has."""
+    """The strings and numbers that a journal has. Their hashes reveal no secret, and no replay alters them."""
 
     def __init__(self, arguments: str, entries: Iterable[Entry]) -> None:
         """`arguments` are those of the workflow, as JSON."""
@@ -59,10 +63,11 @@ class PublicValues:
         self._unread += [each.data for each in entries if each.kind in ("done", "event", "message")]
 
     def __contains__(self, value: Value) -> bool:
-        if _DATE.fullmatch(value.text):
-            return True
         while self._unread:
             self._texts.update(each.strip('"') for each in _JSON_SCALAR.findall(self._unread.pop()))
+        if value.is_date:  # JSON has other forms of a time than `str`
+            iso = value.text.replace(" ", "T")
+            return not self._texts.isdisjoint((value.text, iso, iso.replace("+00:00", "Z")))
         return json.dumps(value.text).strip('"') in self._texts
 
 
@@ -91,6 +96,12 @@ def scalars_left_out(digest: Digest) -> Iterator[Value]:
             if issubclass(type(value), (str, int, date, UUID)):
                 if (text := _text_of_one(value)) and text not in covered:
                     yield Value(number, path, text)
+
+
+def secrets_in(digest: Digest) -> list[Any]:
+    """Return each `SecretStr` and the like in a step's inputs. They can be compared, but are never hashed."""
+    values = (value for whole in inputs_of(digest).values() for _, value in _split(whole))
+    return [value for value in values if hasattr(type(value), "get_secret_value")]
 
 
 def _split(whole: Any) -> Iterator[tuple[tuple[object, ...], Any]]:
