@@ -182,6 +182,8 @@ async def test_values_that_identify_two_other_siblings_halt_the_workflow(world: 
         await outcome(world, with_pool((1, 0, 2), "cab", "string"))
 
 
+SECRET = SecretStr("shared")
+ORDERS = {"abc": (2, 3, 4), "cab": (4, 2, 3)}
 MONDAY, TUESDAY = date(2026, 3, 2), date(2026, 3, 3)
 SUPPLIED = {
     "pool": ("abcd", "dabc"),
@@ -207,23 +209,40 @@ async def test_a_fixed_order_is_kept_whatever_else_differs(world, combine, kind,
     assert await outcome(world, replay) == [[n, n] for n in range(4)]
 
 
+@virtually
+async def test_a_recorded_value_that_several_siblings_had_does_not_outrank_a_key(world: World) -> None:
+    first, replay = (with_pool(range(4), days, "string") for days in SUPPLIED["midnight"])
+    await run_for(5, world, first, [str(TUESDAY)])
+    await world.send("1", "go")
+    assert await outcome(world, replay, [str(TUESDAY)]) == [[n, n] for n in range(4)]
+
+
 @pytest.mark.parametrize(
     ("version", "warnings"),
     [
         pytest.param(lambda tokens: with_pool((2, 3, 4), tokens, "string"), 1, id="conflict"),
         pytest.param(lambda _: fetching(partial(two_at_a_time, limit=1), (2, 3, 4)), 1, id="one had begun"),
         pytest.param(lambda _: fetching(in_tasks, (2, 3, 4), lambda n: SecretStr(f"{n}")), 1, id="secrets"),
-        pytest.param(lambda _: fetching(in_tasks, (2, 3, 4), lambda n: SecretStr("s")), 0, id="equal"),
+        pytest.param(lambda _: fetching(in_tasks, (2, 3, 4), lambda n: (SECRET,)), 0, id="equal"),
+        pytest.param(lambda _: fetching(in_tasks, (2, 3, 4), lambda n: iter([n])), 1, id="opaque"),
+        pytest.param(lambda tokens: fetching(in_tasks, ORDERS[tokens]), 1, id="moved"),
         pytest.param(lambda _: fetching(in_tasks, (2, 3, 4)), 0, id="identified"),
     ],
 )
 @virtually
-async def test_a_replay_warns_once_if_it_relies_on_the_order(world: World, caplog, version, warnings) -> None:
+async def test_a_replay_warns_once_if_a_match_is_in_doubt(world: World, caplog, version, warnings) -> None:
     await run_for(1, world, version("abc"))
-    assert "by position" not in caplog.text
+    assert "may be swapped" not in caplog.text
     await world.send("1", "go")
     assert await outcome(world, version("cab")) == [[2, 2], [3, 3], [4, 4]]
-    assert caplog.text.count("by position") == warnings
+    assert caplog.text.count("may be swapped") == warnings
+
+
+@virtually
+async def test_a_replay_warns_if_only_a_rotated_token_told_siblings_apart(world: World, caplog) -> None:
+    await run_for(2, world, fetching(in_tasks, (0, 1), lambda n: ["ab"[n]]))
+    await run_for(30, world, fetching(in_tasks, (0, 1), lambda n: ["b"]))
+    assert "may be swapped" in caplog.text
 
 
 @virtually

@@ -40,7 +40,7 @@ GUESSES_MAX: Final = 10_000
 _MOVED: Final = (
     "nondeterminism: steps of {name} have changed places, so an effect would be skipped or repeated. Step"
     " {id} had other arguments in the first run. Loop in a fixed order, for instance over sorted(items) and"
-    " not over a set"
+    " not over a set, and take the time from run.now()"
 )
 
 
@@ -90,6 +90,7 @@ class Divergence:
             group = self._siblings.groups.get(recorded.id)
             if group is not None and group not in best:
                 best[group] = group.best(digest)
+                group.has_moved |= recorded.id not in best[group]
             return group is None or recorded.id in best[group]
 
         return is_own
@@ -150,7 +151,7 @@ class Divergence:
         if group is None:
             return preferred
         found = group.take(preferred, digest)
-        if not group.is_uncertain(found):
+        if not group.is_unidentified(found):
             return found
         for fingerprint, value in group.values(digest).items():  # did it have another item of the same list?
             for item in () if fingerprint in group.holders else self._other_items(value.text):

@@ -98,10 +98,17 @@ def scalars_left_out(digest: Digest) -> Iterator[Value]:
                     yield Value(number, path, text)
 
 
-def secrets_in(digest: Digest) -> list[Any]:
-    """Return each `SecretStr` and the like in a step's inputs. They can be compared, but are never hashed."""
+def opaque_ids(digest: Digest) -> list[int]:
+    """Return the identities of the objects in a step's inputs that a fingerprint does not describe fully."""
     values = (value for whole in inputs_of(digest).values() for _, value in _split(whole))
-    return [value for value in values if hasattr(type(value), "get_secret_value")]
+    return [id(value) for value in values if _is_opaque(value)]
+
+
+def _is_opaque(value: Any) -> bool:
+    kind = type(value)
+    if issubclass(kind, (list, tuple, set, frozenset, dict)) or package_of(kind.__module__) == "quorumlog":
+        return False
+    return hasattr(kind, "get_secret_value") or _scalar(value) is None
 
 
 def _split(whole: Any) -> Iterator[tuple[tuple[object, ...], Any]]:
