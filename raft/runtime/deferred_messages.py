@@ -15,7 +15,7 @@ from collections.abc import Callable
 from raft.core.raft import Raft
 from raft.core.types import LogIndex
 
-COMMIT_DELAY_S = 0.002
+COMMIT_DELAY_S = 0.004
 """How long a leader waits for an append on which to piggyback a new commit index; up to twice as long if
 another commit follows. A client that writes in a loop usually sends its next write sooner."""
 
@@ -34,16 +34,22 @@ class DeferredMessages:
         self._commit_timer: asyncio.TimerHandle | None = None
         self._round_timer: asyncio.TimerHandle | None = None
         self._last_deferred_s = -math.inf
+        self._expects_append = False
+        """Whether the last append came in time to carry a commit, however long its replication then took."""
 
     def stop(self) -> None:
         for timer in (self._commit_timer, self._round_timer):
             if timer is not None:
                 timer.cancel()
 
+    def appended(self) -> None:
+        """Note that the leader has appended entries."""
+        self._expects_append = self._loop.time() - self._last_deferred_s <= COMMIT_DELAY_S
+
     def commit_deferred(self) -> None:
         """Handle `Ready.owes_commits`."""
-        previous_s, self._last_deferred_s = self._last_deferred_s, self._loop.time()
-        if self._last_deferred_s - previous_s > 2 * COMMIT_DELAY_S:
+        self._last_deferred_s = self._loop.time()
+        if not self._expects_append:
             # Writes are rare, so no append is likely to follow, and watches may wait at the followers.
             self._core.tell_commits()
         elif self._commit_timer is None:

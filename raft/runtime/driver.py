@@ -666,8 +666,9 @@ class Driver:
             self._tell_acks(ready)
         outgoing.extend(ready.messages)
         if ready.append is not None:
-            if ready.append.entries and self._core.role is Role.LEADER and not self.write_times.is_sampling:
-                if self._loop.time() >= self.write_times.due_s:
+            if ready.append.entries and self._core.role is Role.LEADER:
+                self._deferred.appended()
+                if not self.write_times.is_sampling and self._loop.time() >= self.write_times.due_s:
                     self.write_times.begin(self.tracker.view, ready.append.entries[-1].index)
             if self.writer.submit(ready.append):
                 self._finish(ready.append, outgoing)

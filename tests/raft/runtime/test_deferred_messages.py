@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from raft.core.messages import AppendEntries, Heartbeat, HeartbeatReply
 from raft.runtime.deferred_messages import COMMIT_DELAY_S, ROUND_DELAY_S, DeferredMessages
 from tests.raft.core.helpers.node import voters
@@ -20,9 +22,11 @@ class Leader:
     def settle(self):
         self.sent += self.node.settle()
 
-    def write(self):
+    async def write(self, replication_s):
         index = self.node.core.propose([b"x"]).first_index
         self.settle()
+        self.deferred.appended()
+        await asyncio.sleep(replication_s)
         self.sent += accept(self.node, 2, index)
         self.deferred.commit_deferred()
         self.settle()
@@ -42,22 +46,24 @@ class Leader:
         return [one.read_position for one in of_kind(Heartbeat, self.sent) if one.to == member]
 
 
-def test_rare_commits_are_announced_at_once():
+@pytest.mark.parametrize("replication_s", [0, 0.01])
+def test_rare_commits_are_announced_at_once(replication_s):
     async def main():
         leader = Leader()
         for index in (2, 3, 4):
-            leader.write()
+            await leader.write(replication_s)
             assert leader.announced_commits()[-1] == index
             await asyncio.sleep(3 * COMMIT_DELAY_S)
 
     run_virtually(main())
 
 
-def test_of_a_series_of_commits_only_the_first_and_the_last_are_announced():
+@pytest.mark.parametrize("replication_s", [0, 0.01])
+def test_of_a_series_of_commits_only_the_first_and_the_last_are_announced(replication_s):
     async def main():
         leader = Leader()
         for _ in range(10):
-            leader.write()
+            await leader.write(replication_s)
             await asyncio.sleep(COMMIT_DELAY_S / 2)
         await asyncio.sleep(2 * COMMIT_DELAY_S)
         assert leader.announced_commits() == [2, 11]
