@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -163,7 +163,7 @@ class Nodes:
     @property
     def api(self) -> str:
         """The URL of DTM's API, for participants that use a client of DTM."""
-        return self._router.nodes()[0].url + _API.rstrip("/")
+        return self._router.first().url + _API.rstrip("/")
 
     async def get(self, path: str, gid: str) -> Reply:
         """Query DTM's API about a transaction. Raises Unavailable or OutcomeUnknown."""
@@ -264,15 +264,15 @@ class Nodes:
 
     def _next_node(self, replies: Mapping[Node, Reply]) -> Node | None:
         """Return the node to try after the replies of this round; None if the round is over."""
+        if not replies:
+            return self._router.first()
         node = next((node for node in self._router.nodes() if node not in replies), None)
         is_ongoing = any(reply.status == 425 for reply in replies.values())
         return None if node and is_ongoing and self._router.has_failed(node) else node
 
-    async def _send(self, node: Node, method: str, path: str, **options: Any) -> Reply:
+    def _send(self, node: Node, method: str, path: str, **options: Any) -> Awaitable[Reply]:
         gives_up = partial(self._router.should_leave, node)
-        return await self._http.request(
-            method, node.url + path, address=node.address, gives_up=gives_up, **options
-        )
+        return self._http.request(method, node.url + path, address=node.address, gives_up=gives_up, **options)
 
     def _end_round(self, attempts: _Attempts, replies: Mapping[Node, Reply], rounds: int) -> None:
         """Raise Unavailable or OutcomeUnknown if another round would be pointless."""

@@ -77,6 +77,11 @@ class Router:
         self._urls = frozenset(urls)
         self._is_ready = is_ready
         self._preferred = Node(urls[0])
+        self._has_names = any(host.is_name for host in self._hosts.values())
+
+    def first(self) -> Node:
+        """Return the first of `nodes`. Every request asks for it, and it seldom needs the whole list."""
+        return self.nodes()[0] if self._has_names or self.has_failed(self._preferred) else self._preferred
 
     def nodes(self) -> list[Node]:
         """Return all nodes: the preferred one first, and failed ones last, in the order of their failures."""
