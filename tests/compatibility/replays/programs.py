@@ -134,6 +134,27 @@ async def tasks_over_a_set(run, shop):
 
 
 @program
+async def tasks_across_a_token_rotation(run, shop):
+    async def download(key, token) -> str:
+        return key
+
+    first_token = "old" if os.environ["PHASE"] == "begin" else "new"
+    found = await asyncio.gather(run.step(download, "a.pdf", first_token), run.step(download, "b.pdf", "new"))
+    await shop.pause(run)
+    return found
+
+
+@program
+async def tasks_with_only_a_pooled_token(run, shop):
+    async def log_in(token) -> str:
+        return token.upper()
+
+    found = await asyncio.gather(*(run.step(log_in, token) for token in like_a_set("a", "b")))
+    await shop.pause(run)
+    return found
+
+
+@program
 async def step_changes_its_argument(run, shop):
     await run.step(lambda trip: trip.update(booking=7), {}, undo=shop.undo)
     await shop.pause(run)

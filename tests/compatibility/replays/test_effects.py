@@ -54,6 +54,12 @@ DIFFERENCES = {
         *CHILDREN,
         Difference(r".*\.tasks_over_a_set\.go", OWN_RESULTS, "Tasks in another order halted the workflow."),
         Difference(r".*\.tasks_over_a_set\.cancel", "RolledBack", "They also halted its rollback."),
+        Difference(
+            r"\w+ (restart|deploy|revert)\.tasks_with_only_a_pooled_token\.go",
+            'returns ["B", "A"]',
+            "Tokens in another order halted it too.",
+        ),
+        Difference(r".*_pooled_token\.cancel", "RolledBack", "They also halted its rollback."),
         Difference(r"new deploy\.changed_price\.cancel", "NeedsAttention, do 20", "It refunded too much."),
         Difference(r"new revert\.changed_price\.cancel", "NeedsAttention, do 30", "It refunded too little."),
         Difference(
@@ -70,6 +76,11 @@ DIFFERENCES = {
     "0.5.0": (
         *CHILDREN,
         Difference(r"new .*\.tasks_over_a_set\.go", OWN_RESULTS, "The tasks got each other's results."),
+        Difference(
+            r"new (restart|deploy|revert)\.tasks_with_only_a_pooled_token\.go",
+            'returns ["B", "A"]',
+            "Tokens in another order look like keys in another order. A warning names the remedy.",
+        ),
         Difference(
             r"\w+ deploy\.field_in_\w+\.cancel", "RolledBack, do 3, undo 3", "An added field halted the undo."
         ),

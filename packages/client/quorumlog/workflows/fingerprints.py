@@ -51,7 +51,7 @@ class Value(NamedTuple):
 
 
 class PublicValues:
-    """The strings and numbers that a journal has. Their hashes reveal no secret, and no replay alters them."""
+    """The strings and numbers in a journal. Their hashes reveal no secret, and no replay alters them."""
 
     def __init__(self, arguments: str, entries: Iterable[Entry]) -> None:
         """`arguments` are those of the workflow, as JSON."""
