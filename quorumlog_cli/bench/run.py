@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import tempfile
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
@@ -28,6 +27,7 @@ from quorumlog_cli.console.exits import Exit, complain
 from quorumlog_cli.console.output import Output, OutputError
 from quorumlog_cli.console.progress import Progress
 from quorumlog_cli.console.runner import report_output_failure
+from quorumlog_cli.console.signals import on_interrupt
 from quorumlog_server.descriptors import raise_limit
 
 T = TypeVar("T")
@@ -117,11 +117,7 @@ def _cancel_on_signals() -> None:
     up."""
     task = asyncio.current_task()
     assert task is not None
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, task.cancel)
-    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as it is under nohup
-        loop.add_signal_handler(signal.SIGHUP, task.cancel)
+    on_interrupt(task.cancel)
 
 
 async def _with_progress(text: str, work: Awaitable[T]) -> T:

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import os
 import shlex
-import signal
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -20,6 +19,7 @@ from kvstore.checking.history_file import save_history
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.settings import SOURCE_TREE
 from quorumlog_cli.console.exits import Exit, complain, drop_output
+from quorumlog_cli.console.signals import on_interrupt
 from quorumlog_cli.demo import patterns
 from quorumlog_cli.demo.commit_protocols import Fault
 from quorumlog_cli.demo.failover import run_failover
@@ -173,10 +173,8 @@ def _error_text(error: BaseException) -> str:
 
 
 async def _interruptible(scenario: Awaitable[T]) -> T:
-    """Run the scenario. Ctrl-C, SIGTERM and the end of the terminal let it clean up as usual, only sooner.
-    This handles SIGINT explicitly, because Python ignores it in a background job of a shell."""
+    """Run the scenario. Ctrl-C, SIGTERM and the end of the terminal let it clean up."""
     task = asyncio.current_task()
     assert task is not None
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    on_interrupt(task.cancel)
     return await scenario

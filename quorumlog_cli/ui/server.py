@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import socket
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
@@ -14,6 +13,7 @@ from ngrpc.http_messages import HttpError, Request
 from ngrpc.http_server import HttpServer, HttpSettings
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.console.signals import on_interrupt
 from quorumlog_cli.ui.access import HOST, Access
 from quorumlog_cli.ui.api import EXPECTED_ERRORS, Api, answer_error
 from quorumlog_cli.ui.load import Load
@@ -30,10 +30,7 @@ _HTTP: Final = HttpSettings(body_bytes_max=64 * 1024, connections_max=64, header
 async def serve(cluster: Cluster, announce: Callable[[str], None]) -> None:
     """Pass the page's address to `announce`, and serve until a signal ends it. Raises ClusterError."""
     loop, interrupted = asyncio.get_running_loop(), asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, interrupted.set)
-    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as it is under nohup
-        loop.add_signal_handler(signal.SIGHUP, interrupted.set)
+    on_interrupt(interrupted.set)
     sampler, load = Sampler(cluster), Load(cluster)
     scenario = Scenario(sampler)
     async with AsyncExitStack() as stack:
