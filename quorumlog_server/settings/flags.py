@@ -160,7 +160,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "auto-join",
             "false",
-            "with an empty data directory, found the cluster with the members of --initial-cluster, join "
+            "with an empty data directory, create the cluster with the members of --initial-cluster, join "
             "it, or replace the lost member of this name. Give it to all members",
             is_switch=True,
         ),
