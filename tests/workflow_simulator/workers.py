@@ -133,6 +133,9 @@ class Router:
     def nodes(self):
         return self._nodes
 
+    def first(self):
+        return self._nodes[0]
+
     def prefer(self, node):
         self._nodes.sort(key=node.__ne__)
 
