@@ -173,7 +173,9 @@ async def running_child(run, shop):
 
 @program
 async def child_with_a_random_id(run, shop):
-    await shop.child.run(str(uuid4()), run.id)
+    # With `child.run`, 0.4.0 would suspend the parent only if the child happened to be slow.
+    await shop.child.start(gid := str(uuid4()), run.id)
+    await shop.child.result(gid)
     await shop.pause(run)
 
 

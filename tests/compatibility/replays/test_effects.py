@@ -43,11 +43,6 @@ CHILDREN = (
         "NeedsAttention, do child",
         "A replay ran the child again.",
     ),
-    Difference(
-        r"new suspension\.child_with_a_random_id\.go",
-        "do child, returns null",
-        "The parent was suspended, and its replay ran the child again.",
-    ),
 )
 DIFFERENCES = {
     "0.4.0": (
@@ -75,6 +70,11 @@ DIFFERENCES = {
     ),
     "0.5.0": (
         *CHILDREN,
+        Difference(
+            r"new suspension\.child_with_a_random_id\.go",
+            "do child, returns null",
+            "The parent was suspended, and its replay ran the child again.",
+        ),
         Difference(r"new .*\.tasks_over_a_set\.go", OWN_RESULTS, "The tasks got each other's results."),
         Difference(
             r"new (restart|deploy|revert)\.tasks_with_only_a_pooled_token\.go",
