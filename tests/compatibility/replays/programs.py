@@ -155,6 +155,28 @@ async def tasks_with_only_a_pooled_token(run, shop):
 
 
 @program
+async def tasks_across_midnight(run, shop):
+    today = 1 if os.environ["PHASE"] == "begin" else 2
+    found = await asyncio.gather(*(run.step(fetch, date(2026, 3, today + n)) for n in range(3)))
+    await shop.pause(run)
+    return found
+
+
+@program
+async def tasks_with_only_a_pooled_client(run, shop):
+    class Client:
+        def __init__(self, host):
+            self.host = host
+
+    async def connect(client) -> str:
+        return client.host
+
+    found = await asyncio.gather(*(run.step(connect, Client(host)) for host in like_a_set("a", "b")))
+    await shop.pause(run)
+    return found
+
+
+@program
 async def step_changes_its_argument(run, shop):
     await run.step(lambda trip: trip.update(booking=7), {}, undo=shop.undo)
     await shop.pause(run)

@@ -50,11 +50,22 @@ DIFFERENCES = {
         Difference(r".*\.tasks_over_a_set\.go", OWN_RESULTS, "Tasks in another order halted the workflow."),
         Difference(r".*\.tasks_over_a_set\.cancel", "RolledBack", "They also halted its rollback."),
         Difference(
-            r"\w+ (restart|deploy|revert)\.tasks_with_only_a_pooled_token\.go",
+            r"new (restart|deploy|revert)\.tasks_with_only_a_pooled_token\.go",
+            'returns ["A", "B"]',
+            "Tokens in another order halted it too. Programs of 0.5.0 rely on the positions.",
+        ),
+        Difference(
+            r"upgraded .*_pooled_token\.go",
             'returns ["B", "A"]',
-            "Tokens in another order halted it too.",
+            "The journal of 0.4.0 identifies the tokens.",
         ),
         Difference(r".*_pooled_token\.cancel", "RolledBack", "They also halted its rollback."),
+        Difference(
+            r"new .*\.tasks_across_midnight\.go",
+            'returns ["content of 2026-03-01", "content of 2026-03-02", "content of 2026-03-03"]',
+            "Dates from the clock halted the workflow. Programs of 0.5.0 rely on the positions.",
+        ),
+        Difference(r"new .*\.tasks_across_midnight\.cancel", "RolledBack", "They also halted its rollback."),
         Difference(r"new deploy\.changed_price\.cancel", "NeedsAttention, do 20", "It refunded too much."),
         Difference(r"new revert\.changed_price\.cancel", "NeedsAttention, do 30", "It refunded too little."),
         Difference(
@@ -76,11 +87,6 @@ DIFFERENCES = {
             "The parent was suspended, and its replay ran the child again.",
         ),
         Difference(r"new .*\.tasks_over_a_set\.go", OWN_RESULTS, "The tasks got each other's results."),
-        Difference(
-            r"new (restart|deploy|revert)\.tasks_with_only_a_pooled_token\.go",
-            'returns ["B", "A"]',
-            "Tokens in another order look like keys in another order. A warning names the remedy.",
-        ),
         Difference(
             r"\w+ deploy\.field_in_\w+\.cancel", "RolledBack, do 3, undo 3", "An added field halted the undo."
         ),

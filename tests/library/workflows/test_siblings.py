@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from functools import partial
-from itertools import count, permutations
+from itertools import count, permutations, product
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -33,6 +33,17 @@ class ObjectId:
 
     def __init__(self, number: int) -> None:
         self.__id = number
+
+    def __eq__(self, other) -> bool:
+        return self.__id == other.__id
+
+    def __hash__(self) -> int:
+        return self.__id
+
+
+class Client:
+    def __init__(self, name: object) -> None:
+        self.name = name
 
 
 VALUES = {
@@ -66,9 +77,9 @@ async def in_bare_tasks(run: Run, one, order):
 
 
 async def as_second_steps(run: Run, one, order):
-    async def later(n: int, run: Run):
+    async def later(key: int, run: Run):
         await run.now()
-        return await one(n, run)
+        return await one(key, run)
 
     return await in_tasks(run, later, order)
 
@@ -76,11 +87,22 @@ async def as_second_steps(run: Run, one, order):
 async def two_at_a_time(run: Run, one, order, limit=2):
     slots = asyncio.Semaphore(limit)
 
-    async def limited(n: int, run: Run):
+    async def limited(key: int, run: Run):
         async with slots:
-            return await one(n, run)
+            return await one(key, run)
 
     return await in_tasks(run, limited, order)
+
+
+async def in_named_tasks(run: Run, one, order):
+    async def named(name: str):
+        return await one(int(name), run)
+
+    return await asyncio.gather(*(named(str(n)) for n in order))
+
+
+async def in_named_branches(run: Run, one, order):
+    return await run.gather(*(lambda run, name=str(n): one(int(name), run) for n in order))
 
 
 def fetching(combine, order, make=VALUES["string"], got=None):
@@ -90,9 +112,9 @@ def fetching(combine, order, make=VALUES["string"], got=None):
     async def fetch(key, token) -> int:
         return await asyncio.sleep(numbers[id(key)], numbers[id(key)])
 
-    async def one(n: int, run: Run) -> None:
-        numbers[id(key := make(n))] = n
-        got.append([n, await run.step(fetch, key, token)])
+    async def one(key: int, run: Run) -> None:  # under this name, the number does not identify the task
+        numbers[id(value := make(key))] = key
+        got.append([key, await run.step(fetch, value, token)])
 
     async def archive(run: Run, *keys) -> list:
         await combine(run, one, order)
@@ -131,10 +153,10 @@ async def test_no_sibling_gets_a_wrong_result_if_some_are_unfinished(world, comb
 
 @virtually
 async def test_a_task_whose_result_has_gone_to_another_halts_the_workflow(world: World) -> None:
-    await run_for(1, world, fetching(two_at_a_time, (10, 11, 12)))
+    await run_for(1, world, fetching(two_at_a_time, (2, 3, 4)))
     await world.send("1", "go")
     with pytest.raises(NeedsAttention, match="have changed places"):
-        await outcome(world, fetching(two_at_a_time, (12, 11, 10)))
+        await outcome(world, fetching(two_at_a_time, (4, 3, 2)))
 
 
 @pytest.mark.parametrize("source", ["date", "argument", "result"])
@@ -286,3 +308,162 @@ def test_nothing_is_stored_of_a_credential_that_siblings_share() -> None:
     )
     assert first == second
     assert "pdf" not in first[1][1]
+
+
+CREDENTIALS = {
+    "parameter": lambda run, secret: run.step(lambda api_key: 1, secret),
+    "header": lambda run, secret: run.step(len, {"Authorization": secret}),
+    "partial": lambda run, secret: run.step(partial(lambda password: 1, secret)),
+    "keyword": lambda run, secret: run.step(partial(lambda password: 1, password=secret)),
+    "closure": lambda run, secret: run.step(lambda: len(secret)),
+    "default": lambda run, secret: run.step(lambda token=secret: 1),
+    "user info": lambda run, secret: run.step(len, f"https://ada:{secret}@files/"),
+    "query": lambda run, secret: run.step(len, f"https://files/?token={secret}"),
+    "client": lambda run, secret: run.step(bool, Client(secret)),
+    "attribute": lambda run, secret: run.step(bool, SimpleNamespace(password=secret)),
+    "SecretStr": lambda run, secret: run.step(bool, SecretStr(secret)),
+}
+
+
+@pytest.mark.parametrize("form", CREDENTIALS)
+def test_nothing_is_stored_of_credentials_that_differ(form: str) -> None:
+    def journal(*secrets: str) -> list:
+        async def one(run: Run, secret: str) -> None:
+            await CREDENTIALS[form](run, secret)
+
+        async def log_in(run: Run) -> None:
+            await asyncio.gather(*(one(run, secret) for secret in secrets))
+            await run.event("go")
+
+        virtually(run_for)(1, world := World(), log_in)
+        return [(each.get("arguments"), each.get("sibling")) for each in world.journal("1", "begun")]
+
+    assert journal("a", "b") == journal("c", "d") != []
+
+
+def days_from(first: date, step: int = 1) -> list[date]:
+    return [first + timedelta(n * step) for n in range(4)]
+
+
+FROM_THE_PROCESS = {
+    "tokens": tuple([{"token": each} for each in pool] for pool in SUPPLIED["pool"]),
+    "clients": ([*map(Client, "abcd")], [*map(Client, "dabc")]),
+    "small pool": SUPPLIED["small pool"],
+    "rotated token": SUPPLIED["rotated token"],
+    "midnight": SUPPLIED["midnight"],
+    "next days": (days_from(MONDAY), days_from(TUESDAY)),
+    "last days": (days_from(MONDAY, -1), days_from(TUESDAY, -1)),
+}
+
+
+@pytest.mark.parametrize("combine", [in_tasks, in_branches, as_second_steps])
+@pytest.mark.parametrize("supplied", FROM_THE_PROCESS)
+@pytest.mark.parametrize("seconds", [1, 40])
+@virtually
+async def test_credentials_clients_and_clocks_move_no_result(
+    world, caplog, combine, supplied, seconds
+) -> None:
+    order, coincidences = (0, 10, 20, 30), ["a", str(TUESDAY)]
+    first, replay = (
+        fetching(combine, order, lambda n, values=values: [values[n // 10]])
+        for values in FROM_THE_PROCESS[supplied]
+    )
+    await run_for(seconds, world, first, coincidences)
+    await world.send("1", "go")
+    assert await outcome(world, replay, coincidences) == [[n, n] for n in order]
+    assert caplog.text.count("may be swapped") == 1
+
+
+@pytest.mark.parametrize("combine", [in_named_tasks, in_named_branches])
+@pytest.mark.parametrize(
+    ("order", "values"),
+    [
+        pytest.param((0, 1, 2, 3), SUPPLIED["pool"], id="pool"),
+        pytest.param((2, 0, 3, 1), [[*map(SecretStr, "abcd")]] * 2, id="secrets"),
+        pytest.param((2, 0, 3, 1), FROM_THE_PROCESS["clients"], id="clients"),
+    ],
+)
+@virtually
+async def test_the_arguments_of_a_task_identify_its_step(world: World, combine, order, values) -> None:
+    await run_for(5, world, fetching(combine, range(4), lambda n: [values[0][n]]))
+    await world.send("1", "go")
+    replay = fetching(combine, order, lambda n: [values[1][n]])
+    assert await outcome(world, replay) == [[n, n] for n in range(4)]
+
+
+@pytest.mark.parametrize("wrap", [Client, lambda text: {"token": text}], ids=["object", "token"])
+@virtually
+async def test_any_value_from_the_journal_identifies_a_step(world: World, caplog, wrap) -> None:
+    version = partial(fetching, in_tasks, make=lambda n: wrap("abc"[n]))
+    await run_for(5, world, version((0, 1, 2)), [*"abc"])
+    await world.send("1", "go")
+    assert await outcome(world, version((2, 0, 1)), [*"abc"]) == [[n, n] for n in range(3)]
+    assert "may be swapped" not in caplog.text
+
+
+@virtually
+async def test_pooled_tokens_do_not_hide_another_order(world: World) -> None:
+    def version(*order: int):
+        return fetching(in_tasks, order, lambda n: {"file": f"{n}.pdf", "token": "abc"[order.index(n)]})
+
+    await run_for(5, world, version(0, 1, 2))
+    await world.send("1", "go")
+    assert await outcome(world, version(2, 0, 1)) == [[n, n] for n in range(3)]
+
+
+@pytest.mark.parametrize(
+    ("combine", "kind"),
+    [*product((in_tasks, in_branches, as_second_steps), ("string", "date")), (two_at_a_time, "string")],
+)
+@virtually
+async def test_siblings_without_any_outcome_start_again_in_any_order(world: World, combine, kind) -> None:
+    version = partial(fetching, combine, make=VALUES[kind])
+    await run_for(1, world, version((10, 11, 12)))
+    await run_for(40, world, version((12, 11, 10)))
+    await world.send("1", "go")
+    assert await outcome(world, version((11, 12, 10))) == [[n, n] for n in (10, 11, 12)]
+
+
+@pytest.mark.parametrize(("combine", "seconds"), [(in_tasks, 1), (partial(two_at_a_time, limit=1), 30)])
+@virtually
+async def test_dates_in_another_order_halt_if_results_cannot_follow(world: World, combine, seconds) -> None:
+    await run_for(seconds, world, fetching(combine, (0, 20), VALUES["date"]))
+    await world.send("1", "go")
+    with pytest.raises(NeedsAttention, match="have changed places"):
+        await outcome(world, fetching(combine, (20, 0), VALUES["date"]))
+
+
+def enumerating(order: str, undone: list):
+    async def fetch(index: int, key: str) -> str:
+        return key
+
+    async def archive(run: Run, *keys) -> dict:
+        steps = (run.step(fetch, *each, undo=lambda *own: undone.append(own)) for each in enumerate(order))
+        found = await asyncio.gather(*steps)
+        await run.event("go")
+        return dict(zip(order, found, strict=True))
+
+    return archive
+
+
+@virtually
+async def test_an_index_does_not_hide_another_order(world: World) -> None:
+    await run_for(1, world, enumerating("abc", []), [*"abc"])
+    await world.send("1", "go")
+    assert await outcome(world, enumerating("cab", []), [*"abc"]) == {"a": "a", "b": "b", "c": "c"}
+
+
+@virtually
+async def test_an_undo_waits_for_the_original_index(world: World) -> None:
+    await run_for(1, world, enumerating("ab", undone := []), [*"ab"])
+    await world.cancel("1")
+    with pytest.raises(NeedsAttention, match="had other arguments"):
+        await outcome(world, enumerating("ba", undone), [*"ab"])
+    assert undone == []
+
+
+@virtually
+async def test_a_replay_warns_if_an_index_contradicts_a_key_from_elsewhere(world: World, caplog) -> None:
+    await run_for(1, world, enumerating("ab", []))
+    await run_for(30, world, enumerating("ba", []))
+    assert "may be swapped" in caplog.text

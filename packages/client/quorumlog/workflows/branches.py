@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from hashlib import sha256
 from types import CoroutineType
@@ -13,10 +13,18 @@ from weakref import ref
 
 from .._protocol.entries import ELSEWHERE, Entry
 from .callers import CALLER
+from .digests import without_credentials
 from .execution import Execution
 from .scopes import Operation, Place, Scope, Work
 from .signals import Continued, Halted
-from .tasks import WAIT_FOR_HAS_TASK, awaiter_of, coroutine_in_wait_for, is_in_as_completed, is_in_wait_for
+from .tasks import (
+    WAIT_FOR_HAS_TASK,
+    arguments_of,
+    awaiter_of,
+    coroutine_in_wait_for,
+    is_in_as_completed,
+    is_in_wait_for,
+)
 
 Result = TypeVar("Result")
 
@@ -43,8 +51,14 @@ class Branch:
     is_undo: Final = False
 
     def __init__(
-        self, execution: Execution, scope: Scope, prefix: str = "", parent: Branch | None = None
+        self,
+        execution: Execution,
+        scope: Scope,
+        prefix: str = "",
+        parent: Branch | None = None,
+        arguments: Iterable[tuple[str, Any]] = (),
     ) -> None:
+        """`arguments` are those of its task or its function, with their names."""
         self.execution = execution
         self.is_root = parent is None
         self.scope = scope
@@ -69,6 +83,14 @@ class Branch:
         self._patches: dict[str, bool] = dict(origin._patches) if origin else {}
         self._outer: tuple[Place, ...] = (origin._next_place, *origin._outer) if origin else ()
         """Where the branches around this one go on."""
+        self._arguments: list[Any] = origin._arguments + without_credentials(arguments) if origin else []
+
+    @property
+    def task_arguments(self) -> list[Any]:
+        """The arguments of the current task or branch, after those of the ones around it."""
+        branch, is_new_task = self._current()
+        own = arguments_of(asyncio.current_task()) if is_new_task else ()
+        return branch._arguments + without_credentials(own)
 
     @property
     def can_call(self) -> bool:
@@ -185,7 +207,7 @@ class Branch:
         return self._is_merged
 
     def _begin_task(self, name: str) -> Branch:
-        own = Branch(self.execution, self.scope, f"{name}-", self)
+        own = Branch(self.execution, self.scope, f"{name}-", self, arguments_of(asyncio.current_task()))
         task, around = own._task, own._around = asyncio.current_task(), self._current()[0]
         assert task is not None
         last = around._last_task

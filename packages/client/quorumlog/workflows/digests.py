@@ -57,6 +57,10 @@ class Digest(NamedTuple):
     function: Callable[..., Any] | None
     passed: Sequence[Any]
     """The arguments as they were passed, with nothing left out. For a `post`: its URL and its payload."""
+    names: Sequence[str]
+    """The names of their parameters, as far as they are known."""
+    task_arguments: Sequence[Any] = ()
+    """The arguments of the tasks and branches that the step is in. Only `siblings.py` compares them."""
 
     def text(self, count: int | None = None) -> str:
         """Return the stored form for the first `count` arguments: their number, and a hash of each kind."""
@@ -101,17 +105,22 @@ def digest_of_call(
     """
     names = parameters_of(function).names[skipped:] if arguments else ()
     names += names[-1:] * (len(arguments) - len(names))  # those of *args
-    return _digest(gid, [*_bound(function), *zip(names, arguments, strict=False)], function, arguments)
+    named = [*bound_arguments(function), *zip(names, arguments, strict=False)]
+    return _digest(gid, named, function, arguments, names)
 
 
 def digest_of_post(gid: str, url: str, payload: Any) -> Digest:
-    return _digest(gid, [("payload", payload)], None, (url, payload))
+    return _digest(gid, [("payload", payload)], None, (url, payload), ("url", "payload"))
 
 
 def _digest(
-    gid: str, named: Iterable[tuple[str, Any]], function: Callable[..., Any] | None, passed: Sequence[Any]
+    gid: str,
+    named: Iterable[tuple[str, Any]],
+    function: Callable[..., Any] | None,
+    passed: Sequence[Any],
+    names: Sequence[str],
 ) -> Digest:
-    arguments = [None if _is_secret(name) else value for name, value in named]
+    arguments = without_credentials(named)
     nested: list[Sequence[str]] = []
     kinds: set[type] = set()
     for argument in arguments:
@@ -121,7 +130,7 @@ def _digest(
             nested.append(_texts(parts := descendants(argument)))
             kinds.update(map(type, (argument, *parts)))
     fields = "".join(sorted(map(_field_tags, kinds))) if kinds else ""
-    return Digest(gid, arguments, [*map(text_of, arguments)], nested, fields, function, passed)
+    return Digest(gid, arguments, [*map(text_of, arguments)], nested, fields, function, passed, names)
 
 
 @lru_cache(1_024)
@@ -144,7 +153,13 @@ def _field_tags(kind: type) -> str:
     return "".join(field_tag((kind, name)) for name in field_names(kind))
 
 
-def _bound(function: Any) -> Iterator[tuple[str, Any]]:
+def without_credentials(named: Iterable[tuple[str, Any]]) -> list[Any]:
+    """Return the values of named arguments, with None for each that is named like a credential."""
+    return [None if _is_secret(name) else value for name, value in named]
+
+
+def bound_arguments(function: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the names and values that a partial has bound, or that a lambda refers to."""
     if isinstance(function, partial):
         yield from zip(parameters_of(function.func).names, function.args, strict=False)
         yield from function.keywords.items()
@@ -170,6 +185,16 @@ def text_of(value: Any) -> str:
     if isinstance(value, int):
         return "" if value.bit_length() > 1_000 or _is_time(value) else str(value)
     return str(value) if isinstance(value, Decimal | UUID) else ""
+
+
+def covered_text(argument: Any) -> str:
+    """Return what a digest covers of one argument."""
+    return text_of(argument) or " ".join(sorted(_texts(descendants(argument))))
+
+
+def has_time(text: str) -> bool:
+    """Return whether a text contains a date or a time, or is a Unix time."""
+    return _TIME.search(text) is not None or (text.replace(".", "", 1).isdecimal() and _is_time(float(text)))
 
 
 def random_values_in(text: str) -> list[str]:

@@ -31,7 +31,8 @@ from .digests import Digest, containers_in, text_of
 from .identity import hash_of_release_0_4
 from .scopes import Operation
 from .sharing import shared_among
-from .siblings import Group, Siblings
+from .sibling_groups import Group
+from .siblings import Siblings
 from .signals import Halted
 
 GUESSES_MAX: Final = 10_000
@@ -73,7 +74,7 @@ class Divergence:
     def task_matcher(self, name: str, digest: Digest) -> Callable[[Entry], bool]:
         """Return a test whether a recorded step is the first one of the task that now asks for this step."""
         variants: dict[str, Collection[str]] = {}
-        best: dict[Group, Collection[str]] = {}
+        matches: dict[Group, str] = {}
         old_hash = hash_of_release_0_4(digest) if self._old_tasks else ""
 
         def is_own(recorded: Entry) -> bool:
@@ -88,18 +89,35 @@ class Divergence:
             if recorded.arguments and recorded.arguments not in variants[recorded.fields]:
                 return False
             group = self._siblings.groups.get(recorded.id)
-            if group is not None and group not in best:
-                best[group] = group.best(digest)
-                group.has_moved |= recorded.id not in best[group]
-            return group is None or recorded.id in best[group]
+            if group is not None and group not in matches:
+                matches[group] = group.match(recorded.id, digest) or recorded.id
+            return group is None or recorded.id == matches[group]
 
         return is_own
 
-    def check(self, step: Operation, digest: Digest, patches: Collection[str]) -> Entry | None:
-        """If a step has changed places, return the outcome of the one that had its arguments. Raises Halted.
+    def check(self, step: Operation, digest: Digest, patches: Collection[str]) -> None:
+        """Set the `twin` of a step that has changed places, and of its siblings if they have. Raises Halted.
 
         `patches` are those that the function has asked about.
         """
+        step.twin = self._twin(step, digest, patches)
+        if group := self._siblings.groups.get((step.twin or step).id):
+            for sibling, recorded_id in group.permutation():
+                self._move(sibling, self._last[recorded_id])
+
+    def _move(self, step: Operation, other: Entry) -> None:
+        """Give a step that was asked for earlier the outcome of another one. Raises Halted."""
+        assert step.digest is not None
+        present = step.twin or self._last[step.id]
+        is_too_late = step.result.done() and present.data != other.data
+        if is_too_late or not present.kind == other.kind == "done":
+            raise _moved(step)
+        step.twin = other
+        if other.arguments != present.arguments:
+            self._changed[other.id] = step.digest
+
+    def _twin(self, step: Operation, digest: Digest, patches: Collection[str]) -> Entry | None:
+        """If a step has changed places, return the outcome of the one that had its arguments."""
         recorded = self._last.get(step.id)
         if recorded is None:
             if self._was_skipped(step, digest) or self._is_other_sibling(step, digest):
@@ -110,7 +128,7 @@ class Divergence:
         other = None
         if candidates := next(filter(None, (self._unmatched.get((recorded.name, t)) for t in texts)), None):
             found = step.id if step.id in candidates else next(iter(candidates))
-            if (found := self._sibling(self._siblings.groups.get(found), found, digest)) not in candidates:
+            if (found := self._sibling(found, step, digest)) not in candidates:
                 raise _moved(step)
             del candidates[found]
             if found == step.id:
@@ -144,19 +162,21 @@ class Divergence:
         return any(each in self._changed for text in texts for each in self._unmatched.get((name, text), ()))
 
     def _is_other_sibling(self, step: Operation, digest: Digest) -> bool:
-        return self._sibling(self._siblings.group_of(step), step.id, digest) != step.id
+        return self._sibling(step.id, step, digest) != step.id
 
-    def _sibling(self, group: Group | None, preferred: str, digest: Digest) -> str:
+    def _sibling(self, position: str, step: Operation, digest: Digest) -> str:
         """Return the id of the sibling that had these arguments; "" if the step would get a wrong result."""
+        group = self._siblings.groups.get(position) or self._siblings.group_of(step, digest)
         if group is None:
-            return preferred
-        found = group.take(preferred, digest)
-        if not group.is_unidentified(found):
-            return found
-        for fingerprint, value in group.values(digest).items():  # did it have another item of the same list?
-            for item in () if fingerprint in group.holders else self._other_items(value.text):
-                if found in group.holders.get(value._replace(text=str(item)).fingerprint(digest.salt), ()):
-                    return ""
+            return position
+        found = group.take(position, step, digest)
+        if group.lacks_journal_values(found):  # did that sibling have another item of the same list?
+            values = group.values(digest)
+            missing = group.fingerprints[found] - values.keys()
+            for value in values.values():
+                for item in self._other_items(value.text):
+                    if value._replace(text=str(item)).fingerprint(digest.salt) in missing:
+                        return ""
         return found
 
     def check_compensation(self, step: Entry, workflow: object) -> None:

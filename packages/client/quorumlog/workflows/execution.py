@@ -504,14 +504,15 @@ class Execution:
     async def _compensate(self, operation: Operation, data: str, *, is_done: bool) -> None:
         operations = self.replay.operations.values()
         moved = (each for each in operations if each.twin and each.twin.id == operation.id)
-        work = (next(moved, operation) if operation.twin else operation).work
+        asked = next(moved, operation) if operation.twin else operation
+        work = asked.work
         assert work is not None
         undo = work.undo
         assert undo is not None
 
         def compensate() -> Awaitable[Any]:
             _, outcome = self.replay.outcomes.get(operation.id, (0, None))
-            if self.divergence and not (outcome and outcome.arguments == operation.entry.arguments):
+            if self.divergence and not (outcome and outcome.arguments == asked.entry.arguments):
                 self.divergence.check_compensation(operation.entry, self.function)
             return undo(data, is_done)
 
@@ -605,7 +606,7 @@ class Execution:
                     )
                 replay.ask(operation)
                 if self.divergence and operation.digest:
-                    operation.twin = self.divergence.check(operation, operation.digest, replay.patches)
+                    self.divergence.check(operation, operation.digest, replay.patches)
                 if operation.position and operation.digest:
                     self._siblings.add(operation, operation.digest)
             except Halted as error:

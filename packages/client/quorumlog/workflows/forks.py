@@ -5,21 +5,31 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
+from functools import partial
+from inspect import unwrap
 from typing import Any, Generic, TypeVar
 
 from .branches import Branch
+from .digests import bound_arguments
 from .finishing import CLOCK, Finished
 from .refusals import reason_to_roll_back
 from .scopes import Scope
 from .signals import Cancelled, Halted
 
 Result = TypeVar("Result")
+Function = TypeVar("Function", bound=Callable[..., object])
 
 
 class Fork(Generic[Result]):
     """The branches of one `gather` or `as_finished`. If one fails, the others execute no further step."""
 
-    def __init__(self, parent: Branch, functions: Sequence[Callable[[Branch], Awaitable[Result]]]) -> None:
+    def __init__(
+        self,
+        parent: Branch,
+        functions: Sequence[Function],
+        call: Callable[[Function, Branch], Awaitable[Result]],
+    ) -> None:
+        """`call` runs one of the user's `functions` in its branch."""
         execution = self._execution = parent.execution
         ids = [parent.next_id() for _ in functions]
         try:
@@ -30,12 +40,12 @@ class Fork(Generic[Result]):
         self._scope = Scope(f"{ids[0]}.", parent.scope, tuple(f"{each}." for each in ids))
         self.finished = Finished(len(functions))
         """The indexes of the branches in the order in which they have ended."""
-        self.tasks = [
-            execution.spawn(
-                self._run(index, function, Branch(execution, self._scope, f"{branch_id}.", parent))
+        self.tasks: list[asyncio.Task[Result]] = []
+        for index, (function, branch_id) in enumerate(zip(functions, ids, strict=True)):
+            branch = Branch(
+                execution, self._scope, f"{branch_id}.", parent, bound_arguments(unwrap(function))
             )
-            for index, (function, branch_id) in enumerate(zip(functions, ids, strict=True))
-        ]
+            self.tasks.append(execution.spawn(self._run(index, partial(call, function), branch)))
 
     async def _run(
         self, index: int, function: Callable[[Branch], Awaitable[Result]], branch: Branch

@@ -302,7 +302,7 @@ class Run:
         self._check_outside_step()
         for function in functions:
             check_call(function, (None,))
-        return Fork(self._branch, [partial(_in_branch, function) for function in functions])
+        return Fork(self._branch, functions, _in_branch)
 
     async def event(self, name: str, *, timeout_s: float | None = None) -> Json:
         """Wait durably for an event, a signal that `Workflow.send` sends, and return its JSON value.
@@ -516,8 +516,11 @@ class Run:
         options, is_own = StepOptions.checked(timeout_s, retry, name), None
         if divergence := self._execution.divergence:
             own_name = name or (called.partition("?")[0] if isinstance(called, str) else identify(called)[0])
-            is_own = divergence.task_matcher(own_name, digest)
+            is_own = divergence.task_matcher(own_name, self._with_task(digest))
         return Step(self._execution, self._next_id(is_own), options)
+
+    def _with_task(self, digest: Digest) -> Digest:
+        return digest._replace(task_arguments=self._branch.task_arguments)
 
     def _operation(self, entry: Entry, work: Work | None = None) -> Operation:
         if patches := self._branch.patches:
@@ -540,6 +543,7 @@ class Run:
         operation = self._operation(entry, work)
         if len(self._branch.position) > 1:
             operation.position = self._branch.position
+            digest = digest and self._with_task(digest)
         operation.digest, operation.undo_needs_result = digest, undo is not None and wants_result(undo)
         outcome = await self._execution.perform(operation)
         try:

@@ -48,6 +48,17 @@ def awaiter_of(task: asyncio.Task[Any]) -> object:
     return task
 
 
+def arguments_of(task: asyncio.Task[Any] | None) -> list[tuple[str, Any]]:
+    """Return the names and values of the parameters of a task's coroutine, if that is the user's."""
+    frame: FrameType | None = getattr(task and task.get_coro(), "cr_frame", None)
+    if frame is None or frame.f_globals.get("__package__") in (__package__, "asyncio"):
+        return []
+    code, values = frame.f_code, frame.f_locals
+    return [
+        (name, values.get(name)) for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    ]
+
+
 def coroutine_in_wait_for() -> CoroutineType[Any, Any, Any] | None:
     """From Python 3.12 on: return the innermost running coroutine that `asyncio.wait_for` limits."""
     frame: FrameType | None = sys._getframe()

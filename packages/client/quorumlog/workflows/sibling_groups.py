@@ -1,0 +1,176 @@
+"""Decides which of the recorded siblings (`siblings.py`) a step of a replay is.
+
+If a step has other values than the one at its position had, then either the order has changed, as with a set,
+or the values have, as with a pool or a clock. The first row that applies decides. A kind of value counts only
+if it told all the siblings apart.
+
+    evidence                                             the step is
+    ---------------------------------------------------  ------------------------------
+    its arguments are unique, and have not changed       the one at its position
+    values from the journal identify a sibling           that one
+    its labels or its data identify its position         the one at its position
+    its data, or else its labels, identify a sibling     that one
+    its data identifies several, but not its position    unknown, so the workflow halts
+    none                                                 the one at its position
+
+A single time proves nothing, since "tomorrow" becomes "today". But no clock turns times into a permutation of
+themselves, so `Group.permutation` looks for one when all siblings have been asked for.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Set
+from typing import NamedTuple
+
+from .digests import Digest
+from .fingerprints import Kind, Value, input_of, kind_of, values_of
+from .scopes import Operation
+
+
+class _Evidence(NamedTuple):
+    """The fingerprints of each kind that can identify a sibling."""
+
+    journal: Set[str]
+    data: Set[str]
+    labels: Set[str]
+
+
+class Group:
+    """Recorded steps that are siblings of each other."""
+
+    def __init__(
+        self, steps: Mapping[str, Set[str]], digests: Mapping[str, str], in_journal: Set[str]
+    ) -> None:
+        """`steps` has their fingerprints by id, and `in_journal` those of values that the journal had."""
+        # If only some siblings have an input from the journal, that is a coincidence.
+        inputs = [{*map(input_of, each & in_journal)} for each in steps.values()]
+        common, recorded = set.intersection(*inputs), set[str]().union(*steps.values())
+        self._from_journal = {each for each in recorded & in_journal if input_of(each) in common}
+        self._labels, self._times, data = (
+            {each for each in recorded if kind_of(each) is kind}
+            for kind in (Kind.LABEL, Kind.TIME, Kind.DATA)
+        )
+        data |= self._from_journal - self._labels
+        self._known = self._labels | self._times | data
+        self._is_opaque = self._known != recorded
+        self._inputs = {*map(input_of, self._known)}
+        self.fingerprints = {step_id: each & self._known for step_id, each in steps.items()}
+        self._digests = digests
+        self._holders: defaultdict[str, set[str]] = defaultdict(set)
+        """For each fingerprint and each digest: the steps that had it."""
+        for step_id, fingerprints in self.fingerprints.items():
+            for each in (*fingerprints, digests[step_id]):
+                self._holders[each].add(step_id)
+        self._evidence = _Evidence(*map(self._if_distinct, (self._from_journal, data, self._labels)))
+        self._taken: dict[str, tuple[Operation, set[str]]] = {}
+        """For each recorded step that was asked for again: the new one, with its fingerprints."""
+        self.in_doubt: set[str] = set()
+        """The recorded steps whose results may have gone to another sibling."""
+
+    def values(self, digest: Digest) -> dict[str, Value]:
+        """Return by fingerprint what a step has in those inputs in which the siblings differed."""
+        return {value.fingerprint(digest.salt): value for value in values_of(digest, self._inputs)}
+
+    def match(self, position: str, digest: Digest) -> str:
+        """Return the id of the free sibling that a step is; "" if its values contradict each other."""
+        return self._match(position, self._known.intersection(self.values(digest)))
+
+    def take(self, position: str, step: Operation, digest: Digest) -> str:
+        """Match a step, and reserve that sibling for it. Return its id; "" if the workflow must halt."""
+        own = self._known.intersection(self.values(digest))
+        if position not in self.fingerprints:
+            return "" if self._has_lost_its_result(own) else position
+        if found := self._match(position, own):
+            self._taken[found] = step, own
+            if not self._is_certain(found, own):
+                self.in_doubt.add(found)
+        return found
+
+    def lacks_journal_values(self, step_id: str) -> bool:
+        """Return whether a sibling was taken without the values from the journal that identify it."""
+        if step_id not in self._taken or not (journal := self._evidence.journal):
+            return False
+        return self._identify(step_id, self._taken[step_id][1] & journal) != step_id and self._has_peers(
+            step_id
+        )
+
+    def permutation(self) -> list[tuple[Operation, str]]:
+        """Return the steps that have exchanged times or journal values, each with its recorded id."""
+        if len(self._taken) < len(self.fingerprints):
+            return []
+        ignored, decisive = self._labels - self._from_journal, self._times | self._from_journal
+        misplaced = {
+            key for key, (_, own) in self._taken.items() if (own - self.fingerprints[key]) & decisive
+        }
+        free, moves = set(misplaced), []
+        for step, own in map(self._taken.__getitem__, sorted(misplaced)):
+            if not (candidates := self._holders_of(own - ignored) & free):
+                return []
+            free.remove(found := min(candidates))
+            moves.append((step, found))
+        return moves
+
+    def _match(self, position: str, own: Set[str]) -> str:
+        arguments = self.fingerprints[position] - self._labels
+        journal, data, labels = (own & each for each in self._evidence)
+        if arguments <= own and self._identify(position, arguments):
+            found = position
+        elif not (found := self._identify(position, journal)):
+            by_data, by_labels = self._identify(position, data), self._only_holder(position, labels)
+            found = position if position == by_labels else by_data or by_labels
+            if not found and data and data.isdisjoint(arguments) and self._is_conflict(position, data):
+                return ""
+            if found and found not in (position, by_labels):
+                self.in_doubt.add(found)
+        for step_id in (found or position, position):
+            if step_id not in self._taken:
+                return step_id
+        return min(self._holders[self._digests[position]].difference(self._taken), default="")
+
+    def _identify(self, position: str, fingerprints: Set[str]) -> str:
+        """Return the position if some of the fingerprints identify it, or else the step that all identify."""
+        unchanged = fingerprints & self.fingerprints[position]
+        return self._only_holder(position, unchanged) or self._only_holder(position, fingerprints)
+
+    def _only_holder(self, position: str, fingerprints: Set[str]) -> str:
+        """Return the step that had these fingerprints and the position's digest, if exactly one did."""
+        holders = self._holders_of([*fingerprints, self._digests[position]]) if fingerprints else ()
+        return min(holders) if len(holders) == 1 else ""
+
+    def _is_conflict(self, position: str, fingerprints: Set[str]) -> bool:
+        return len({self._only_holder(position, {each}) for each in fingerprints} - {""}) > 1
+
+    def _is_certain(self, step_id: str, own: Set[str]) -> bool:
+        """Return whether a step with the fingerprints `own` must be this one, or an equal one."""
+        recorded = self.fingerprints[step_id]
+        if self._from_journal & (own ^ recorded):
+            return False
+        if self._holders_of(own & self._from_journal) == {step_id}:
+            return True
+        if own - recorded - self._labels or (recorded and not own):
+            return False
+        is_equal = recorded - self._labels <= own and not self._is_opaque
+        return is_equal or self._only_holder(step_id, own) == step_id
+
+    def _has_lost_its_result(self, own: Set[str]) -> bool:
+        """Return whether a new step matches a recorded one better than the step that has taken that."""
+        holders = self._holders_of(own)
+        return len(holders) == 1 and any(
+            self._taken[each][1] < own for each in holders if each in self._taken
+        )
+
+    def _has_peers(self, step_id: str) -> bool:
+        return len(self._holders[self._digests[step_id]]) > 1
+
+    def _holders_of(self, fingerprints: Iterable[str]) -> set[str]:
+        """Return the steps that had all these fingerprints; none if there are no fingerprints."""
+        holders = sorted((self._holders[each] for each in fingerprints), key=len)
+        return set.intersection(*holders) if holders else set()
+
+    def _if_distinct(self, fingerprints: Set[str]) -> Set[str]:
+        """Return these fingerprints if they tell all siblings apart, and otherwise none."""
+        steps = {
+            (self._digests[key], frozenset(own & fingerprints)) for key, own in self.fingerprints.items()
+        }
+        return fingerprints if len(steps) == len(self.fingerprints) else set()
