@@ -11,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from pydantic import SecretStr
+from pydantic import AnyUrl, SecretStr
 
 from quorumlog import NeedsAttention, Run
 from tests.library.workflows.world import World, outcome, run_for, virtually
@@ -321,6 +321,8 @@ CREDENTIALS = {
     "query": lambda run, secret: run.step(len, f"https://files/?token={secret}"),
     "client": lambda run, secret: run.step(bool, Client(secret)),
     "attribute": lambda run, secret: run.step(bool, SimpleNamespace(password=secret)),
+    "URL object": lambda run, secret: run.step(bool, AnyUrl(f"postgres://ada:{secret}@db/")),
+    "large": lambda run, secret: run.step(len, [*range(100), {"password": secret}]),
     "SecretStr": lambda run, secret: run.step(bool, SecretStr(secret)),
 }
 
@@ -328,8 +330,8 @@ CREDENTIALS = {
 @pytest.mark.parametrize("form", CREDENTIALS)
 def test_nothing_is_stored_of_credentials_that_differ(form: str) -> None:
     def journal(*secrets: str) -> list:
-        async def one(run: Run, secret: str) -> None:
-            await CREDENTIALS[form](run, secret)
+        async def one(run: Run, text: str) -> None:
+            await CREDENTIALS[form](run, text)
 
         async def log_in(run: Run) -> None:
             await asyncio.gather(*(one(run, secret) for secret in secrets))
@@ -352,6 +354,7 @@ FROM_THE_PROCESS = {
     "rotated token": SUPPLIED["rotated token"],
     "midnight": SUPPLIED["midnight"],
     "next days": (days_from(MONDAY), days_from(TUESDAY)),
+    "paths": tuple([Path(f"{day:%Y/%m/%d}") for day in days_from(first)] for first in (MONDAY, TUESDAY)),
     "last days": (days_from(MONDAY, -1), days_from(TUESDAY, -1)),
 }
 
@@ -385,10 +388,10 @@ async def test_credentials_clients_and_clocks_move_no_result(
 )
 @virtually
 async def test_the_arguments_of_a_task_identify_its_step(world: World, combine, order, values) -> None:
-    await run_for(5, world, fetching(combine, range(4), lambda n: [values[0][n]]))
+    await run_for(5, world, fetching(combine, range(4), lambda n: [values[0][n]]), [*"0123"])
     await world.send("1", "go")
     replay = fetching(combine, order, lambda n: [values[1][n]])
-    assert await outcome(world, replay) == [[n, n] for n in range(4)]
+    assert await outcome(world, replay, [*"0123"]) == [[n, n] for n in range(4)]
 
 
 @pytest.mark.parametrize("wrap", [Client, lambda text: {"token": text}], ids=["object", "token"])
@@ -467,3 +470,72 @@ async def test_a_replay_warns_if_an_index_contradicts_a_key_from_elsewhere(world
     await run_for(1, world, enumerating("ab", []))
     await run_for(30, world, enumerating("ba", []))
     assert "may be swapped" in caplog.text
+
+
+def gathering(call, *values):
+    async def archive(run: Run, *_) -> list:
+        found = await asyncio.gather(*(call(run, *each) for each in values))
+        await run.event("go")
+        return found
+
+    return archive
+
+
+async def replayed(world: World, call, first, second, *arguments) -> list:
+    await run_for(1, world, gathering(call, *first), *arguments)
+    await world.send("1", "go")
+    return await outcome(world, gathering(call, *second), *arguments)
+
+
+@pytest.mark.parametrize(
+    ("ids", "pool"), [((101, 102), "ab"), ((0, 1), (MONDAY, TUESDAY)), ((0, 1), [*map(Client, "ab")])]
+)
+@virtually
+async def test_a_pool_moves_no_result_to_a_step_with_another_number(world: World, ids, pool) -> None:
+    def call(run: Run, number: int, key):
+        return run.step(lambda number, key: number, number, key)
+
+    first, second = (zip(ids, each, strict=True) for each in (pool, pool[::-1]))
+    assert await replayed(world, call, first, second, [*"ab"]) == [*ids]
+
+
+@virtually
+async def test_a_replay_warns_if_names_have_other_indexes(world: World, caplog) -> None:
+    def call(run: Run, index: int, name: str):
+        return run.step(lambda index, name: name, index, name)
+
+    await replayed(world, call, enumerate("ab"), enumerate("ba"))
+    assert "may be swapped" in caplog.text
+
+
+@virtually
+async def test_results_follow_dates_in_a_closure(world: World) -> None:
+    def call(run: Run, day: date):
+        async def weekday() -> int:
+            return day.weekday()
+
+        return run.step(weekday)
+
+    assert await replayed(world, call, [[MONDAY], [TUESDAY]], [[TUESDAY], [MONDAY]]) == [1, 0]
+
+
+@virtually
+async def test_the_arguments_of_a_task_are_not_evaluated(world: World) -> None:
+    class Lazy:
+        def __getattribute__(self, name: str):
+            raise RuntimeError("outside of a request")
+
+    async def call(run: Run, index: int, user: Lazy) -> int:
+        return await run.step(abs, index)
+
+    values = [(0, Lazy()), (1, Lazy())]
+    assert await replayed(world, call, values, values) == [0, 1]
+
+
+@pytest.mark.parametrize("order", [*permutations((1, 2, 3))], ids=str)
+@virtually
+async def test_a_semaphore_does_not_block_a_replay_in_another_order(world: World, order) -> None:
+    await run_for(10, world, fetching(two_at_a_time, (1, 2, 3)))
+    await world.send("1", "go")
+    await run_for(30, world, fetching(two_at_a_time, order, got=(got := [])))
+    assert sorted(got) == [[1, 1], [2, 2], [3, 3]]

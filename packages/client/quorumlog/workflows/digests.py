@@ -187,11 +187,6 @@ def text_of(value: Any) -> str:
     return str(value) if isinstance(value, Decimal | UUID) else ""
 
 
-def covered_text(argument: Any) -> str:
-    """Return what a digest covers of one argument."""
-    return text_of(argument) or " ".join(sorted(_texts(descendants(argument))))
-
-
 def has_time(text: str) -> bool:
     """Return whether a text contains a date or a time, or is a Unix time."""
     return _TIME.search(text) is not None or (text.replace(".", "", 1).isdecimal() and _is_time(float(text)))

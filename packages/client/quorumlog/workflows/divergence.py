@@ -24,10 +24,11 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, Final
 
-from .._protocol.entries import ELSEWHERE, Entry
+from .._protocol.entries import ELSEWHERE, OUTCOME_KINDS, Entry
 from ..values import split_stored
 from .added_fields import AddedFields
 from .digests import Digest, containers_in, text_of
+from .fingerprints import is_index
 from .identity import hash_of_release_0_4
 from .scopes import Operation
 from .sharing import shared_among
@@ -90,7 +91,7 @@ class Divergence:
                 return False
             group = self._siblings.groups.get(recorded.id)
             if group is not None and group not in matches:
-                matches[group] = group.match(recorded.id, digest) or recorded.id
+                matches[group] = group.assign_to_task(recorded.id, digest)
             return group is None or recorded.id == matches[group]
 
         return is_own
@@ -103,12 +104,12 @@ class Divergence:
         step.twin = self._twin(step, digest, patches)
         if group := self._siblings.groups.get((step.twin or step).id):
             for sibling, recorded_id in group.permutation():
-                self._move(sibling, self._last[recorded_id])
+                self._move(sibling, self._steps[recorded_id])
 
     def _move(self, step: Operation, other: Entry) -> None:
         """Give a step that was asked for earlier the outcome of another one. Raises Halted."""
         assert step.digest is not None
-        present = step.twin or self._last[step.id]
+        present = step.twin or self._steps[step.id]
         is_too_late = step.result.done() and present.data != other.data
         if is_too_late or not present.kind == other.kind == "done":
             raise _moved(step)
@@ -138,6 +139,9 @@ class Divergence:
             is_harmful = not recorded.kind == other.kind == "done"
         else:
             _check_patches(recorded, digest, patches)
+            is_first = recorded.name not in self._has_changed
+            if step.position and is_first and self._had_another_index(recorded, digest):
+                self._siblings.warn(step, digest)
             self._changed[step.id], self._has_changed[recorded.name] = digest, recorded
             is_harmful = self._is_other_sibling(step, digest) or any(
                 self._had_another_item(recorded, each) for each in islice(variants.values(), 2)
@@ -205,11 +209,25 @@ class Divergence:
             if text_of(item)
         )
 
+    def _had_another_index(self, recorded: Entry, digest: Digest) -> bool:
+        """Return whether another step had these arguments, apart from an index."""
+        texts = (
+            digest.replaced(str(index), str(other)).text_like(recorded.arguments)
+            for index in filter(is_index, digest.arguments)
+            for other in range(len(self._last) + 1)
+        )
+        return any(text != recorded.arguments and (recorded.name, text) in self._unmatched for text in texts)
+
     def _other_items(self, item: str) -> Iterator[Any]:
         """Yield the items of a recorded list that has this one, while guesses are left."""
         for other in self._lists.get(item, ())[: GUESSES_MAX - self._guesses]:
             self._guesses += 1
             yield other
+
+    @cached_property
+    def _steps(self) -> dict[str, Entry]:
+        """The outcome of each step, or else its beginning."""
+        return {entry.id: entry for entry in self._recorded if entry.kind in ("begun", *OUTCOME_KINDS)}
 
     @cached_property
     def _lists(self) -> dict[str, list[Any]]:

@@ -2,7 +2,7 @@
 
 If a step has other values than the one at its position had, then either the order has changed, as with a set,
 or the values have, as with a pool or a clock. The first row that applies decides. A kind of value counts only
-if it told all the siblings apart.
+if it told all the siblings apart. The labels of a step are its index and the arguments of its task.
 
     evidence                                             the step is
     ---------------------------------------------------  ------------------------------
@@ -20,12 +20,21 @@ themselves, so `Group.permutation` looks for one when all siblings have been ask
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Sequence, Set
 from typing import NamedTuple
 
 from .digests import Digest
-from .fingerprints import Kind, Value, input_of, kind_of, values_of
+from .fingerprints import Kind, Value, input_of, is_label, kind_of, values_of
 from .scopes import Operation
+
+
+class Member(NamedTuple):
+    """What the journal has of a sibling."""
+
+    id: str
+    digest: str
+    seen: int
+    fingerprints: Set[str]
 
 
 class _Evidence(NamedTuple):
@@ -39,28 +48,28 @@ class _Evidence(NamedTuple):
 class Group:
     """Recorded steps that are siblings of each other."""
 
-    def __init__(
-        self, steps: Mapping[str, Set[str]], digests: Mapping[str, str], in_journal: Set[str]
-    ) -> None:
-        """`steps` has their fingerprints by id, and `in_journal` those of values that the journal had."""
+    def __init__(self, members: Sequence[Member], in_journal: Set[str]) -> None:
+        """`in_journal` are the fingerprints of values that the journal had."""
+        steps = {each.id: each.fingerprints for each in members}
+        self._digests = {each.id: each.digest for each in members}
+        self._began_together = len({each.seen for each in members}) == 1
         # If only some siblings have an input from the journal, that is a coincidence.
         inputs = [{*map(input_of, each & in_journal)} for each in steps.values()]
         common, recorded = set.intersection(*inputs), set[str]().union(*steps.values())
         self._from_journal = {each for each in recorded & in_journal if input_of(each) in common}
-        self._labels, self._times, data = (
-            {each for each in recorded if kind_of(each) is kind}
-            for kind in (Kind.LABEL, Kind.TIME, Kind.DATA)
+        self._labels = {*filter(is_label, recorded)}
+        self._times, data = (
+            {each for each in recorded if kind_of(each) is kind} for kind in (Kind.TIME, Kind.DATA)
         )
         data |= self._from_journal - self._labels
         self._known = self._labels | self._times | data
         self._is_opaque = self._known != recorded
         self._inputs = {*map(input_of, self._known)}
         self.fingerprints = {step_id: each & self._known for step_id, each in steps.items()}
-        self._digests = digests
         self._holders: defaultdict[str, set[str]] = defaultdict(set)
         """For each fingerprint and each digest: the steps that had it."""
         for step_id, fingerprints in self.fingerprints.items():
-            for each in (*fingerprints, digests[step_id]):
+            for each in (*fingerprints, self._digests[step_id]):
                 self._holders[each].add(step_id)
         self._evidence = _Evidence(*map(self._if_distinct, (self._from_journal, data, self._labels)))
         self._taken: dict[str, tuple[Operation, set[str]]] = {}
@@ -72,16 +81,22 @@ class Group:
         """Return by fingerprint what a step has in those inputs in which the siblings differed."""
         return {value.fingerprint(digest.salt): value for value in values_of(digest, self._inputs)}
 
-    def match(self, position: str, digest: Digest) -> str:
-        """Return the id of the free sibling that a step is; "" if its values contradict each other."""
-        return self._match(position, self._known.intersection(self.values(digest)))
+    def assign_to_task(self, position: str, digest: Digest) -> str:
+        """Return the id for the first step of a task, whose later steps then follow that sibling's.
+
+        Tasks that began one after the other keep their ids. Otherwise one could hold a semaphore while it
+        waits for a result that the journal has only after that of a task that needs the semaphore.
+        """
+        if not self._began_together:
+            return position
+        return self._assign(position, self._known.intersection(self.values(digest))) or position
 
     def take(self, position: str, step: Operation, digest: Digest) -> str:
         """Match a step, and reserve that sibling for it. Return its id; "" if the workflow must halt."""
         own = self._known.intersection(self.values(digest))
         if position not in self.fingerprints:
             return "" if self._has_lost_its_result(own) else position
-        if found := self._match(position, own):
+        if found := self._assign(position, own):
             self._taken[found] = step, own
             if not self._is_certain(found, own):
                 self.in_doubt.add(found)
@@ -99,27 +114,44 @@ class Group:
         """Return the steps that have exchanged times or journal values, each with its recorded id."""
         if len(self._taken) < len(self.fingerprints):
             return []
-        ignored, decisive = self._labels - self._from_journal, self._times | self._from_journal
+        decisive = self._times | {each for each in self._from_journal if kind_of(each) is not Kind.PRIVATE}
         misplaced = {
             key for key, (_, own) in self._taken.items() if (own - self.fingerprints[key]) & decisive
         }
+        is_enumerated = bool(misplaced) and self._is_enumerated()
+        weak = self._labels - self._from_journal
         free, moves = set(misplaced), []
         for step, own in map(self._taken.__getitem__, sorted(misplaced)):
-            if not (candidates := self._holders_of(own - ignored) & free):
+            outranks_labels = is_enumerated and own & decisive & self._from_journal
+            if not (candidates := self._holders_of(own - weak if outranks_labels else own) & free):
                 return []
             free.remove(found := min(candidates))
             moves.append((step, found))
         return moves
 
-    def _match(self, position: str, own: Set[str]) -> str:
-        arguments = self.fingerprints[position] - self._labels
+    def _is_enumerated(self) -> bool:
+        """Return whether the small integers in which the steps differ count them, rather than being ids."""
+        numbers: defaultdict[int, set[int]] = defaultdict(set)
+        for step, _ in self._taken.values():
+            assert step.digest is not None
+            for value in values_of(step.digest, self._inputs):
+                if value.kind is Kind.INDEX:
+                    numbers[value.input].add(int(value.text))
+        return all(min(each) <= 1 and max(each) - min(each) < len(each) for each in numbers.values())
+
+    def _assign(self, position: str, own: Set[str]) -> str:
+        """Return the free sibling for a step with the fingerprints `own`; "" if they contradict each other.
+
+        A step that is moved only by its data is noted as in doubt, since that may come from a pool.
+        """
+        expected = self.fingerprints[position] - self._labels
         journal, data, labels = (own & each for each in self._evidence)
-        if arguments <= own and self._identify(position, arguments):
+        if expected <= own and self._identify(position, expected):
             found = position
         elif not (found := self._identify(position, journal)):
             by_data, by_labels = self._identify(position, data), self._only_holder(position, labels)
             found = position if position == by_labels else by_data or by_labels
-            if not found and data and data.isdisjoint(arguments) and self._is_conflict(position, data):
+            if not found and data and data.isdisjoint(expected) and self._is_conflict(position, data):
                 return ""
             if found and found not in (position, by_labels):
                 self.in_doubt.add(found)
@@ -144,11 +176,11 @@ class Group:
     def _is_certain(self, step_id: str, own: Set[str]) -> bool:
         """Return whether a step with the fingerprints `own` must be this one, or an equal one."""
         recorded = self.fingerprints[step_id]
-        if self._from_journal & (own ^ recorded):
+        if self._from_journal & (own ^ recorded):  # values from the journal do not change
             return False
         if self._holders_of(own & self._from_journal) == {step_id}:
             return True
-        if own - recorded - self._labels or (recorded and not own):
+        if own - recorded - self._labels or (recorded and not own):  # it has a sibling's value, or none
             return False
         is_equal = recorded - self._labels <= own and not self._is_opaque
         return is_equal or self._only_holder(step_id, own) == step_id

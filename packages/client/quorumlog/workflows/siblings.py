@@ -30,18 +30,18 @@ from .fingerprints import (
     Value,
     differing_inputs,
     is_index,
-    kind_of,
+    is_label,
     opaque_ids,
     scalars_left_out,
     values_of,
 )
 from .scopes import Operation
-from .sibling_groups import Group
+from .sibling_groups import Group, Member
 
 _IN_DOUBT: Final = (
     "workflow %s: the replay cannot be sure which of the concurrent steps of %s is which, so their results"
-    " may be swapped. They differ only in values such as keys, clients or times. Give each step a string that"
-    " identifies it, such as item_name"
+    " may be swapped. Start them in a fixed order, and pass each a string that identifies it, such as"
+    " item_name"
 )
 
 logger = logging.getLogger("quorumlog.workflows")
@@ -93,8 +93,7 @@ class Siblings:
         asked = self._asked.setdefault(_key(step, digest), _Asked(own_id, digest))
         first_id, first = asked.first_id, asked.first
         if first is not digest and self._is_in_doubt((first_id, own_id), first, digest):
-            name = redact(step.entry.name)
-            warn_once(logger, (self._function, name), _IN_DOUBT, digest.salt, name)
+            self.warn(step, digest)
         if step.id in self._binding or (step.is_recorded and step.id in self.groups):
             return
         if first is digest:
@@ -107,6 +106,11 @@ class Siblings:
             step.entry = step.entry._replace(
                 sibling=f"{first_id}:{' '.join(only_own)}:{' '.join(only_first)}"
             )
+
+    def warn(self, step: Operation, digest: Digest) -> None:
+        """Log that a step may have the result of a concurrent one."""
+        name = redact(step.entry.name)
+        warn_once(logger, (self._function, name), _IN_DOUBT, digest.salt, name)
 
     def discard(self) -> None:
         """Drop the arguments, which may refer to the execution."""
@@ -133,7 +137,7 @@ class Siblings:
         for value in values:
             if value in self._journal:
                 stored.add(value.fingerprint(salt) + IN_JOURNAL)
-            else:
+            elif value.kind is not Kind.TASK:
                 stored.add(OPAQUE if value.kind is Kind.PRIVATE else value.fingerprint(salt))
         return sorted(stored)
 
@@ -147,7 +151,7 @@ def _key(step: Operation, digest: Digest) -> Hashable:
 
 
 def _has_more_than_labels(fingerprints: Iterable[str]) -> bool:
-    return any(kind_of(each) is not Kind.LABEL for each in fingerprints)
+    return not all(map(is_label, fingerprints))
 
 
 def _is_binding(entry: Entry) -> bool:
@@ -191,20 +195,21 @@ def _read_groups(recorded: Sequence[Entry]) -> dict[str, Group]:
     }
     for first_id, _, only_first in records.values():
         fingerprints[first_id] |= _parse(only_first)
-    members: dict[str, list[str]] = {}
+    roots: dict[str, str] = {}  # after a replay in another order, new steps refer to another first one
+    members: defaultdict[str, list[Member]] = defaultdict(list)
+    entries = {entry.id: entry for entry in reversed(recorded) if entry.kind in ("begun", *OUTCOME_KINDS)}
+    digests = {entry.id: entry.arguments for entry in recorded if entry.arguments}
     for step_id, (first_id, only_own, only_first) in records.items():
         fingerprints[step_id] |= _parse(only_own) | (fingerprints[first_id] - _parse(only_first))
-        members[step_id] = members.setdefault(first_id, [])
-        members[step_id].append(step_id)
-    digests = {entry.id: entry.arguments for entry in recorded if entry.kind in ("begun", *OUTCOME_KINDS)}
-    groups: dict[str, Group] = {}
-    for first_id, steps in members.items():
-        if first_id == steps[0] and any(_has_more_than_labels(fingerprints[each]) for each in steps):
-            group = Group(
-                {each: fingerprints[each] for each in steps if each in digests}, digests, in_journal
-            )
-            groups |= dict.fromkeys(steps, group)
-    return groups
+        root = roots[step_id] = roots.get(first_id, first_id)
+        if entry := entries.get(step_id):
+            members[root].append(Member(step_id, digests.get(step_id, ""), entry.seen, fingerprints[step_id]))
+    groups = {
+        root: Group(steps, in_journal)
+        for root, steps in members.items()
+        if any(_has_more_than_labels(each.fingerprints) for each in steps)
+    }
+    return {step_id: groups[root] for step_id, root in roots.items() if root in groups}
 
 
 def _parse(stored: str) -> set[str]:
