@@ -539,3 +539,23 @@ async def test_a_semaphore_does_not_block_a_replay_in_another_order(world: World
     await world.send("1", "go")
     await run_for(30, world, fetching(two_at_a_time, order, got=(got := [])))
     assert sorted(got) == [[1, 1], [2, 2], [3, 3]]
+
+
+@pytest.mark.parametrize("limit", [1, 2])
+@virtually
+async def test_a_replay_warns_if_a_step_that_had_not_begun_gets_a_result(world: World, caplog, limit) -> None:
+    async def fetch(index: int, key: str, token: str) -> None:
+        await asyncio.sleep(2)
+
+    def version(keys: str):
+        slots = asyncio.Semaphore(limit)
+
+        async def call(run: Run, index: int, key: str) -> None:
+            async with slots:
+                await run.step(fetch, index, key, "shared")
+
+        return gathering(call, *enumerate(keys))
+
+    await run_for(1, world, version("abc"), "shared")
+    await run_for(30, world, version("cba"), "shared")
+    assert "may be swapped" in caplog.text

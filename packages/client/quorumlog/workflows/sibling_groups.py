@@ -74,8 +74,8 @@ class Group:
         self._evidence = _Evidence(*map(self._if_distinct, (self._from_journal, data, self._labels)))
         self._taken: dict[str, tuple[Operation, set[str]]] = {}
         """For each recorded step that was asked for again: the new one, with its fingerprints."""
-        self.in_doubt: set[str] = set()
-        """The recorded steps whose results may have gone to another sibling."""
+        self.is_in_doubt = False
+        """Whether a result may have gone to the wrong sibling."""
 
     def values(self, digest: Digest) -> dict[str, Value]:
         """Return by fingerprint what a step has in those inputs in which the siblings differed."""
@@ -95,20 +95,19 @@ class Group:
         """Match a step, and reserve that sibling for it. Return its id; "" if the workflow must halt."""
         own = self._known.intersection(self.values(digest))
         if position not in self.fingerprints:
-            return "" if self._has_lost_its_result(own) else position
+            return position if self._admit_new_step(own) else ""
         if found := self._assign(position, own):
             self._taken[found] = step, own
-            if not self._is_certain(found, own):
-                self.in_doubt.add(found)
+            self.is_in_doubt |= not self._is_certain(found, own)
         return found
 
     def lacks_journal_values(self, step_id: str) -> bool:
         """Return whether a sibling was taken without the values from the journal that identify it."""
         if step_id not in self._taken or not (journal := self._evidence.journal):
             return False
-        return self._identify(step_id, self._taken[step_id][1] & journal) != step_id and self._has_peers(
-            step_id
-        )
+        shares_digest = len(self._holders[self._digests[step_id]]) > 1
+        _, own = self._taken[step_id]
+        return shares_digest and self._identify(step_id, own & journal) != step_id
 
     def permutation(self) -> list[tuple[Operation, str]]:
         """Return the steps that have exchanged times or journal values, each with its recorded id."""
@@ -142,7 +141,7 @@ class Group:
     def _assign(self, position: str, own: Set[str]) -> str:
         """Return the free sibling for a step with the fingerprints `own`; "" if they contradict each other.
 
-        A step that is moved only by its data is noted as in doubt, since that may come from a pool.
+        Moving a step only by its data leaves doubt, since that may come from a pool.
         """
         expected = self.fingerprints[position] - self._labels
         journal, data, labels = (own & each for each in self._evidence)
@@ -153,8 +152,7 @@ class Group:
             found = position if position == by_labels else by_data or by_labels
             if not found and data and data.isdisjoint(expected) and self._is_conflict(position, data):
                 return ""
-            if found and found not in (position, by_labels):
-                self.in_doubt.add(found)
+            self.is_in_doubt |= found not in ("", position, by_labels)
         for step_id in (found or position, position):
             if step_id not in self._taken:
                 return step_id
@@ -185,15 +183,14 @@ class Group:
         is_equal = recorded - self._labels <= own and not self._is_opaque
         return is_equal or self._only_holder(step_id, own) == step_id
 
-    def _has_lost_its_result(self, own: Set[str]) -> bool:
-        """Return whether a new step matches a recorded one better than the step that has taken that."""
+    def _admit_new_step(self, own: Set[str]) -> bool:
+        """Return False if a step at a new position matches a sibling better than the one that has taken it."""
         holders = self._holders_of(own)
-        return len(holders) == 1 and any(
-            self._taken[each][1] < own for each in holders if each in self._taken
-        )
-
-    def _has_peers(self, step_id: str) -> bool:
-        return len(self._holders[self._digests[step_id]]) > 1
+        if len(holders) != 1 or (step_id := holders.pop()) not in self._taken:
+            return True
+        _, of_other = self._taken[step_id]
+        self.is_in_doubt |= not own <= of_other
+        return not of_other < own
 
     def _holders_of(self, fingerprints: Iterable[str]) -> set[str]:
         """Return the steps that had all these fingerprints; none if there are no fingerprints."""

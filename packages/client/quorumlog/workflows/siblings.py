@@ -119,9 +119,11 @@ class Siblings:
 
     def _is_in_doubt(self, ids: Sequence[str], first: Digest, other: Digest) -> bool:
         """Return whether one of two siblings may have another's result."""
-        if any(each in self.groups and each in self.groups[each].in_doubt for each in ids):
+        groups = {each: self.groups[each] for each in ids if each in self.groups}
+        if any(group.is_in_doubt for group in groups.values()):
             return True
-        lacks_record = any(each in self._binding and each not in self.groups for each in ids)
+        compared = {each for each, group in groups.items() if len(group.fingerprints) > 1}
+        lacks_record = any(each in self._binding and each not in compared for each in ids)
         return lacks_record and any(map(_has_more_than_labels, self._differences(first, other)))
 
     def _differences(self, step: Digest, other: Digest) -> tuple[list[str], list[str]]:
