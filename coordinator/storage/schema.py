@@ -269,12 +269,19 @@ _KEYS: Final = re.compile("|".join(f"({kind.key.replace('NAME', _NAME)})" for ki
 
 def kind_of(key: str) -> Kind | None:
     """Return the kind of a key that begins with `keys.PREFIX`; None if the coordinator writes no such key."""
+    return _cached_kind_of(key) if len(key) <= encoding.CACHED_BYTES_MAX else _kind_of(key)
+
+
+def _kind_of(key: str) -> Kind | None:
     found = _KEYS.fullmatch(key, len(keys.PREFIX))
     if found is None or found.lastindex is None:
         return None
     if "%" in key and any(keys.escape(keys.unescape(part)) != part for part in key.split("/")):
         return None  # another spelling of a name, which would be taken for the true record
     return _KINDS[found.lastindex - 1]
+
+
+_cached_kind_of: Final = lru_cache(encoding.CACHED_VALUES_MAX)(_kind_of)
 
 
 def problem(key: str, value: bytes) -> str:

@@ -39,11 +39,13 @@ LOCKS: Final = keys.PREFIX + "lock/"
 
 
 def parts_of(key: str) -> list[str]:
-    """Split a key below `SERVICES` or `LOCKS` into its kind, its service, and the rest. They are escaped."""
+    """Split a key below `SERVICES` or `LOCKS` into its kind, its service, and the rest."""
     if key.startswith(LOCKS):
-        return key.removeprefix(keys.PREFIX).split("/")
-    service, kind, *rest = key.removeprefix(SERVICES).split("/")
-    return [kind, service, *rest]
+        parts = key.removeprefix(keys.PREFIX).split("/")
+    else:
+        service, kind, *rest = key.removeprefix(SERVICES).split("/")
+        parts = [kind, service, *rest]
+    return [*map(keys.unescape, parts)] if "%" in key else parts
 
 
 def ticket_key(service: str, lock: str, gid: str) -> str:

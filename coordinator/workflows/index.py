@@ -16,7 +16,7 @@ from sys import intern
 from typing import Any, Final
 
 from coordinator.clock import Clock
-from coordinator.storage import encoding, keys, workflows
+from coordinator.storage import encoding, workflows
 from coordinator.storage.kv import Change, Item
 from coordinator.storage.workflows import Queue, RunState
 from coordinator.workflows.leases import Heartbeat, LeaseClock
@@ -467,7 +467,7 @@ class Index:
 
     def _receive(self, item: Item | Change) -> Iterable[str]:
         """Return the workflows that may have ended while a parent waits for them."""
-        kind, name, last, *rest = map(keys.unescape, workflows.parts_of(item.key))
+        kind, name, last, *rest = workflows.parts_of(item.key)
         service = self.services[name] = self.service(name)
         children: Iterable[str] = ()
         if kind == "run":
