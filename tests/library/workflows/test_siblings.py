@@ -559,3 +559,43 @@ async def test_a_replay_warns_if_a_step_that_had_not_begun_gets_a_result(world: 
     await run_for(1, world, version("abc"), "shared")
     await run_for(30, world, version("cba"), "shared")
     assert "may be swapped" in caplog.text
+
+
+def read(run: Run, key: object):
+    return run.step(lambda key: repr(key), key)
+
+
+@virtually
+async def test_one_token_that_is_in_the_journal_by_chance_moves_no_result(world: World) -> None:
+    tokens = [[{"token": "a"}], [{"token": "b"}]]
+    assert await replayed(world, read, tokens, tokens[::-1], "a") == [repr(each) for (each,) in tokens]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        pytest.param([(0, "a"), (1, "b")], [(0, "b"), (1, "a")], id="the step has the pooled value"),
+        pytest.param([("eu", "a"), ("us", "b")], [("us", "a"), ("eu", "b")], id="the task has it"),
+    ],
+)
+@virtually
+async def test_a_step_keeps_its_position_if_its_task_contradicts_it(world: World, first, second) -> None:
+    async def call(run: Run, label: object, key: str) -> str:
+        return await read(run, key)
+
+    assert await replayed(world, call, first, second, ["eu", "us"]) == ["'a'", "'b'"]
+
+
+@virtually
+async def test_another_item_of_a_recorded_list_halts_at_once(world: World) -> None:
+    with pytest.raises(NeedsAttention, match="have changed places"):
+        await replayed(world, read, "ab", "cb", [*"abc"])
+
+
+@virtually
+async def test_an_unfinished_step_with_an_undo_is_not_given_to_another_key(world: World) -> None:
+    def call(run: Run, key: str):
+        return run.step(lambda key: asyncio.sleep(20), key, undo=lambda key: None)
+
+    with pytest.raises(NeedsAttention, match="have changed places"):
+        await replayed(world, call, "ab", "cb", [*"abc"])

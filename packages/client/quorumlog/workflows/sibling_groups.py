@@ -184,7 +184,7 @@ class Group:
         return is_equal or self._only_holder(step_id, own) == step_id
 
     def _admit_new_step(self, own: Set[str]) -> bool:
-        """Return False if a step at a new position matches a sibling better than the one that has taken it."""
+        """Return False if a step at a new position matches a sibling better than the one that took it."""
         holders = self._holders_of(own)
         if len(holders) != 1 or (step_id := holders.pop()) not in self._taken:
             return True
