@@ -107,7 +107,8 @@ class Group:
             return False
         shares_digest = len(self._holders[self._digests[step_id]]) > 1
         _, own = self._taken[step_id]
-        return shares_digest and self._identify(step_id, own & journal) != step_id
+        is_identified = self._is_unchanged(step_id, own) or self._identify(step_id, own & journal) == step_id
+        return shares_digest and not is_identified
 
     def permutation(self) -> list[tuple[Operation, str]]:
         """Return the steps that have exchanged times or journal values, each with its recorded id."""
@@ -145,7 +146,7 @@ class Group:
         """
         expected = self.fingerprints[position] - self._labels
         journal, data, labels = (own & each for each in self._evidence)
-        if expected <= own and self._identify(position, expected):
+        if self._is_unchanged(position, own):
             found = position
         elif not (found := self._identify(position, journal)):
             by_data, by_labels = self._identify(position, data), self._only_holder(position, labels)
@@ -157,6 +158,11 @@ class Group:
             if step_id not in self._taken:
                 return step_id
         return min(self._holders[self._digests[position]].difference(self._taken), default="")
+
+    def _is_unchanged(self, step_id: str, own: Set[str]) -> bool:
+        """Return whether a step has all the arguments of this sibling, which no other one had."""
+        expected = self.fingerprints[step_id] - self._labels
+        return expected <= own and self._only_holder(step_id, expected) == step_id
 
     def _identify(self, position: str, fingerprints: Set[str]) -> str:
         """Return the position if some of the fingerprints identify it, or else the step that all identify."""
