@@ -14,6 +14,8 @@ import pytest
 from pydantic import AnyUrl, SecretStr
 
 from quorumlog import NeedsAttention, Run
+from quorumlog._protocol.entries import Entry
+from quorumlog.workflows.siblings import Siblings
 from tests.library.workflows.world import World, outcome, run_for, virtually
 
 TICKS = count(1_800_000_000)
@@ -599,3 +601,12 @@ async def test_an_unfinished_step_with_an_undo_is_not_given_to_another_key(world
 
     with pytest.raises(NeedsAttention, match="have changed places"):
         await replayed(world, call, "ab", "cb", [*"abc"])
+
+
+def test_a_record_with_an_unknown_kind_of_fingerprint_is_ignored() -> None:
+    def grouped(record: str) -> list[str]:
+        recorded = [Entry("done", "01"), Entry("done", "02", sibling=record)]
+        return [*Siblings("archive", recorded, "[[], {}]").groups]
+
+    assert grouped("01:d0.aaaaaaaa:d0.bbbbbbbb") == ["01", "02"]
+    assert grouped("01:0.aaaaaaaa:0.bbbbbbbb") == []

@@ -13,6 +13,7 @@ follow, and records only its dates and `JournalValues`.
 from __future__ import annotations
 
 import logging
+import re
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -43,6 +44,8 @@ _IN_DOUBT: Final = (
     " may be swapped. Start them in a fixed order, and pass each a string that identifies it, such as"
     " item_name"
 )
+_UNKNOWN_KIND: Final = re.compile(f"[: ][^:{''.join(Kind)}]")
+"""Finds a fingerprint that another version has written, and that this one cannot compare."""
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -180,7 +183,7 @@ def _current_records(recorded: Sequence[Entry]) -> dict[str, list[str]]:
             pending.clear()
         if _is_binding(entry):
             binding.add(entry.id)
-        if entry.sibling:
+        if entry.sibling and not _UNKNOWN_KIND.search(entry.sibling):
             parts = entry.sibling.split(":")
             pending[parts[0]][entry.id] = parts
     return records
