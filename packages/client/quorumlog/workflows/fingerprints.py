@@ -36,7 +36,7 @@ from .snapshots import CALLABLES
 TASK_VALUES_MAX: Final = 8
 """How many values in one argument of a task count."""
 INDEX_MAX: Final = 10_000
-"""A workflow has no more steps than this."""
+"""The largest integer that may be an index, since a workflow has no more steps than this."""
 
 _BOUND_FROM: Final = 100
 """The number of the first input to which a function is bound. It stays if a deploy adds an argument."""
@@ -64,7 +64,7 @@ class Kind(StrEnum):
 IN_JOURNAL: Final = "*"
 """Follows a stored fingerprint if the journal had its value."""
 OPAQUE: Final = Kind.PRIVATE.value
-"""Is stored like a fingerprint, and says that siblings differ in something that has none."""
+"""Stored in place of a fingerprint if siblings differ in a value that is not hashed, such as a token."""
 
 
 class Input(NamedTuple):

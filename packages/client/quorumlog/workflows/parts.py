@@ -26,9 +26,9 @@ Path: TypeAlias = tuple[object, ...]
 """The keys, indexes and names that lead to a part."""
 
 PARTS_MAX: Final = 64
-"""For one argument, which keeps entries small. A part that has more values than its share counts as one."""
+"""The most parts into which one argument is split, which keeps entries small. Larger parts stay whole."""
 VISITS_MAX: Final = 10_000
-"""How much of such a part is read. That blocks the event loop."""
+"""The most values that are read of a part that stays whole, since reading blocks the event loop."""
 
 _SECRET_KEY: Final = re.compile(r"(api|access|private|signing|encryption|subscription|master).?key", re.I)
 _WITH_TEXT: Final = frozenset(
