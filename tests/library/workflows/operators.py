@@ -9,7 +9,7 @@ from coordinator.api.app import Settings, api_routes
 from coordinator.api.messages import Request
 from coordinator.api.routes import Routes
 from coordinator.errors import CoordinatorError
-from tests.library.workflows.world import World
+from tests.library.workflows.world import World, until
 
 
 async def request(world: World, method: str, url: str, body: str = "") -> tuple[int, dict]:
@@ -27,6 +27,12 @@ async def act(world: World, action: str, body: str = "") -> dict:
     status, answer = await request(world, "POST", f"1/{action}&reason=why", body)
     assert status == 200, answer
     return answer
+
+
+async def rerun(world: World, step: str) -> None:
+    before = len(world.journal("1", "rewound"))
+    await act(world, f"rerun?step={step}")
+    await until(lambda: len(world.journal("1", "rewound")) > before)
 
 
 async def refusal(world: World, action: str, body: str = "") -> str:

@@ -13,7 +13,7 @@ import pytest
 from quorumlog import NeedsAttention, Refused, Retry, RolledBack, Run, Workflows
 from quorumlog.http import Reply
 from tests.library.workflows.diary import Diary, refuse
-from tests.library.workflows.operators import act, refusal, request
+from tests.library.workflows.operators import act, refusal, request, rerun
 from tests.library.workflows.world import (
     Process,
     World,
@@ -256,12 +256,6 @@ def two_steps_and_a_wait(diary: Diary):
         return await run.event("end")
 
     return order
-
-
-async def rerun(world: World, step: str) -> None:
-    before = len(world.journal("1", "rewound"))
-    await act(world, f"rerun?step={step}")
-    await until(lambda: len(world.journal("1", "rewound")) > before)
 
 
 @with_a_fault_anywhere
