@@ -35,6 +35,7 @@ VALUES_MAX: Final = 200
 CHARACTERS_MAX: Final = 200
 
 _TIME: Final = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d")
+_COMPACT_DATE: Final = re.compile(r"(?<![^\W_])20\d\d([/_.]?)[01]\d\1[0-3]\d(?!\d)")
 _URL: Final = re.compile(r"[\w+.-]+://[^/]*|\?.*")
 _RANDOM: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{16,}")
 _UNIX_TIMES: Final = tuple((1.5e9 * unit, 4e9 * unit) for unit in (1, 1e3, 1e6, 1e9))
@@ -188,8 +189,10 @@ def text_of(value: Any) -> str:
 
 
 def has_time(text: str) -> bool:
-    """Return whether a text contains a date or a time, or is a Unix time."""
-    return _TIME.search(text) is not None or (text.replace(".", "", 1).isdecimal() and _is_time(float(text)))
+    """Return whether a text contains a time or a date, even one like 20260301, or is a Unix time."""
+    if _TIME.search(text) or _COMPACT_DATE.search(text):
+        return True
+    return text.replace(".", "", 1).isdecimal() and _is_time(float(text))
 
 
 def random_values_in(text: str) -> list[str]:

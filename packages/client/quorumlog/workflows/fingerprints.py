@@ -41,7 +41,6 @@ INDEX_MAX: Final = 10_000
 _BOUND_FROM: Final = 100
 """The number of the first input to which a function is bound. It stays if a deploy adds an argument."""
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:[\d:.+Z-]+)?")
-_COMPACT_DATE: Final = re.compile(r"(?<![^\W_])20\d\d([/_.]?)[01]\d\1[0-3]\d(?!\d)")
 _JSON_SCALAR: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?\d[\d.]*')
 
 
@@ -53,7 +52,7 @@ class Kind(StrEnum):
     TASK = "a"
     """Any other argument of its task. Its hash is stored only if the journal has the value anyway."""
     TIME = "t"
-    """What a digest leaves out because it contains a date or a time."""
+    """A value that contains a date or a time."""
     PRIVATE = "p"
     """A credential, or an attribute of an object that is compared by identity, such as a client. Its hash is
     stored only if the journal has the value anyway."""
@@ -204,4 +203,4 @@ def opaque_ids(digest: Digest, numbers: Iterable[int]) -> list[int]:
 def _value(number: int, name: str, path: Path, text: str) -> Value:
     if any(is_credential(each) for each in (name, *path) if isinstance(each, str)):
         return Value(Kind.PRIVATE, number, path, text)
-    return Value(Kind.TIME if has_time(text) or _COMPACT_DATE.search(text) else Kind.DATA, number, path, text)
+    return Value(Kind.TIME if has_time(text) else Kind.DATA, number, path, text)

@@ -70,7 +70,10 @@ def is_credential(name: str) -> bool:
 
 
 def bound_with_names(function: Any) -> list[tuple[str, Any]]:
-    """Return `bound_to(function)`, with the name of each variable or parameter; "" if it has none."""
+    """Return `bound_to(function)`, with the name of each variable or parameter; "" if it has none.
+
+    `digests.bound_arguments` cannot serve: stored digests depend on its order, and it skips named functions.
+    """
     names: list[str] = []
     if isinstance(function, FunctionType):
         code, defaults = function.__code__, len(function.__defaults__ or ())
