@@ -494,10 +494,11 @@ def read(run: Run, key: object):
     return run.step(lambda key: repr(key), key)
 
 
+@pytest.mark.parametrize("known", "ab")
 @virtually
-async def test_one_token_that_is_in_the_journal_by_chance_moves_no_result(world: World) -> None:
+async def test_one_token_that_is_in_the_journal_by_chance_moves_no_result(world: World, known: str) -> None:
     tokens = [[{"token": "a"}], [{"token": "b"}]]
-    assert await replayed(world, read, tokens, tokens[::-1], "a") == [repr(each) for (each,) in tokens]
+    assert await replayed(world, read, tokens, tokens[::-1], known) == [repr(each) for (each,) in tokens]
 
 
 @pytest.mark.parametrize(
