@@ -134,6 +134,32 @@ async def tasks_over_a_set(run, shop):
 
 
 @program
+async def tasks_over_a_set_of_urls(run, shop):
+    async def ping(url) -> str:
+        return url
+
+    urls = like_a_set("http://a/", "http://b/")
+    found = await asyncio.gather(*(run.step(ping, url) for url in urls))
+    await shop.pause(run)
+    return [url == result for url, result in zip(urls, found, strict=True)]
+
+
+@program
+async def named_tasks_with_a_pooled_url(run, shop):
+    pool = iter(like_a_set("http://a/", "http://b/"))
+
+    async def connect(url) -> str:
+        return url
+
+    async def one(name) -> str:
+        return name + " at " + await run.step(connect, next(pool))
+
+    found = await asyncio.gather(one("x"), one("y"))
+    await shop.pause(run)
+    return found
+
+
+@program
 async def tasks_across_a_token_rotation(run, shop):
     async def download(key, token) -> str:
         return key

@@ -60,6 +60,18 @@ DIFFERENCES = {
             "The journal of 0.4.0 identifies the tokens.",
         ),
         Difference(r".*_pooled_token\.cancel", "RolledBack", "They also halted its rollback."),
+        Difference(r".*_set_of_urls\.go", "returns [true, true]", "URLs in another order halted it too."),
+        Difference(
+            r"new .*_pooled_url\.go",
+            'returns ["x at http://a/", "y at http://b/"]',
+            "So did a pool of URLs. Programs of 0.5.0 rely on the positions.",
+        ),
+        Difference(
+            r"upgraded .*_pooled_url\.go",
+            'returns ["x at http://b/", "y at http://a/"]',
+            "The journal of 0.4.0 identifies the URLs, but not the tasks.",
+        ),
+        Difference(r".*_(set_of_urls|pooled_url)\.cancel", "RolledBack", "They also halted its rollback."),
         Difference(
             r"new .*\.tasks_across_midnight\.go",
             'returns ["content of 2026-03-01", "content of 2026-03-02", "content of 2026-03-03"]',
@@ -87,6 +99,7 @@ DIFFERENCES = {
             "The parent was suspended, and its replay ran the child again.",
         ),
         Difference(r"new .*\.tasks_over_a_set\.go", OWN_RESULTS, "The tasks got each other's results."),
+        Difference(r"new .*_set_of_urls\.go", "returns [true, true]", "Each URL got the other's response."),
         Difference(
             r"\w+ deploy\.field_in_\w+\.cancel", "RolledBack, do 3, undo 3", "An added field halted the undo."
         ),

@@ -68,9 +68,9 @@ async def in_bare_tasks(run: Run, one, order):
 
 
 async def as_second_steps(run: Run, one, order):
-    async def later(key: int, run: Run):
+    async def later(secret: int, run: Run):
         await run.now()
-        return await one(key, run)
+        return await one(secret, run)
 
     return await in_tasks(run, later, order)
 
@@ -78,9 +78,9 @@ async def as_second_steps(run: Run, one, order):
 async def two_at_a_time(run: Run, one, order, limit=2):
     slots = asyncio.Semaphore(limit)
 
-    async def limited(key: int, run: Run):
+    async def limited(secret: int, run: Run):
         async with slots:
-            return await one(key, run)
+            return await one(secret, run)
 
     return await in_tasks(run, limited, order)
 

@@ -39,9 +39,9 @@ class Bookings:
             self.booked.discard(seats[id(key)])
             self.cancelled.add(seats[id(key)])
 
-        async def one(key: int, run: Run) -> list[int]:
-            seats[id(value := self._make(key))] = key
-            return [key, await run.step(book, value, undo=cancel)]
+        async def one(secret: int, run: Run) -> list[int]:  # under this name, it does not identify the task
+            seats[id(value := self._make(secret))] = secret
+            return [secret, await run.step(book, value, undo=cancel)]
 
         async def trip(run: Run) -> list:
             await run.step(asyncio.sleep, 0)

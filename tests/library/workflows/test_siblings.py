@@ -41,9 +41,9 @@ def fetching(combine, order, make=VALUES["string"], got=None):
     async def fetch(key, token) -> int:
         return await asyncio.sleep(numbers[id(key)], numbers[id(key)])
 
-    async def one(key: int, run: Run) -> None:  # under this name, the number does not identify the task
-        numbers[id(value := make(key))] = key
-        got.append([key, await run.step(fetch, value, token)])
+    async def one(secret: int, run: Run) -> None:  # under this name, the number does not identify the task
+        numbers[id(value := make(secret))] = secret
+        got.append([secret, await run.step(fetch, value, token)])
 
     async def archive(run: Run, *keys) -> list:
         await combine(run, one, order)
@@ -514,6 +514,142 @@ async def test_a_step_keeps_its_position_if_its_task_contradicts_it(world: World
         return await read(run, key)
 
     assert await replayed(world, call, first, second, ["eu", "us"]) == ["'a'", "'b'"]
+
+
+def uploading(combine, task: str, files, hosts):
+    """Return a workflow in which each task connects to the next host, and then uploads its file."""
+    pool = (f"https://{host}/" for host in hosts)
+
+    async def connect(url: str) -> str:
+        return await asyncio.sleep(30 if url[8] == "c" else 0.5, url[8])
+
+    async def with_url(file, url: str, run: Run) -> str:
+        host = await run.step(connect, url)
+        return await run.step(lambda file, host: file + host, file, host) + host
+
+    async def with_name(file, run: Run) -> str:
+        return await with_url(file, next(pool), run)
+
+    async def with_key(key, run: Run) -> str:
+        return await with_name(key, run)
+
+    tasks = {"name": with_name, "key": with_key, "URL": lambda file, run: with_url(file, next(pool), run)}
+
+    async def upload(run: Run, *_) -> list:
+        found = await combine(run, tasks[task], files)
+        await run.event("go")
+        return [each for _, each in sorted(zip(files, found, strict=True))]
+
+    return upload
+
+
+@pytest.mark.parametrize("combine", [in_tasks, in_branches])
+@pytest.mark.parametrize(("task", "recorded"), [("name", ""), ("URL", ""), ("name", "XYZ"), ("key", "XYZ")])
+@pytest.mark.parametrize(("seconds", "last"), [(1, "Zaa"), (40, "Zcc")])
+@virtually
+async def test_a_pool_moves_no_result_to_another_task(world, combine, task, recorded, seconds, last) -> None:
+    await run_for(seconds, world, uploading(combine, task, "XYZ", "abc"), [*recorded])
+    await world.send("1", "go")
+    assert await outcome(world, uploading(combine, task, "XYZ", "bca"), [*recorded]) == ["Xaa", "Ybb", last]
+
+
+@pytest.mark.parametrize("task", ["name", "key", "URL"])
+@pytest.mark.parametrize("seconds", [1, 40])
+@virtually
+async def test_results_follow_urls_that_move_with_their_tasks(world: World, task: str, seconds) -> None:
+    await run_for(seconds, world, uploading(in_tasks, task, "XYZ", "abc"))
+    await world.send("1", "go")
+    assert await outcome(world, uploading(in_tasks, task, "YZX", "bca")) == ["Xaa", "Ybb", "Zcc"]
+
+
+@virtually
+async def test_a_task_without_an_id_does_not_get_the_later_results_of_another(world: World) -> None:
+    await run_for(40, world, uploading(in_tasks, "key", "XYZ", "abc"))
+    await world.send("1", "go")
+    with pytest.raises(NeedsAttention, match="have changed places"):
+        await outcome(world, uploading(in_tasks, "key", "XYZ", "bca"))
+
+
+@virtually
+async def test_a_task_that_has_moved_with_its_id_may_get_other_arguments(world: World, caplog) -> None:
+    async def call(run: Run, name: str, price: int) -> list:
+        return [await read(run, name), await run.step(abs, price)]
+
+    found = await replayed(world, call, [("a", 1), ("b", 1)], [("b", 2), ("a", 2)])
+    assert found == [["'b'", 1], ["'a'", 1]]
+    assert "may be swapped" not in caplog.text
+
+
+@virtually
+async def test_a_pooled_argument_of_a_task_moves_no_result(world: World) -> None:
+    async def call(run: Run, region: str, key: str) -> str:
+        return await read(run, key)
+
+    first, second = [("eu", "a"), ("us", "b")], [("us", "c"), ("eu", "d")]
+    assert await replayed(world, call, first, second) == ["'a'", "'b'"]
+
+
+@virtually
+async def test_a_recorded_key_of_a_task_moves_no_result(world: World) -> None:
+    async def call(run: Run, key: str, path: str) -> str:
+        return await read(run, path)
+
+    first, second = [("k1", "a"), ("k2", "b")], [("k2", "c"), ("k1", "d")]
+    assert await replayed(world, call, first, second, ["k1", "k2"]) == ["'a'", "'b'"]
+
+
+@pytest.mark.parametrize("labels", [(True, False, False), (0.1, 0.2, 0.3), ("head", "tail", "tail")], ids=str)
+@virtually
+async def test_only_distinct_strings_identify_tasks(world: World, labels) -> None:
+    async def call(run: Run, label: object, key: str) -> str:
+        return await read(run, key)
+
+    first, second = (zip(labels, keys, strict=True) for keys in ("abc", "bca"))
+    assert await replayed(world, call, first, second) == ["'b'", "'c'", "'a'"]
+
+
+@virtually
+async def test_a_number_named_key_identifies_a_task(world: World) -> None:
+    async def call(run: Run, key: int, pooled: str) -> str:
+        return await read(run, pooled)
+
+    assert await replayed(world, call, enumerate("ab"), enumerate("ba")) == ["'a'", "'b'"]
+
+
+async def named_like_a_key(run: Run, key: str, path: Path) -> None:
+    await run.step(bool, path)
+
+
+async def unmarked(run: Run, first: object, second: object, step) -> None:
+    await step()
+
+
+TASK_CREDENTIALS = {
+    "key": named_like_a_key,
+    "second argument": lambda run, text, path: unmarked(run, path, text, partial(run.step, bool, path)),
+    "after an equal one": lambda run, text, path: unmarked(run, "db", text, partial(run.step, bool, path)),
+    "after a client": lambda run, text, path: unmarked(run, Client(1), text, partial(run.step, bool, path)),
+    "equal steps": lambda run, text, path: unmarked(run, text, 0, partial(run.step, bool, 0)),
+    "in a DSN": lambda run, text, path: unmarked(run, f"password={text}", 0, partial(run.step, bool, path)),
+    "in a tuple": lambda run, text, path: unmarked(run, (text,), path, partial(run.step, bool, path)),
+    "in a URL": lambda run, text, path: unmarked(run, f"db://u:{text}@h", 0, partial(run.step, bool, path)),
+    "passed as a token": lambda run, text, path: unmarked(
+        run, text, path, partial(run.step, bool, [path, {"token": f"Bearer {text}"}])
+    ),
+    "passed as a SecretStr": lambda run, text, path: unmarked(
+        run, text, path, partial(run.step, bool, [path, SecretStr(text)])
+    ),
+}
+
+
+@pytest.mark.parametrize("form", TASK_CREDENTIALS)
+def test_nothing_is_stored_of_the_credentials_of_a_task(form: str) -> None:
+    def journal(*secrets: str) -> list:
+        values = [(secret, Path(f"{n}.pdf")) for n, secret in enumerate(secrets)]
+        virtually(run_for)(1, world := World(), gathering(TASK_CREDENTIALS[form], *values))
+        return [each["sibling"] for each in world.journal("1", "begun") if each.get("sibling")]
+
+    assert journal("Q", "R") == journal("V", "W") != []
 
 
 @virtually

@@ -13,7 +13,6 @@ from weakref import ref
 
 from .._protocol.entries import ELSEWHERE, Entry
 from .callers import CALLER
-from .digests import without_credentials
 from .execution import Execution
 from .scopes import Operation, Place, Scope, Work
 from .signals import Continued, Halted
@@ -83,14 +82,14 @@ class Branch:
         self._patches: dict[str, bool] = dict(origin._patches) if origin else {}
         self._outer: tuple[Place, ...] = (origin._next_place, *origin._outer) if origin else ()
         """Where the branches around this one go on."""
-        self._arguments: list[Any] = origin._arguments + without_credentials(arguments) if origin else []
+        self._arguments: list[tuple[str, Any]] = [*origin._arguments, *arguments] if origin else []
 
     @property
-    def task_arguments(self) -> list[Any]:
-        """The arguments of the current task or branch, after those of the ones around it."""
+    def task_arguments(self) -> list[tuple[str, Any]]:
+        """The named arguments of the current task or branch, after those of the ones around it."""
         branch, is_new_task = self._current()
         own = arguments_of(asyncio.current_task()) if is_new_task else ()
-        return branch._arguments + without_credentials(own)
+        return [*branch._arguments, *own]
 
     @property
     def can_call(self) -> bool:

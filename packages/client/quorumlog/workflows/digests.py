@@ -60,8 +60,8 @@ class Digest(NamedTuple):
     """The arguments as they were passed, with nothing left out. For a `post`: its URL and its payload."""
     names: Sequence[str]
     """The names of their parameters, as far as they are known."""
-    task_arguments: Sequence[Any] = ()
-    """The arguments of the tasks and branches that the step is in. Only `siblings.py` compares them."""
+    task_arguments: Sequence[tuple[str, Any]] = ()
+    """The named arguments of the tasks and branches that the step is in. Only `siblings.py` compares them."""
 
     def text(self, count: int | None = None) -> str:
         """Return the stored form for the first `count` arguments: their number, and a hash of each kind."""
@@ -121,7 +121,7 @@ def _digest(
     passed: Sequence[Any],
     names: Sequence[str],
 ) -> Digest:
-    arguments = without_credentials(named)
+    arguments = [None if _is_secret(name) else value for name, value in named]
     nested: list[Sequence[str]] = []
     kinds: set[type] = set()
     for argument in arguments:
@@ -152,11 +152,6 @@ def field_tag(field: Field) -> str:
 @lru_cache(1_024)
 def _field_tags(kind: type) -> str:
     return "".join(field_tag((kind, name)) for name in field_names(kind))
-
-
-def without_credentials(named: Iterable[tuple[str, Any]]) -> list[Any]:
-    """Return the values of named arguments, with None for each that is named like a credential."""
-    return [None if _is_secret(name) else value for name, value in named]
 
 
 def bound_arguments(function: Any) -> Iterator[tuple[str, Any]]:

@@ -6,6 +6,7 @@
                                                        set. If both are done, results and compensations
                                                        follow the arguments
     show that only some steps have changed places      the workflow halts: it would skip or repeat an effect
+    differ in a task that was matched only by data     the workflow halts: the result may be a sibling's
     come from code that lacks a recorded patch         the workflow halts, and waits for a newer worker
     differ in any other way                            the workflow goes on, since the step has had its
                                                        effect. But its compensation halts it
@@ -21,7 +22,7 @@ import json
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cached_property
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Any, Final
 
 from .._protocol.entries import ELSEWHERE, OUTCOME_KINDS, Entry
@@ -146,6 +147,7 @@ class Divergence:
             is_harmful = self._is_other_sibling(step, digest) or any(
                 self._had_another_item(recorded, each) for each in islice(variants.values(), 2)
             )
+            is_harmful |= self._is_in_moved_task(step)
         if is_harmful or (recorded.name in self._has_moved and recorded.name in self._has_changed):
             raise _moved(step)
         return other
@@ -164,6 +166,12 @@ class Divergence:
             return False
         texts = [step.entry.arguments, *[*self._added_fields.variants(digest, changed)][1:]]
         return any(each in self._changed for text in texts for each in self._unmatched.get((name, text), ()))
+
+    def _is_in_moved_task(self, step: Operation) -> bool:
+        """Return whether a step's task follows the record of another position, perhaps because of a pool."""
+        tasks = accumulate(step.id.split("-")[:-1], "{}-{}".format)
+        groups = self._siblings.groups
+        return any(each in groups and each in groups[each].moved_by_data for each in tasks)
 
     def _is_other_sibling(self, step: Operation, digest: Digest) -> bool:
         return self._sibling(step.id, step, digest) != step.id

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from .._protocol.entries import Entry
+from .._protocol.redaction import is_secret_name
 from .digests import Digest, has_time
 from .parts import (
     Path,
@@ -51,6 +52,8 @@ class Kind(StrEnum):
     """A small integer among the arguments of a step or of its task."""
     TASK = "a"
     """Any other argument of its task. Its hash is stored only if the journal has the value anyway."""
+    TASK_ID = "n"
+    """The string that identifies its task (`task_ids.py`)."""
     TIME = "t"
     """A value that contains a date or a time."""
     PRIVATE = "p"
@@ -116,7 +119,7 @@ class JournalValues:
 
 def is_label(fingerprint: str) -> bool:
     """Return whether a fingerprint describes a step's index or its task, rather than what it works on."""
-    return kind_of(fingerprint) in (Kind.INDEX, Kind.TASK)
+    return kind_of(fingerprint) in (Kind.INDEX, Kind.TASK, Kind.TASK_ID)
 
 
 def kind_of(fingerprint: str) -> Kind:
@@ -142,7 +145,7 @@ def inputs_of(digest: Digest) -> dict[int, Input]:
     numbered = (
         *enumerate(zip(chain(digest.names, repeat("")), digest.passed, strict=False)),
         *enumerate(bound, max(_BOUND_FROM, len(digest.passed))),
-        *((-number, ("", each)) for number, each in enumerate(digest.task_arguments, 1)),
+        *((-number, each) for number, each in enumerate(digest.task_arguments, 1)),
     )
     return {number: Input(*each) for number, each in numbered}
 
@@ -160,6 +163,8 @@ def values_of(digest: Digest, numbers: Iterable[int]) -> Iterator[Value]:
     inputs = inputs_of(digest)
     for number in inputs.keys() & numbers:
         name, whole = inputs[number]
+        if number < 0 and (is_credential(name) if is_index(whole) else is_secret_name(name)):
+            continue
         if is_index(whole) and (number < 0 or str(whole) in digest.simple):
             yield Value(Kind.INDEX, number, (), str(whole))
         elif number < 0:

@@ -3,12 +3,13 @@
 If a step has other values than the one at its position had, then either the order has changed, as with a set,
 or the values have, as with a pool or a clock. The first row that applies decides. A kind of value counts only
 if it told all the siblings apart. The labels of a step are its index and the arguments of its task.
+A task id (`task_ids.py`) never moves a step, since it may itself come from a pool or a clock.
 
     evidence                                             the step is
     ---------------------------------------------------  ------------------------------
     its arguments are unique, and have not changed       the one at its position
     values from the journal identify a sibling           that one
-    its labels or its data identify its position         the one at its position
+    its labels, task id or data identify its position    the one at its position
     its data, or else its labels, identify a sibling     that one
     its data identifies several, but not its position    unknown, so the workflow halts
     none                                                 the one at its position
@@ -26,6 +27,7 @@ from typing import NamedTuple
 from .digests import Digest
 from .fingerprints import Kind, Value, input_of, is_label, kind_of, values_of
 from .scopes import Operation
+from .task_ids import task_id_at
 
 
 class Member(NamedTuple):
@@ -50,7 +52,9 @@ class Group:
 
     def __init__(self, members: Sequence[Member], in_journal: Set[str]) -> None:
         """`in_journal` are the fingerprints of values that the journal had."""
-        steps = {each.id: each.fingerprints for each in members}
+        self._task_ids = {each.id: _of_kind(Kind.TASK_ID, each.fingerprints) for each in members}
+        steps = {each.id: {*each.fingerprints} - self._task_ids[each.id] for each in members}
+        self._has_distinct_ids = len({*map(frozenset, self._task_ids.values())}) == len(members)
         self._digests = {each.id: each.digest for each in members}
         self._began_together = len({each.seen for each in members}) == 1
         # If only some siblings have an input from the journal, that is a coincidence.
@@ -58,9 +62,7 @@ class Group:
         common, recorded = set.intersection(*inputs), set[str]().union(*steps.values())
         self._from_journal = {each for each in recorded & in_journal if input_of(each) in common}
         self._labels = {*filter(is_label, recorded)}
-        self._times, data = (
-            {each for each in recorded if kind_of(each) is kind} for kind in (Kind.TIME, Kind.DATA)
-        )
+        self._times, data = _of_kind(Kind.TIME, recorded), _of_kind(Kind.DATA, recorded)
         data |= self._from_journal - self._labels
         self._known = self._labels | self._times | data
         self._is_opaque = self._known != recorded
@@ -76,6 +78,8 @@ class Group:
         """For each recorded step that was asked for again: the new one, with its fingerprints."""
         self.is_in_doubt = False
         """Whether a result may have gone to the wrong sibling."""
+        self.moved_by_data: set[str] = set()
+        """The siblings that have gone to another position, with only their data as evidence."""
 
     def values(self, digest: Digest) -> dict[str, Value]:
         """Return by fingerprint what a step has in those inputs in which the siblings differed."""
@@ -89,14 +93,14 @@ class Group:
         """
         if not self._began_together:
             return position
-        return self._assign(position, self._known.intersection(self.values(digest))) or position
+        return self._assign(position, digest, self._known.intersection(self.values(digest))) or position
 
     def take(self, position: str, step: Operation, digest: Digest) -> str:
         """Match a step, and reserve that sibling for it. Return its id; "" if the workflow must halt."""
         own = self._known.intersection(self.values(digest))
         if position not in self.fingerprints:
             return position if self._admit_new_step(own) else ""
-        if found := self._assign(position, own):
+        if found := self._assign(position, digest, own):
             self._taken[found] = step, own
             self.is_in_doubt |= not self._is_certain(found, own)
         return found
@@ -139,7 +143,7 @@ class Group:
                     numbers[value.input].add(int(value.text))
         return all(min(each) <= 1 and max(each) - min(each) < len(each) for each in numbers.values())
 
-    def _assign(self, position: str, own: Set[str]) -> str:
+    def _assign(self, position: str, digest: Digest, own: Set[str]) -> str:
         """Return the free sibling for a step with the fingerprints `own`; "" if they contradict each other.
 
         Moving a step only by its data leaves doubt, since that may come from a pool.
@@ -149,11 +153,15 @@ class Group:
         if self._is_unchanged(position, own):
             found = position
         elif not (found := self._identify(position, journal)):
-            by_data, by_labels = self._identify(position, data), self._only_holder(position, labels)
+            by_data = self._identify(position, data)
+            is_same_task = self._has_task_id(position, digest)
+            by_labels = position if is_same_task else self._only_holder(position, labels)
             found = position if position == by_labels else by_data or by_labels
             if not found and data and data.isdisjoint(expected) and self._is_conflict(position, data):
                 return ""
-            self.is_in_doubt |= found not in ("", position, by_labels)
+            if found not in ("", position, by_labels) and not self._has_task_id(found, digest):
+                self.is_in_doubt = True
+                self.moved_by_data.add(found)
         for step_id in (found or position, position):
             if step_id not in self._taken:
                 return step_id
@@ -163,6 +171,13 @@ class Group:
         """Return whether a step has all the arguments of this sibling, which no other one had."""
         expected = self.fingerprints[step_id] - self._labels
         return expected <= own and self._only_holder(step_id, expected) == step_id
+
+    def _has_task_id(self, step_id: str, digest: Digest) -> bool:
+        """Return whether a step has the task id of this sibling, if each sibling had its own."""
+        return self._has_distinct_ids and any(
+            (own := task_id_at(digest, input_of(recorded))) and own.fingerprint(digest.salt) == recorded
+            for recorded in self._task_ids[step_id]
+        )
 
     def _identify(self, position: str, fingerprints: Set[str]) -> str:
         """Return the position if some of the fingerprints identify it, or else the step that all identify."""
@@ -209,3 +224,7 @@ class Group:
             (self._digests[key], frozenset(own & fingerprints)) for key, own in self.fingerprints.items()
         }
         return fingerprints if len(steps) == len(self.fingerprints) else set()
+
+
+def _of_kind(kind: Kind, fingerprints: Iterable[str]) -> set[str]:
+    return {each for each in fingerprints if kind_of(each) is kind}

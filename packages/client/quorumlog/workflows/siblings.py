@@ -38,6 +38,7 @@ from .fingerprints import (
 )
 from .scopes import Operation
 from .sibling_groups import Group, Member
+from .task_ids import find_task_id
 
 _IN_DOUBT: Final = (
     "workflow %s: the replay cannot be sure which of the concurrent steps of %s is which, so their results"
@@ -134,6 +135,11 @@ class Siblings:
         differing = differing_inputs(step, other)
         ours, theirs = ({*values_of(each, differing)} for each in (step, other))
         opaque = [OPAQUE] if opaque_ids(step, differing) != opaque_ids(other, differing) else []
+        may_be_pooled = any(each.kind is Kind.DATA and each not in self._journal for each in ours ^ theirs)
+        if may_be_pooled and not opaque:  # an opaque value, such as a `SecretStr`, may contain the id
+            for values, digest in ((ours, step), (theirs, other)):
+                if task_id := find_task_id(digest, differing, self._journal):
+                    values.add(task_id)
         return self._stored(ours - theirs, step.salt) + opaque, self._stored(theirs - ours, step.salt)
 
     def _stored(self, values: Iterable[Value], salt: str) -> list[str]:
