@@ -160,6 +160,21 @@ async def named_tasks_with_a_pooled_url(run, shop):
 
 
 @program
+async def uploads_to_pooled_mirrors(run, shop):
+    pool = iter(like_a_set("http://a/", "http://b/"))
+
+    async def connect(url) -> str:
+        return url
+
+    async def one(region, name) -> None:
+        mirror = await run.step(connect, next(pool))
+        await run.step(shop.do, f"{name} at {mirror[7]}", undo=shop.undo)
+
+    await asyncio.gather(one("eu", "x"), one("eu", "y"))
+    await shop.pause(run)
+
+
+@program
 async def tasks_across_a_token_rotation(run, shop):
     async def download(key, token) -> str:
         return key

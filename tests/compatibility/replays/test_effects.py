@@ -72,6 +72,17 @@ DIFFERENCES = {
             "The journal of 0.4.0 identifies the URLs, but not the tasks.",
         ),
         Difference(r".*_(set_of_urls|pooled_url)\.cancel", "RolledBack", "They also halted its rollback."),
+        Difference(r".*_mirrors\.go", "do x at a, do y at b, returns null", "A pool of URLs halted it."),
+        Difference(
+            r"new .*_mirrors\.cancel",
+            "RolledBack, do x at a, do y at b, undo x at a, undo y at b",
+            "It also halted its rollback.",
+        ),
+        Difference(
+            r"upgraded .*_mirrors\.cancel",
+            "RolledBack, do x at a, do y at b, undo x at b, undo y at a",
+            "Wrong, as with 0.5.0, but with a warning: in a journal of 0.4.0, a pool looks like a set.",
+        ),
         Difference(
             r"new .*\.tasks_across_midnight\.go",
             'returns ["content of 2026-03-01", "content of 2026-03-02", "content of 2026-03-03"]',

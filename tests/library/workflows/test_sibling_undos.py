@@ -28,7 +28,9 @@ class Bookings:
 
     def shuffled(self):
         """Return the workflow, with the seats in a new order."""
-        order, seats = self.random.sample(SEATS, len(SEATS)), {}
+        keys = {seat: self._make(seat) for seat in self.random.sample(SEATS, len(SEATS))}
+        seats = {id(key): seat for seat, key in keys.items()}
+        is_named = self._combine is in_named_tasks
 
         async def book(key) -> int:
             self.booked.add(seat := seats[id(key)])
@@ -39,13 +41,13 @@ class Bookings:
             self.booked.discard(seats[id(key)])
             self.cancelled.add(seats[id(key)])
 
-        async def one(secret: int, run: Run) -> list[int]:  # under this name, it does not identify the task
-            seats[id(value := self._make(secret))] = secret
-            return [secret, await run.step(book, value, undo=cancel)]
+        async def one(key, run: Run) -> list[int]:
+            key = keys[key] if is_named else key
+            return [seats[id(key)], await run.step(book, key, undo=cancel)]
 
         async def trip(run: Run) -> list:
             await run.step(asyncio.sleep, 0)
-            results = await self._combine(run, one, order)
+            results = await self._combine(run, one, keys if is_named else keys.values())
             await run.event("go")
             return sorted(results)
 

@@ -41,9 +41,12 @@ def fetching(combine, order, make=VALUES["string"], got=None):
     async def fetch(key, token) -> int:
         return await asyncio.sleep(numbers[id(key)], numbers[id(key)])
 
-    async def one(secret: int, run: Run) -> None:  # under this name, the number does not identify the task
+    async def task(secret, run: Run) -> None:  # under this name, no hash of it identifies the task
+        got.append([numbers[id(secret)], await run.step(fetch, secret, token)])
+
+    def one(secret: int, run: Run):
         numbers[id(value := make(secret))] = secret
-        got.append([secret, await run.step(fetch, value, token)])
+        return task(value, run)
 
     async def archive(run: Run, *keys) -> list:
         await combine(run, one, order)
@@ -553,7 +556,7 @@ async def test_a_pool_moves_no_result_to_another_task(world, combine, task, reco
     assert await outcome(world, uploading(combine, task, "XYZ", "bca"), [*recorded]) == ["Xaa", "Ybb", last]
 
 
-@pytest.mark.parametrize("task", ["name", "key", "URL"])
+@pytest.mark.parametrize("task", ["name", "URL"])
 @pytest.mark.parametrize("seconds", [1, 40])
 @virtually
 async def test_results_follow_urls_that_move_with_their_tasks(world: World, task: str, seconds) -> None:
@@ -563,11 +566,10 @@ async def test_results_follow_urls_that_move_with_their_tasks(world: World, task
 
 
 @virtually
-async def test_a_task_without_an_id_does_not_get_the_later_results_of_another(world: World) -> None:
+async def test_a_replay_warns_if_tasks_without_ids_may_have_moved(world: World, caplog) -> None:
     await run_for(40, world, uploading(in_tasks, "key", "XYZ", "abc"))
-    await world.send("1", "go")
-    with pytest.raises(NeedsAttention, match="have changed places"):
-        await outcome(world, uploading(in_tasks, "key", "XYZ", "bca"))
+    await run_for(40, world, uploading(in_tasks, "key", "YZX", "bca"))
+    assert "may be swapped" in caplog.text
 
 
 @virtually
@@ -598,14 +600,13 @@ async def test_a_recorded_key_of_a_task_moves_no_result(world: World) -> None:
     assert await replayed(world, call, first, second, ["k1", "k2"]) == ["'a'", "'b'"]
 
 
-@pytest.mark.parametrize("labels", [(True, False, False), (0.1, 0.2, 0.3), ("head", "tail", "tail")], ids=str)
 @virtually
-async def test_only_distinct_strings_identify_tasks(world: World, labels) -> None:
-    async def call(run: Run, label: object, key: str) -> str:
-        return await read(run, key)
+async def test_only_distinct_strings_identify_tasks(world: World) -> None:
+    async def call(run: Run, folder: str, key: str) -> str:
+        return await read(run, f"{folder}/{key}")
 
-    first, second = (zip(labels, keys, strict=True) for keys in ("abc", "bca"))
-    assert await replayed(world, call, first, second) == ["'b'", "'c'", "'a'"]
+    first, second = (zip("XYY", keys, strict=True) for keys in ("abc", "acb"))
+    assert await replayed(world, call, first, second) == ["'X/a'", "'Y/c'", "'Y/b'"]
 
 
 @virtually
@@ -624,7 +625,13 @@ async def unmarked(run: Run, first: object, second: object, step) -> None:
     await step()
 
 
+async def decorated(*args, **kwargs) -> None:
+    await args[-1]()
+
+
 TASK_CREDENTIALS = {
+    "in *args": lambda run, text, path: decorated(text, partial(run.step, bool, path)),
+    "in **kwargs": lambda run, text, path: decorated(partial(run.step, bool, path), token=text),
     "key": named_like_a_key,
     "second argument": lambda run, text, path: unmarked(run, path, text, partial(run.step, bool, path)),
     "after an equal one": lambda run, text, path: unmarked(run, "db", text, partial(run.step, bool, path)),

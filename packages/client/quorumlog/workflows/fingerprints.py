@@ -67,6 +67,8 @@ IN_JOURNAL: Final = "*"
 """Follows a stored fingerprint if the journal had its value."""
 OPAQUE: Final = Kind.PRIVATE.value
 """Stored in place of a fingerprint if siblings differ in a value that is not hashed, such as a token."""
+TASKS_DIFFER: Final = Kind.TASK.value
+"""Stored in place of a fingerprint if the data of two siblings does not identify their tasks."""
 
 
 class Input(NamedTuple):
@@ -163,6 +165,7 @@ def values_of(digest: Digest, numbers: Iterable[int]) -> Iterator[Value]:
     inputs = inputs_of(digest)
     for number in inputs.keys() & numbers:
         name, whole = inputs[number]
+        # A task's `key` may be an API key from a pool, unless it is a small integer.
         if number < 0 and (is_credential(name) if is_index(whole) else is_secret_name(name)):
             continue
         if is_index(whole) and (number < 0 or str(whole) in digest.simple):

@@ -42,9 +42,7 @@ class Fork(Generic[Result]):
         """The indexes of the branches in the order in which they have ended."""
         self.tasks: list[asyncio.Task[Result]] = []
         for index, (function, branch_id) in enumerate(zip(functions, ids, strict=True)):
-            branch = Branch(
-                execution, self._scope, f"{branch_id}.", parent, bound_arguments(unwrap(function))
-            )
+            branch = Branch(execution, self._scope, f"{branch_id}.", parent, _arguments_of(unwrap(function)))
             self.tasks.append(execution.spawn(self._run(index, partial(call, function), branch)))
 
     async def _run(
@@ -176,3 +174,11 @@ class _Loop(AsyncIterator[tuple[int, Result]]):
 
     def __del__(self) -> None:
         self._race.leave()
+
+
+def _arguments_of(function: object) -> list[tuple[str, Any]]:
+    """Return the named arguments of a branch, and then its function, without a name."""
+    arguments = [*bound_arguments(function)]
+    if isinstance(function, partial):
+        return [*arguments, ("", function.func)]
+    return [*arguments, ("", getattr(function, "__code__", None) if arguments else function)]

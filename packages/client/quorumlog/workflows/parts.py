@@ -177,7 +177,7 @@ def _attributes(value: Any) -> dict[str, Any]:
     """Return what an object has in its `__dict__` and its slots, without calling any property."""
     found = {}
     with suppress(Exception):  # it has none, or is a proxy without an object
-        found = dict(object.__getattribute__(value, "__dict__"))
+        found = {str(name): each for name, each in object.__getattribute__(value, "__dict__").items()}
     for base in type(value).__mro__:
         for name, slot in vars(base).items() if "__slots__" in vars(base) else ():
             if type(slot) is MemberDescriptorType:

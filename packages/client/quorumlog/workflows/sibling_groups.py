@@ -3,7 +3,8 @@
 If a step has other values than the one at its position had, then either the order has changed, as with a set,
 or the values have, as with a pool or a clock. The first row that applies decides. A kind of value counts only
 if it told all the siblings apart. The labels of a step are its index and the arguments of its task.
-A task id (`task_ids.py`) never moves a step, since it may itself come from a pool or a clock.
+Data counts against the position only if the whole task has moved with it (`task_differences.py`,
+`task_ids.py`). A task id alone never moves a step, since it may itself come from a pool or a clock.
 
     evidence                                             the step is
     ---------------------------------------------------  ------------------------------
@@ -25,7 +26,7 @@ from collections.abc import Iterable, Sequence, Set
 from typing import NamedTuple
 
 from .digests import Digest
-from .fingerprints import Kind, Value, input_of, is_label, kind_of, values_of
+from .fingerprints import TASKS_DIFFER, Kind, Value, input_of, is_label, kind_of, values_of
 from .scopes import Operation
 from .task_ids import task_id_at
 
@@ -53,7 +54,8 @@ class Group:
     def __init__(self, members: Sequence[Member], in_journal: Set[str]) -> None:
         """`in_journal` are the fingerprints of values that the journal had."""
         self._task_ids = {each.id: _of_kind(Kind.TASK_ID, each.fingerprints) for each in members}
-        steps = {each.id: {*each.fingerprints} - self._task_ids[each.id] for each in members}
+        steps = {each.id: {*each.fingerprints} - self._task_ids[each.id] - {TASKS_DIFFER} for each in members}
+        self._data_identifies_tasks = not any(TASKS_DIFFER in each.fingerprints for each in members)
         self._has_distinct_ids = len({*map(frozenset, self._task_ids.values())}) == len(members)
         self._digests = {each.id: each.digest for each in members}
         self._began_together = len({each.seen for each in members}) == 1
@@ -99,7 +101,7 @@ class Group:
         """Match a step, and reserve that sibling for it. Return its id; "" if the workflow must halt."""
         own = self._known.intersection(self.values(digest))
         if position not in self.fingerprints:
-            return position if self._admit_new_step(own) else ""
+            return position if self._admit_new_step(digest, own) else ""
         if found := self._assign(position, digest, own):
             self._taken[found] = step, own
             self.is_in_doubt |= not self._is_certain(found, own)
@@ -154,6 +156,8 @@ class Group:
             found = position
         elif not (found := self._identify(position, journal)):
             by_data = self._identify(position, data)
+            if by_data != position and not self._may_follow_data(by_data, digest):
+                by_data, data = "", set()
             is_same_task = self._has_task_id(position, digest)
             by_labels = position if is_same_task else self._only_holder(position, labels)
             found = position if position == by_labels else by_data or by_labels
@@ -171,6 +175,10 @@ class Group:
         """Return whether a step has all the arguments of this sibling, which no other one had."""
         expected = self.fingerprints[step_id] - self._labels
         return expected <= own and self._only_holder(step_id, expected) == step_id
+
+    def _may_follow_data(self, step_id: str, digest: Digest) -> bool:
+        """Return whether a step that has the data of this sibling is also in that sibling's task."""
+        return self._data_identifies_tasks or (step_id != "" and self._has_task_id(step_id, digest))
 
     def _has_task_id(self, step_id: str, digest: Digest) -> bool:
         """Return whether a step has the task id of this sibling, if each sibling had its own."""
@@ -204,14 +212,15 @@ class Group:
         is_equal = recorded - self._labels <= own and not self._is_opaque
         return is_equal or self._only_holder(step_id, own) == step_id
 
-    def _admit_new_step(self, own: Set[str]) -> bool:
+    def _admit_new_step(self, digest: Digest, own: Set[str]) -> bool:
         """Return False if a step at a new position matches a sibling better than the one that took it."""
         holders = self._holders_of(own)
         if len(holders) != 1 or (step_id := holders.pop()) not in self._taken:
             return True
         _, of_other = self._taken[step_id]
         self.is_in_doubt |= not own <= of_other
-        return not of_other < own
+        has_only_data = own == _of_kind(Kind.DATA, own) - self._from_journal
+        return not of_other < own or (has_only_data and not self._may_follow_data(step_id, digest))
 
     def _holders_of(self, fingerprints: Iterable[str]) -> set[str]:
         """Return the steps that had all these fingerprints; none if there are no fingerprints."""

@@ -26,6 +26,7 @@ from .digests import Digest
 from .fingerprints import (
     IN_JOURNAL,
     OPAQUE,
+    TASKS_DIFFER,
     JournalValues,
     Kind,
     Value,
@@ -38,6 +39,7 @@ from .fingerprints import (
 )
 from .scopes import Operation
 from .sibling_groups import Group, Member
+from .task_differences import steps_identify_tasks
 from .task_ids import find_task_id
 
 _IN_DOUBT: Final = (
@@ -140,7 +142,10 @@ class Siblings:
             for values, digest in ((ours, step), (theirs, other)):
                 if task_id := find_task_id(digest, differing, self._journal):
                     values.add(task_id)
-        return self._stored(ours - theirs, step.salt) + opaque, self._stored(theirs - ours, step.salt)
+        only_own = self._stored(ours - theirs, step.salt) + opaque
+        if may_be_pooled and not steps_identify_tasks(step, other, differing):
+            only_own.append(TASKS_DIFFER)
+        return only_own, self._stored(theirs - ours, step.salt)
 
     def _stored(self, values: Iterable[Value], salt: str) -> list[str]:
         """Return the fingerprints of values, as a journal stores them."""

@@ -1,7 +1,7 @@
-"""Finds the string that identifies a task, such as `name` in `one(name)`.
+"""Finds the string that identifies a task, such as `name` in `one(name)`. It is unrelated to step ids.
 
-If a replay gives a step the URL of a sibling, an unchanged task id shows that a pool has supplied the URL,
-and that the order is the same. The journal stores a hash of the id, so only one argument can qualify: in
+If a replay gives a step the URL of a sibling, the task id shows whether the whole task has moved, or a pool
+has supplied the URL. The journal stores a hash of the id, so only one argument can qualify: in
 `one(host, pw)`, nothing marks the second as a credential.
 """
 

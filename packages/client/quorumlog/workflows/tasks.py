@@ -6,6 +6,8 @@ import asyncio
 import sys
 from collections.abc import Coroutine, Iterator
 from contextvars import Context
+from functools import partial
+from inspect import getargvalues
 from types import CoroutineType, FrameType
 from typing import Any, Final, TypeVar
 
@@ -13,6 +15,8 @@ Result = TypeVar("Result")
 
 WAIT_FOR_HAS_TASK: Final = sys.version_info < (3, 12)
 """Whether `asyncio.wait_for` runs its coroutine in a task of its own."""
+STEP_CALL: Final = object()
+"""Stands for a step among the arguments of a task that was created from it, as in `gather(run.step(...))`."""
 
 
 def start_task(
@@ -49,14 +53,48 @@ def awaiter_of(task: asyncio.Task[Any]) -> object:
 
 
 def arguments_of(task: asyncio.Task[Any] | None) -> list[tuple[str, Any]]:
-    """Return the names and values of the parameters of a task's coroutine, if that is the user's."""
-    frame: FrameType | None = getattr(task and task.get_coro(), "cr_frame", None)
-    if frame is None or frame.f_globals.get("__package__") in (__package__, "asyncio"):
-        return []
-    code, values = frame.f_code, frame.f_locals
-    return [
-        (name, values.get(name)) for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-    ]
+    """Return the names and values of the parameters of a task's coroutine, and then its code, without a name.
+
+    A coroutine among them, as in `wait_for(one(item), 5)`, is replaced by its own arguments.
+    """
+    own = [*_arguments_of_coroutine(task and task.get_coro())]
+    if WAIT_FOR_HAS_TASK and (caller := _caller_of_wait_for(task)) and (outer := arguments_of(caller)):
+        return [*outer, *(each for each in own if each[1] is not STEP_CALL)]
+    return own
+
+
+def _caller_of_wait_for(task: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
+    """In Python 3.11: return the task for which `asyncio.wait_for` has created this one."""
+    for callback in _callbacks(task):
+        if type(callback) is partial and getattr(callback.func, "__name__", "") == "_release_waiter":
+            return getattr(next(_callbacks(callback.args[0]), None), "__self__", None)
+    return None
+
+
+def _arguments_of_coroutine(coroutine: object) -> Iterator[tuple[str, Any]]:
+    frame: FrameType | None = getattr(coroutine, "cr_frame", None)
+    if frame is None:
+        return
+    code, package = frame.f_code, frame.f_globals.get("__package__")
+    if package == __package__:
+        if code.co_name in ("step", "transaction", "post"):
+            yield "", STEP_CALL
+        return
+    for name, value in (*_arguments_of_frame(frame), ("", code)):
+        if type(value) is CoroutineType:
+            yield from _arguments_of_coroutine(value)
+        elif package != "asyncio":
+            yield name, value
+
+
+def _arguments_of_frame(frame: FrameType) -> Iterator[tuple[str, Any]]:
+    """Yield each argument with its name. A string in `*args` is called `key`, since it may be a secret."""
+    names, args, kwargs, values = getargvalues(frame)
+    yield from ((name, values.get(name)) for name in names)
+    if args and type(values.get(args)) is tuple:
+        yield from (("key" if type(each) is str else args, each) for each in values[args])
+    if kwargs and type(values.get(kwargs)) is dict:
+        yield from ((str(name), each) for name, each in values[kwargs].items())
 
 
 def coroutine_in_wait_for() -> CoroutineType[Any, Any, Any] | None:
@@ -70,5 +108,5 @@ def coroutine_in_wait_for() -> CoroutineType[Any, Any, Any] | None:
     return None
 
 
-def _callbacks(task: asyncio.Task[Any] | None) -> Iterator[object]:
+def _callbacks(task: asyncio.Future[Any] | None) -> Iterator[object]:
     return (callback for callback, _ in getattr(task, "_callbacks", None) or ())
