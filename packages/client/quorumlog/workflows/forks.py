@@ -181,4 +181,5 @@ def _arguments_of(function: object) -> list[tuple[str, Any]]:
     arguments = [*bound_arguments(function)]
     if isinstance(function, partial):
         return [*arguments, ("", function.func)]
+    # A lambda counts by its code, since `arguments` already has its variables.
     return [*arguments, ("", getattr(function, "__code__", None) if arguments else function)]

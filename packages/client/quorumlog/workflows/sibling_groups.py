@@ -3,7 +3,7 @@
 If a step has other values than the one at its position had, then either the order has changed, as with a set,
 or the values have, as with a pool or a clock. The first row that applies decides. A kind of value counts only
 if it told all the siblings apart. The labels of a step are its index and the arguments of its task.
-Data counts against the position only if the whole task has moved with it (`task_differences.py`,
+Data moves a step to another position only if the whole task has moved with it (`task_differences.py`,
 `task_ids.py`). A task id alone never moves a step, since it may itself come from a pool or a clock.
 
     evidence                                             the step is

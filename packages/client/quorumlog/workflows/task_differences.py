@@ -24,10 +24,11 @@ _WORD: Final = re.compile(r"[^\W_]+")
 
 
 def steps_identify_tasks(step: Digest, other: Digest, differing: Collection[int]) -> bool:
-    """Return whether the tasks of two steps differ, and each word in which they do is in its step too.
+    """Return whether each of two tasks has passed its step every value that sets it apart from the other.
 
-    Comparing words finds a value that has become part of a path or a URL. `differing` are the numbers of the
-    inputs that are not the same object.
+    Tasks with equal arguments qualify only if they consist of the step alone. Values are compared word by
+    word, since one may have become part of a path or a URL. `differing` are the numbers of the inputs that
+    are not the same object.
     """
     tasks = _differing_texts(step, other, [number for number in differing if number < 0])
     if tasks[0] == tasks[1]:

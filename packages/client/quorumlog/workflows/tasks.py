@@ -16,7 +16,7 @@ Result = TypeVar("Result")
 WAIT_FOR_HAS_TASK: Final = sys.version_info < (3, 12)
 """Whether `asyncio.wait_for` runs its coroutine in a task of its own."""
 STEP_CALL: Final = object()
-"""Stands for a step among the arguments of a task that was created from it, as in `gather(run.step(...))`."""
+"""What `arguments_of` returns in place of a step's coroutine, as in `gather(run.step(...))`."""
 
 
 def start_task(
