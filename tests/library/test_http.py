@@ -6,6 +6,7 @@ import asyncio
 import errno
 import socket
 import ssl
+import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing
@@ -260,6 +261,22 @@ async def test_what_is_no_url(send: Send, url: str) -> None:
     with pytest.raises(ValueError, match="this must be a URL like") as caught:
         await send(url)
     assert "secret" not in str(caught.value)
+
+
+async def test_a_read_allocates_less_than_the_mmap_threshold_of_glibc() -> None:
+    io = LoopIo()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        stream = await io.connect("localhost", listener.getsockname(), None, io.now() + 20)
+        with listener.accept()[0] as server:
+            server.sendall(OK)
+            tracemalloc.start()
+            try:
+                assert await stream.receive(io.now() + 20) == OK
+                _, peak_bytes = tracemalloc.get_traced_memory()
+            finally:
+                tracemalloc.stop()
+                await stream.close()
+    assert peak_bytes < 128 << 10
 
 
 @pytest.mark.parametrize("threads", [None, ThreadPoolExecutor(1)])

@@ -213,6 +213,9 @@ class LoopIo:
         reader, writer = await _until(deadline, opening)
         if not writer.is_closing() and (connected := writer.get_extra_info("socket")):
             _enable_keepalive(connected)
+        # asyncio allocates 256 KiB for each read, which is so much that glibc may map and unmap it each time.
+        if hasattr(writer.transport, "max_size"):  # TLS and uvloop reuse a buffer
+            writer.transport.max_size = CHUNK_BYTES
         return _Streams(reader, writer)
 
     async def call(self, function: Callable[[], Any], threads: Executor | None = None) -> Any:
