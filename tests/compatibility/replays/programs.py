@@ -160,6 +160,30 @@ async def named_tasks_with_a_pooled_url(run, shop):
 
 
 @program
+async def pooled_urls_alone(run, shop):
+    async def connect(url) -> str:
+        return url
+
+    pool = iter(like_a_set("http://a/", "http://b/"))
+    found = await asyncio.gather(run.step(connect, next(pool)), run.step(connect, next(pool)))
+    await shop.pause(run)
+    return found
+
+
+@program
+async def pooled_urls_with_names(run, shop):
+    """The remedy for `pooled_urls_alone`, from the page on upgrading."""
+
+    async def connect(url, name) -> str:
+        return url
+
+    pool = iter(like_a_set("http://a/", "http://b/"))
+    found = await asyncio.gather(run.step(connect, next(pool), "x"), run.step(connect, next(pool), "y"))
+    await shop.pause(run)
+    return found
+
+
+@program
 async def uploads_to_pooled_mirrors(run, shop):
     pool = iter(like_a_set("http://a/", "http://b/"))
 

@@ -72,6 +72,12 @@ DIFFERENCES = {
             "The journal of 0.4.0 identifies the URLs, but not the tasks.",
         ),
         Difference(r".*_(set_of_urls|pooled_url)\.cancel", "RolledBack", "They also halted its rollback."),
+        Difference(
+            r"\w+ (restart|deploy|revert)\.pooled_urls_alone\.go",
+            'returns ["http://b/", "http://a/"]',
+            "URLs in another order halted the workflow.",
+        ),
+        Difference(r".*\.pooled_urls_alone\.cancel", "RolledBack", "They also halted its rollback."),
         Difference(r".*_mirrors\.go", "do x at a, do y at b, returns null", "A pool of URLs halted it."),
         Difference(
             r"new .*_mirrors\.cancel",
@@ -111,6 +117,11 @@ DIFFERENCES = {
         ),
         Difference(r"new .*\.tasks_over_a_set\.go", OWN_RESULTS, "The tasks got each other's results."),
         Difference(r"new .*_set_of_urls\.go", "returns [true, true]", "Each URL got the other's response."),
+        Difference(
+            r"new (restart|deploy|revert)\.pooled_urls_alone\.go",
+            'returns ["http://b/", "http://a/"]',
+            "These are the same calls as for a set of URLs. A warning says how to keep the positions.",
+        ),
         Difference(
             r"\w+ deploy\.field_in_\w+\.cancel", "RolledBack, do 3, undo 3", "An added field halted the undo."
         ),

@@ -326,6 +326,17 @@ async def test_the_arguments_of_a_task_identify_its_step(world: World, combine, 
     assert await outcome(world, replay, [*"0123"]) == [[n, n] for n in range(4)]
 
 
+@pytest.mark.parametrize("combine", [in_tasks, in_branches])
+@pytest.mark.parametrize("make", ["abc".__getitem__, VALUES["date"]], ids=["from the journal", "dates"])
+@pytest.mark.parametrize(("order", "warnings"), [((0, 1, 2), 0), ((2, 0, 1), 1), ((0, 2, 1), 1)])
+@virtually
+async def test_a_replay_warns_once_if_results_move(world, caplog, combine, make, order, warnings) -> None:
+    await run_for(40, world, fetching(combine, (0, 1, 2), make), [*"abc"])
+    await world.send("1", "go")
+    assert await outcome(world, fetching(combine, order, make), [*"abc"]) == [[n, n] for n in range(3)]
+    assert caplog.text.count("a string that identifies it") == warnings
+
+
 @pytest.mark.parametrize("wrap", [Client, lambda text: {"token": text}], ids=["object", "token"])
 @virtually
 async def test_any_value_from_the_journal_identifies_a_step(world: World, caplog, wrap) -> None:

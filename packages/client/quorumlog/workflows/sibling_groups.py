@@ -80,6 +80,8 @@ class Group:
         """For each recorded step that was asked for again: the new one, with its fingerprints."""
         self.is_in_doubt = False
         """Whether a result may have gone to the wrong sibling."""
+        self.is_reordered = False
+        """Whether a step was matched with the sibling at another position."""
         self.moved_by_data: set[str] = set()
         """The siblings that have gone to another position, with only their data as evidence."""
 
@@ -166,6 +168,7 @@ class Group:
             if found not in ("", position, by_labels) and not self._has_task_id(found, digest):
                 self.is_in_doubt = True
                 self.moved_by_data.add(found)
+        self.is_reordered |= found not in ("", position)
         for step_id in (found or position, position):
             if step_id not in self._taken:
                 return step_id

@@ -47,6 +47,11 @@ _IN_DOUBT: Final = (
     " may be swapped. Start them in a fixed order, and pass each a string that identifies it, such as"
     " item_name"
 )
+_REORDERED: Final = (
+    "workflow %s: the concurrent steps of %s got their values in another order than in the first run, and"
+    " their results follow those values. If the values come from a pool, pass each step a string that"
+    " identifies it, such as item_name. Otherwise start the steps in a fixed order, as with sorted(items)"
+)
 _UNKNOWN_KIND: Final = re.compile(f"[: ][^:{''.join(Kind)}]")
 """Finds a fingerprint that another version has written, and that this one cannot compare."""
 
@@ -98,8 +103,11 @@ class Siblings:
         own_id = (step.twin or step).id
         asked = self._asked.setdefault(_key(step, digest), _Asked(own_id, digest))
         first_id, first = asked.first_id, asked.first
-        if first is not digest and self._is_in_doubt((first_id, own_id), first, digest):
-            self.warn(step, digest)
+        if first is not digest:
+            if self._is_in_doubt((first_id, own_id), first, digest):
+                self.warn(step, digest)
+            elif own_id in self.groups and self.groups[own_id].is_reordered:
+                self.warn(step, digest, _REORDERED)
         if step.id in self._binding or (step.is_recorded and step.id in self.groups):
             return
         if first is digest:
@@ -113,10 +121,10 @@ class Siblings:
                 sibling=f"{first_id}:{' '.join(only_own)}:{' '.join(only_first)}"
             )
 
-    def warn(self, step: Operation, digest: Digest) -> None:
+    def warn(self, step: Operation, digest: Digest, message: str = _IN_DOUBT) -> None:
         """Log that a step may have the result of a concurrent one."""
         name = redact(step.entry.name)
-        warn_once(logger, (self._function, name), _IN_DOUBT, digest.salt, name)
+        warn_once(logger, (self._function, name), message, digest.salt, name)
 
     def discard(self) -> None:
         """Drop the arguments, which may refer to the execution."""
