@@ -237,23 +237,30 @@ class Node:
         one or more members. Any member must call `admit`, before this call or during it. With `is_learner`
         the new member is not promoted.
 
-        A program can call this at every start: for a member that has joined, it is the same as `start`.
+        A program can call this at every start. A member that has joined starts as with `start`, even if
+        nobody answers at `cluster` within two seconds.
 
-        Raises JoinTimeout, ValueError for an invalid address, DescribeFailed if something else than a member
-        answers there, and what `start` raises. The node is then stopped, and the state machine closed.
+        Raises WrongIdentity if `data_dir` belongs to another cluster than these addresses, JoinTimeout,
+        ValueError for an invalid address, DescribeFailed if a new member finds something else than a member
+        there, and what `start` raises. The node is then stopped, and the state machine closed.
         """
         check_machine(state_machine)
         due_s = asyncio.get_running_loop().time() + timeout_s
         try:
             _check_timeout(timeout_s)
             seeds = [address_of(url) for url in joining.urls_of(cluster)]
-            if not DataDirectory.is_used(config.data_dir):
+            if DataDirectory.is_used(config.data_dir):
+                # Before it listens, or this member could confirm itself.
+                answers = await joining.ask_seeds(config, seeds, joining.SEED_TIMEOUT_S)
+            else:
+                answers = {}
                 await joining.create_directory(config, seeds, due_s)
         except (Exception, asyncio.CancelledError):
             state_machine.close()
             raise
         node = await cls.start(config, state_machine, wrap_transport=wrap_transport)
         try:
+            await joining.check_cluster(node.config, node._parts.directory, node._parts.members, answers)
             if node.is_learner and not (is_learner and node.node_id in node.members):
                 await joining.catch_up(node, is_learner=is_learner, due_s=due_s)
         except (Exception, asyncio.CancelledError):
@@ -593,7 +600,8 @@ class Node:
         """Add the member that calls `Node.join` with these peer URLs (or host:port), and return its id when
         it is a voter. Until it has caught up it is a learner, so the quorum is never at risk. Idempotent.
 
-        If the new member passes `is_learner`, pass it here too: this then returns when that member runs.
+        If the new member passes `is_learner`, pass it here too: this then returns when that member runs. A
+        learner that stays counts against `learners_max`, which must leave room for the next new member.
 
         Raises JoinTimeout, after which the learner may remain; ValueError for invalid URLs; ChangeRefused;
         Stopping.

@@ -7,6 +7,9 @@ data directory. So the calls may come in either order, and after a crash or a ti
 
 The new member asks for its own promotion, since only it knows when its state machine is up to date. It never
 takes an id under which a member has run, whose votes it would not know (trap 47).
+
+The seeds are the addresses that `join` is given. A directory that is already used may belong to another
+cluster than they do: `check_cluster` has the rule.
 """
 
 from __future__ import annotations
@@ -14,8 +17,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, TypeVar
 
 from raft.core.errors import (
     ChangeRefusal,
@@ -26,9 +30,11 @@ from raft.core.errors import (
     RaftError,
     Stopping,
 )
-from raft.core.types import NodeId
+from raft.core.types import NO_NODE, NodeId
 from raft.runtime.config import NodeConfig
+from raft.runtime.membership.members import Members
 from raft.storage.directory import DataDirectory, InitialMember
+from raft.storage.errors import WrongIdentity
 from raft.transport.address import address_of, stored_address_of
 from raft.transport.describe import describe_cluster
 from raft.transport.interface import ClusterDescription, DescribeFailed
@@ -36,19 +42,25 @@ from raft.transport.interface import ClusterDescription, DescribeFailed
 if TYPE_CHECKING:
     from raft.runtime.node import Node
 
+logger = logging.getLogger(__name__)
+
 T = TypeVar("T")
+
+Answers: TypeAlias = Mapping[str, ClusterDescription | DescribeFailed]
+"""What each seed has answered, in the order in which the seeds were given."""
 
 RETRY_INTERVAL_S: Final = 0.1
 ATTEMPT_S_MAX: Final = 5.0
 """The timeout of one attempt. A request that was lost with its leader is repeated after this time."""
 
+SEED_TIMEOUT_S: Final = 2.0
+"""How long a seed that hangs can delay a restart."""
+
 ID_BYTES: Final = 6
 """Such ids survive JSON parsers that use floating point."""
 
-_RACES: Final = frozenset(
-    {ChangeRefusal.ALREADY_MEMBER, ChangeRefusal.NOTHING_TO_DO, ChangeRefusal.TOO_MANY_LEARNERS}
-)
-"""Refusals that mean that an earlier attempt has succeeded, or that another member is joining."""
+_RACES: Final = frozenset({ChangeRefusal.ALREADY_MEMBER, ChangeRefusal.NOTHING_TO_DO})
+"""Refusals that mean that an earlier attempt has succeeded."""
 
 
 class NotYet(RaftError):
@@ -82,7 +94,7 @@ async def admit(node: Node, urls: Sequence[str], *, is_learner: bool, due_s: flo
             node_id = int.from_bytes(hashlib.sha256(seed.encode()).digest()[:ID_BYTES]) or 1
             while node_id in node.members:  # it has moved to another address
                 node_id += 1
-            await node.add_member(node_id, urls, is_learner=True, timeout_s=timeout_s)
+            await _add_learner(node, node_id, urls, timeout_s)
         elif not member.is_learner or (is_learner and member.incarnation):
             return member.node_id
         else:
@@ -93,6 +105,21 @@ async def admit(node: Node, urls: Sequence[str], *, is_learner: bool, due_s: flo
         raise NotYet(f"{reason}. To give up, call remove_member({node_id:#x})")
 
     return await _retry(attempt, due_s, f"the member at {urls[0]} has not joined")
+
+
+async def _add_learner(node: Node, node_id: NodeId, urls: Sequence[str], timeout_s: float) -> None:
+    try:
+        await node.add_member(node_id, urls, is_learner=True, timeout_s=timeout_s)
+    except ChangeRefused as error:
+        if error.refusal is not ChangeRefusal.TOO_MANY_LEARNERS:
+            raise
+        # Waiting helps if a learner is about to be promoted.
+        learners = ", ".join(f"{each.node_id:#x}" for each in node.members.values() if each.is_learner)
+        raise NotYet(
+            f"it was not added, because a new member begins as a learner, and the cluster has as many as the "
+            f"leader's `learners_max` allows ({learners}). Raise `learners_max` in the NodeConfig of every "
+            f"voter, or promote or remove a learner"
+        ) from error
 
 
 async def create_directory(config: NodeConfig, seeds: Sequence[str], due_s: float) -> None:
@@ -111,17 +138,11 @@ async def create_directory(config: NodeConfig, seeds: Sequence[str], due_s: floa
 
 
 async def _find_place(config: NodeConfig, seeds: Sequence[str], timeout_s: float) -> Place:
-    answers = await asyncio.gather(
-        *(describe_cluster(seed, timeout_s=timeout_s, options=config.transport) for seed in seeds),
-        return_exceptions=True,
-    )
-    errors = [answer for answer in answers if isinstance(answer, BaseException)]
-    for error in errors:
-        if not isinstance(error, DescribeFailed):
-            raise error
+    answers = (await ask_seeds(config, seeds, timeout_s)).values()
     clusters = [answer for answer in answers if isinstance(answer, ClusterDescription)]
     if not clusters:
-        raise max(errors, key=lambda error: isinstance(error, RaftError) and error.retryable)
+        errors = [answer for answer in answers if isinstance(answer, DescribeFailed)]
+        raise max(errors, key=lambda error: error.retryable)
     ids = {cluster.cluster_id for cluster in clusters}
     if len(ids) > 1 or config.cluster_id not in (0, *ids):
         raise ConfigError([f"not all of {', '.join(seeds)} belong to the cluster that is to be joined"])
@@ -129,6 +150,86 @@ async def _find_place(config: NodeConfig, seeds: Sequence[str], timeout_s: float
     if config.node_id not in (0, place.node_id):
         raise ConfigError([f"this member was added as {place.node_id:#x}, not as node_id {config.node_id}"])
     return place
+
+
+async def ask_seeds(config: NodeConfig, seeds: Sequence[str], timeout_s: float) -> Answers:
+    """Ask all seeds at once to describe their cluster."""
+
+    async def ask(seed: str) -> ClusterDescription | DescribeFailed:
+        try:
+            return await describe_cluster(seed, timeout_s=timeout_s, options=config.transport)
+        except DescribeFailed as error:
+            return error
+
+    return dict(zip(seeds, await asyncio.gather(*map(ask, seeds)), strict=True))
+
+
+async def check_cluster(
+    config: NodeConfig, directory: DataDirectory, members: Members, answers: Answers
+) -> None:
+    """Raise WrongIdentity if a member that has just started belongs to another cluster than its seeds, which
+    gave `answers` before it started. The first case that applies decides:
+
+    1. A seed answers for this cluster, or is silent at the address of another of its members: accept. So one
+       address that was reused cannot keep a whole cluster from restarting.
+    2. A seed answers for another cluster: refuse.
+    3. This cluster has never had another member, and the first seed is not this one: refuse. Of members that
+       share a list of seeds, only one can then run alone.
+    4. Accept: the seeds may have been removed since, or have other names here.
+    """
+    peers = {address for peer in members.peers(NO_NODE)[0] for address in peer.addresses}
+    foreign = {
+        seed: answer
+        for seed, answer in answers.items()
+        if isinstance(answer, ClusterDescription) and not _is_same_cluster(answer, directory)
+    }
+    others = answers.keys() - foreign.keys()
+    if any(seed in peers or isinstance(answers[seed], ClusterDescription) for seed in others):
+        for seed in foreign:
+            logger.warning("%s belongs to another cluster: do not give this address to Node.join", seed)
+        return
+    is_alone = members.effective.keys() == {config.node_id} and not members.view.effective.removed
+    if foreign:
+        seed, cluster = next(iter(foreign.items()))
+        has_same_id = cluster.cluster_id == config.cluster_id
+        other = "another one with the same id" if has_same_id else f"cluster {cluster.cluster_id:x}"
+        raise _wrong_cluster(directory, is_alone, f"{seed} belongs to {other}")
+    if is_alone and answers and not await _is_own_address(next(iter(answers)), config, directory):
+        raise _wrong_cluster(directory, is_alone, f"Node.join was given {', '.join(answers)}")
+
+
+def _is_same_cluster(cluster: ClusterDescription, directory: DataDirectory) -> bool:
+    """Whether `cluster` is that of `directory`. Its id is no proof: a program may give all its clusters the
+    same one, and a cluster that is founded again at the same addresses derives the same one."""
+    own = directory.identity
+    founders = {member.node_id for member in cluster.initial}
+    if cluster.cluster_id != own.cluster_id or founders != directory.members.keys():
+        return False
+    if cluster.is_founding:  # it may be a founder that has lost its disk, and waits for the others
+        return True
+    known = {**directory.incarnations, own.node_id: own.incarnation}
+    started = [member for member in cluster.members if member.incarnation and member.node_id in known]
+    return all(member.incarnation == known[member.node_id] for member in started)
+
+
+async def _is_own_address(seed: str, config: NodeConfig, directory: DataDirectory) -> bool:
+    """Whether `seed` leads to this running member, which is the only one of its cluster."""
+    if overlap(urls_of(seed), config.own_peer_urls):
+        return True
+    answer = (await ask_seeds(config, [seed], SEED_TIMEOUT_S))[seed]
+    return isinstance(answer, ClusterDescription) and _is_same_cluster(answer, directory)
+
+
+def _wrong_cluster(directory: DataDirectory, is_alone: bool, conflict: str) -> WrongIdentity:
+    own = directory.identity
+    origin = ", which it founded and which has never had another member" if is_alone else ""
+    return WrongIdentity(
+        f"this member has not joined: {directory.path} holds member {own.node_id:x} of cluster "
+        f"{own.cluster_id:x}{origin}, but {conflict}. The directory or the addresses are wrong, so a retry "
+        f"does not help. What to do: to run the directory's cluster, call Node.start, or give Node.join the "
+        f"addresses of that cluster. To join the other one, give this member an empty data directory, and "
+        f"keep this one: it may hold acknowledged writes that exist nowhere else"
+    )
 
 
 def place_of(urls: Sequence[str], clusters: Sequence[ClusterDescription]) -> Place:
