@@ -16,16 +16,20 @@ from tests.compatibility.nodes import Nodes, quorumlog
 from tests.compatibility.scenarios import (
     BANK,
     DEPOT,
+    LENDING,
     SCENARIOS,
     SESSIONS,
     SHOP,
     STORE,
     TRANSACTIONS,
     USERS,
+    VALUES,
     Scenario,
+    embedded,
     sessions,
     store,
     transactions,
+    values,
 )
 from tests.compatibility.scenarios.services import run_service
 from tests.support.cluster.cluster import wait_until
@@ -78,14 +82,18 @@ async def test_a_cluster_resumes(release: Release, tmp_path: Path) -> None:
 async def test_a_backup_is_restored(release: Release, tmp_path: Path) -> None:
     expected = STORE.unpack(release, tmp_path)
     with Nodes(tmp_path / "restored") as nodes:
-        [member] = nodes.members
-        await quorumlog(
-            *("snapshot", "restore", str(tmp_path / store.BACKUP), "--data-dir", str(member.data_dir)),
-            *("--name", member.name, "--initial-cluster", f"{member.name}={member.peer_url}"),
-            *("--initial-cluster-token", nodes.token),
-        )
+        await restore(nodes, tmp_path / store.BACKUP)
         await nodes.serve()
         await verify_keys(nodes, expected)
+
+
+async def restore(nodes: Nodes, backup: Path) -> None:
+    [member] = nodes.members
+    await quorumlog(
+        *("snapshot", "restore", str(backup), "--data-dir", str(member.data_dir)),
+        *("--name", member.name, "--initial-cluster", f"{member.name}={member.peer_url}"),
+        *("--initial-cluster-token", nodes.token),
+    )
 
 
 async def verify_keys(nodes: Nodes, expected: dict) -> None:
@@ -161,3 +169,31 @@ async def test_retries_get_their_stored_responses(release: Release, source: str,
     with Nodes(tmp_path) as nodes:
         await nodes.serve()
         assert like(await sessions.write(nodes, expected["birth"]), expected) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("source", ["state", "log", "backup"])
+@pytest.mark.parametrize("release", VALUES.releases, ids=str)
+async def test_large_values_keep_their_history(release: Release, source: str, tmp_path: Path) -> None:
+    expected = VALUES.unpack(release, tmp_path)
+    with Nodes(tmp_path) as nodes:
+        [member] = nodes.members
+        if source == "log":
+            shutil.rmtree(member.data_dir / "state")
+        elif source == "backup":
+            shutil.rmtree(member.data_dir)
+            await restore(nodes, tmp_path / store.BACKUP)
+        await nodes.serve()
+        assert await values.history(nodes, expected["compacted"]) == expected
+        if source != "backup":
+            is_rebuilt = "the state is at 0;" in member.log_path.read_text()
+            assert is_rebuilt == (source == "log")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("release", LENDING.releases, ids=str)
+async def test_a_json_machine_has_the_same_state_and_digest(release: Release, tmp_path: Path) -> None:
+    expected = LENDING.unpack(release, tmp_path)
+    assert await embedded.run_program("finish", tmp_path) == expected

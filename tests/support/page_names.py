@@ -33,6 +33,15 @@ workflows/tutorial workflows/workers workflows/writing
 """
 """Release 0.5.0, which also accepts each name without its folder."""
 
-RELEASED_PAGE_NAMES = sorted(
-    {name for page in (_WITHOUT_FOLDERS + _IN_FOLDERS).split() for name in (page, PurePosixPath(page).name)}
-)
+_ADDED_LATER = """
+raft/how-it-works.zh raft/semi-sync.zh reference/access-control reference/coordinator-on-etcd
+reference/database-support reference/deployment reference/failures reference/fault-testing reference/glossary
+reference/interventions reference/observability reference/outbox-relay reference/participants
+reference/raft-library reference/replication reference/signed-calls reference/store reference/transaction-api
+reference/upgrading reference/workflow-api reference/workflow-testing
+"""
+"""The new pages of release 0.6.0."""
+
+_PAGES = (_WITHOUT_FOLDERS + _IN_FOLDERS + _ADDED_LATER).split()
+
+RELEASED_PAGE_NAMES = sorted({name for page in _PAGES for name in (page, PurePosixPath(page).name)})

@@ -52,6 +52,7 @@ RELEASES = (
     Release("0.3.0", "7a785aa", Formats(log=3, store=3, transactions=4)),
     Release("0.4.0", "9eb008a", Formats(log=3, store=4, transactions=5)),
     Release("0.5.0", "d180ed4", Formats(log=3, store=4, transactions=6)),  # it reports 0.4.0
+    Release("0.6.0", "d219709d", Formats(log=3, store=5, transactions=6)),  # it reports 0.6.0.dev0
 )
 
 

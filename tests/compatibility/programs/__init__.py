@@ -4,6 +4,7 @@
 
 The phase `begin` leaves finished and unfinished work, with its own files in DIRECTORY. The phase `finish`
 lets that work end, and asserts that each effect has happened exactly once. A service may listen on PORT.
+lending.py embeds the Raft library, and takes the addresses of its members instead.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.compatibility import DATA, archives
-from tests.compatibility.scenarios import services, sessions, store, transactions, users
+from tests.compatibility.scenarios import embedded, services, sessions, store, transactions, users, values
 from tests.support.releases import Release, since
 
 
@@ -33,5 +33,7 @@ BANK = Scenario("bank", partial(services.create, "bank"), since("0.4.0"))
 USERS = Scenario("users", users.create, since("0.4.0"))
 SESSIONS = Scenario("sessions", sessions.create, since("0.5.0"))
 DEPOT = Scenario("depot", partial(services.create, "depot"), since("0.5.0"))
+VALUES = Scenario("values", values.create, since("0.6.0"))
+LENDING = Scenario("lending", embedded.create, since("0.6.0"))
 
-SCENARIOS = (STORE, TRANSACTIONS, SHOP, BANK, USERS, SESSIONS, DEPOT)
+SCENARIOS = (STORE, TRANSACTIONS, SHOP, BANK, USERS, SESSIONS, DEPOT, VALUES, LENDING)

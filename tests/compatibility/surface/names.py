@@ -31,13 +31,15 @@ MODULES: dict[str, tuple[str, ...] | None] = {
     "quorumlog.reservations": ("create_table", "return_expired"),
     "quorumlog.tables": ("ddl",),
     "quorumlog.testing": None,
+    "quorumlog_cli.testing": None,
     "raft": None,
     "raft.testing": ("check",),
 }
 """The public names of each module. None stands for its `__all__`."""
 
 INTERNAL = {
-    "Barrier": {"call_on", "was_committed_on"},
+    "Barrier": {"call_on", "rewrite", "was_committed_on"},
+    "LocalNode": {"__init__", "direct"},
     "Run": {"__init__", "call", "listen"},
     "SyncRun": {"__init__"},
     "SyncWorkflow": {"__init__", "workflow"},
