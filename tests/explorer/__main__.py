@@ -1,24 +1,28 @@
 """Explores every state that small clusters of the real Raft core can reach, and checks safety in each.
 
-A model is either exhausted, or stopped at the depth up to which all traces were checked. Exit status: 0 if
-there was no violation, else 1.
+A model is either exhausted, or stopped at the depth up to which all traces were checked. With --walks, this
+takes random walks through one wide model instead. Exit status: 0 if there was no violation, else 1.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import re
 import shlex
 import sys
 import time
 from dataclasses import replace
 from itertools import product
 
-from tests.explorer.member import EVENTS
+from raft.testing.checkers.invariants import Violation
+from tests.explorer.member import EVENTS, PADDING
 from tests.explorer.models import MODELS, Model
 from tests.explorer.planted_bugs import BUGS, NO_BUG
 from tests.explorer.search import STATES_MAX, Result, explore
 from tests.explorer.states import StateSpace, parse_events
+from tests.explorer.walks.trace import minimise, show_setup
+from tests.explorer.walks.walk import STEPS, walk
 
 
 def parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
@@ -38,7 +42,26 @@ def parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--delays", type=int, metavar="N", help="let N messages of any type be delayed")
     parser.add_argument("--json", action="store_true", help="print one JSON object for each model")
+    walks = parser.add_argument_group(
+        "random walks",
+        "Every kind of event may occur, and a seed determines which do. The first walk that fails is printed"
+        " as a minimised trace. Of the other options, only --plant applies.",
+    )
+    walks.add_argument(
+        "--walks",
+        type=parse_seeds,
+        metavar="SEEDS",
+        help="one seed, or FIRST:END without END, such as 0:1000",
+    )
+    walks.add_argument("--steps", type=int, metavar="N", help=f"the length of each walk ({STEPS})")
     options = parser.parse_args(arguments)
+    is_for_models = (
+        options.models or options.allow or options.list or options.json or options.delays is not None
+    )
+    if options.walks and (is_for_models or options.states != STATES_MAX):
+        parser.error("--walks takes no models, and no options but --steps and --plant")
+    if options.steps is not None and not (options.walks and options.steps > 0):
+        parser.error("--steps must be positive, and needs --walks")
     if unknown := set(options.models) - MODELS.keys():
         parser.error(f"unknown model {min(unknown)!r}; --list shows them")
     if options.states < 1 or (options.delays or 0) < 0:
@@ -49,6 +72,13 @@ def parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
                 f"{text!r} is no event of {name}: give members, an event, and its numbers if it has any"
             )
     return options
+
+
+def parse_seeds(text: str) -> range:
+    if match := re.fullmatch(r"(\d+)(?::(\d+))?", text):
+        if seeds := range(int(match[1]), int(match[2] or int(match[1]) + 1)):
+            return seeds
+    raise argparse.ArgumentTypeError(f"{text!r} names no seed: give 7 or 0:1000")
 
 
 def is_valid(text: str, model: Model) -> bool:
@@ -82,8 +112,30 @@ def show_progress(result: Result) -> None:
         print(f"depth {result.depth}: {result.states:,} states", end="\r", file=sys.stderr)
 
 
+def take_walks(options: argparse.Namespace) -> int:
+    bug, steps, begin_s = BUGS.get(options.plant, NO_BUG), options.steps or STEPS, time.process_time()
+    for seed in options.walks:
+        if (failure := walk(seed, bug, steps)) is None:
+            continue
+        arguments = f"--walks={seed} --steps={steps}" + (f" --plant={options.plant}" if options.plant else "")
+        print(f"seed {seed}: VIOLATION. To reproduce it: python -m tests.explorer {arguments}", flush=True)
+        violation, setup, trace = minimise(failure, bug)
+        what = (
+            str(violation).replace(PADDING.decode(), "+")
+            if isinstance(violation, Violation)
+            else repr(violation)
+        )
+        print(f"# {what}", f"# arguments: {arguments}", show_setup(setup), *trace, sep="\n")
+        return 1
+    cpu_s = round(time.process_time() - begin_s, 1)
+    print(f"{len(options.walks):,} walks of {steps:,} steps {cpu_s:6} s   no violation")
+    return 0
+
+
 def main(arguments: list[str] | None = None) -> int:
     options, status = parse_arguments(arguments), 0
+    if options.walks:
+        return take_walks(options)
     for name in options.models or MODELS:
         model = widened(MODELS[name], options)
         if options.list:

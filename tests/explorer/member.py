@@ -1,28 +1,59 @@
 """One member: the real core and ack tracker, a disk, and the events that can happen to them.
 
 The event "2 transfer 3" calls `on_transfer(3)` at member 2. Timers are events too, and may fire at any time.
-After each event or message the member does all its work, except that a slow disk leaves writes queued.
+After each event or message the member does all its work, except that a slow disk leaves writes queued, a slow
+state machine leaves entries queued, and a batch of inputs gets only one Ready.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from raft.core.acks.types import AckPolicy, AckRequirement, OnTimeout, WaitPoint
-from raft.core.errors import ChangeRefused, ProposalDropped, TransferFailed
-from raft.core.leader import Leadership
+from raft.core.errors import ChangeRefused, NotLeader, ProposalDropped, TransferFailed
+from raft.core.leader import REPEATED_PROBE_BYTES_MAX, Leadership
 from raft.core.messages import Message, ReadIndex
+from raft.core.ready import Ready
 from raft.core.types import NO_NODE, Entry, LogIndex, Membership, MembershipChange, NodeId, SnapshotMeta
+from raft.testing.checkers.invariants import Violation
 from raft.testing.planted_bugs.catalog import CoreBug
-from tests.explorer.models import Model
 from tests.explorer.objects import clone
-from tests.explorer.properties import Observation
+from tests.explorer.properties import Log, Observation, Proposal
 from tests.raft.core.helpers.node import Node
 from tests.raft.core.helpers.notation import show_message
 
-TIMEOUT_TICKS = 2
+PADDING = b"+" * REPEATED_PROBE_BYTES_MAX
+"""Makes a command so large that a leader treats it differently."""
+
+WORK_STEPS_MAX = 1000
+"""A member that has more than this to do after one input is spinning."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """The members of a cluster, and their settings."""
+
+    voters: Sequence[NodeId] = (1, 2, 3)
+    learners: Sequence[NodeId] = ()
+    spares: Sequence[NodeId] = ()
+    """Nodes that run with an empty log, and can be added."""
+    older: Sequence[NodeId] = ()
+    """Members whose requests for reads are those of release 0.5.0, and always need a round."""
+    pre_vote: bool = False
+    """Whether pre-vote and check-quorum are on. They only prevent elections, at the cost of more states."""
+    defers: bool = False
+    """Whether leaders defer commit indexes and parts of rounds, as in the runtime. That resembles a loss."""
+    forwards: bool = False
+    """Whether followers take writes and changes, too, and reads may begin while no leader is known."""
+    options: Mapping[str, int] = field(default_factory=dict)
+    """Other fields of the core's Config."""
+
+    @property
+    def members(self) -> tuple[NodeId, ...]:
+        return (*self.voters, *self.learners, *self.spares)
 
 
 class Snapshot(NamedTuple):
@@ -49,7 +80,7 @@ def show_packet(packet: Packet) -> str:
             return f"{sender}->{to} Snapshot {meta.index}@{meta.term}"
         case SnapshotReply(sender, to, last_index):
             return f"{sender}->{to} SnapshotReply {last_index}"
-    return show_message(packet)
+    return show_message(packet).replace(PADDING.decode(), "+")
 
 
 class NotEnabled(Exception):
@@ -67,40 +98,45 @@ class _ShortestTimeout:
 
 
 class Member(Node):
-    def __init__(self, node_id: NodeId, model: Model, bug: CoreBug) -> None:
+    def __init__(self, node_id: NodeId, setup: Setup, bug: CoreBug) -> None:
         self.bug = bug
-        self.older = tuple(model.older)
-        self.has_slow_disk = False
+        self.older, self.forwards = tuple(setup.older), setup.forwards
+        self.has_slow_disk = self.applies_slowly = self.is_batching = False
+        self.proposals: frozenset[Proposal] = frozenset()
         self.disk_copy: dict[str, object] = {}
         self.before_loss: frozenset[Entry] = frozenset()
         options = {
-            "election_timeout_ticks": TIMEOUT_TICKS,
+            "election_timeout_ticks": 2,
             "append_bytes_max": 1,  # one entry in each append, so that replication can stop after any
-            "pre_vote": model.pre_vote,
-            "check_quorum": model.pre_vote,
-            "delays_commits": model.defers,
-            "asks_quorum_first": model.defers,
+            "pre_vote": setup.pre_vote,
+            "check_quorum": setup.pre_vote,
+            "delays_commits": setup.defers,
+            "asks_quorum_first": setup.defers,
+            **setup.options,
         }
-        membership = Membership(frozenset(model.voters), frozenset(model.learners))
+        membership = Membership(frozenset(setup.voters), frozenset(setup.learners))
         super().__init__(node_id, membership, options=options, random=_ShortestTimeout(), core_class=bug.raft)
 
     def _boot(self) -> None:
         super()._boot()
         self.tracker = self.bug.tracker(self.core)
-        self.last_read = 0
+        self.last_read = self.last_write = self.ticks = 0
+        self.forwarded: dict[int, frozenset[Proposal]] = {}
 
     def handle(self, event: str) -> list[Packet]:
         """Let an event happen, such as "transfer 3". Return what is sent. Raises NotEnabled."""
         name, *arguments = event.split()
         try:
             sent = getattr(self, "on_" + name.replace("-", "_"))(*map(int, arguments))
-        except (ChangeRefused, ProposalDropped, TransferFailed) as refusal:
+        except (ChangeRefused, NotLeader, ProposalDropped, TransferFailed) as refusal:
             raise NotEnabled from refusal
         return [*(sent or ()), *self._work()]
 
     def receive(self, packet: Packet) -> list[Packet]:
         """Deliver `packet`, and return what is sent."""
         match packet:
+            case Snapshot() if self.core.log.is_restoring:
+                pass  # a driver installs one at a time
             case Snapshot(sender, to, meta, state):
                 self.offer(meta, state)
                 return [*self._work(), SnapshotReply(to, sender, meta.index)]
@@ -114,42 +150,53 @@ class Member(Node):
 
     def _work(self) -> list[Packet]:
         sent: list[Packet] = []
-        while True:
+        for _ in range(WORK_STEPS_MAX):
+            if self.is_batching:
+                return sent
             if self.has_ready:
                 sent += self.take_ready().messages
                 if self.writes and not self.writes[-1].must_sync and self.writes.count(self.writes[-1]) > 1:
                     self.writes.pop()  # a repeated reply is lost, or retransmissions would queue without end
             elif self.writes and not (self.has_slow_disk and self.writes[0].must_sync):
                 sent += self.sync()
-            elif self.applies:
+            elif self.applies and not self.applies_slowly:
                 self.apply()
             elif self.snapshots_wanted:
                 to = self.snapshots_wanted.pop(0)
                 sent.append(Snapshot(self.node_id, to, self.snapshot(), tuple(self.applied)))
             else:
                 return sent
+        raise Violation("work_ends", f"{self.node_id} is never done")
+
+    def take_ready(self) -> Ready:
+        ready = super().take_ready()
+        for ticket, _ in ready.dropped:
+            self.proposals -= self.forwarded.get(ticket, frozenset())
+        return ready
 
     def observe(self) -> Observation:
-        durable = self._durable_log()
-        log = list(durable)
-        for append in self.writes:
-            if append.entries:
-                log[append.entries[0].index - 1 :] = append.entries
         return Observation(
             node_id=self.node_id,
             run=self.run,
             leader_term=self.core.term if self.leads else 0,
-            log=tuple(log),
-            durable=durable,
+            log=self._core_log(),
+            durable=self._durable_log(),
             commit_index=self.core.commit_index,
             applied=tuple(self.applied),
             is_recovering=self.recovering,
             before_loss=self.before_loss,
             last_read=self.last_read,
             reads=tuple(self.reads),
+            proposals=self.proposals,
         )
 
-    def _durable_log(self) -> tuple[Entry, ...]:
+    def _core_log(self) -> Log:
+        log = self.core.log
+        before = log.first_index - 1
+        compacted = self.states[before] if log.is_restoring else self.applied[:before]
+        return (*compacted, *log.entries(before + 1, log.last_index + 1, sys.maxsize))
+
+    def _durable_log(self) -> Log:
         return (*self.applied[: self.disk.before_index], *self.disk.list)
 
     def _leadership(self) -> Leadership:
@@ -161,6 +208,10 @@ class Member(Node):
     def on_campaign(self) -> None:
         self.core.campaign()
 
+    def on_tick(self) -> None:
+        self.ticks += 1
+        self.tracker.tick()
+
     def on_heartbeat(self, peer: NodeId) -> list[Packet]:
         """Send `peer` a heartbeat. A snapshot that it has not answered by now has failed."""
         self._leadership().send_heartbeats()
@@ -170,8 +221,8 @@ class Member(Node):
     def on_timeout(self) -> None:
         """An election timeout passes at a leader: it checks its quorum, its transfer and its ack policy."""
         _require(self.leads)
-        for _ in range(TIMEOUT_TICKS):
-            self.tracker.tick()
+        for _ in range(self.config.election_timeout_ticks):
+            self.on_tick()
 
     def on_send_deferred(self) -> None:
         _require(self.core.owes_commits or self.core.partial_round)
@@ -183,16 +234,36 @@ class Member(Node):
         self.core.leader_unreachable(self.core.leader)
 
     def on_disconnect(self, peer: NodeId) -> None:
+        """The connection to `peer` breaks, and with it a snapshot that is on its way."""
         self.core.report_unreachable(peer)
+        self.core.snapshot_finished(peer)
 
     # Clients and operators
 
     def on_write(self) -> None:
-        _require(self.leads)
-        self.core.propose([b"w%d" % self.core.run_id])
+        self._propose(1)
+
+    def on_write_many(self, count: int) -> None:
+        self._propose(count)
+
+    def on_write_large(self) -> None:
+        self._propose(1, PADDING)
+
+    def _propose(self, count: int, padding: bytes = b"") -> None:
+        """Propose commands that differ from all others: w101, w101.1, w101.2 and so on in run 101."""
+        _require(self.leads or self.forwards)
+        numbers = range(self.last_write, self.last_write + count)
+        names = [(b"w%d.%d" % (self.core.run_id, number)).removesuffix(b".0") for number in numbers]
+        payloads = tuple(name + padding for name in names)
+        self.last_write += count
+        proposed = self.core.propose(payloads)
+        proposals = frozenset(Proposal(payload, proposed.term) for payload in payloads)
+        self.proposals |= proposals
+        if proposed.ticket:
+            self.forwarded[proposed.ticket] = proposals
 
     def on_read(self) -> None:
-        _require(self.core.leader != NO_NODE)
+        _require(self.core.leader != NO_NODE or self.forwards)
         self.last_read = self.core.read_index()
 
     def on_transfer(self, target: NodeId) -> None:
@@ -207,6 +278,16 @@ class Member(Node):
     def on_replace(self, old: NodeId, new: NodeId) -> None:
         self._change(removes=frozenset({old}), voters=frozenset({new}))
 
+    def on_make_learner(self, node_id: NodeId) -> None:
+        self._change(learners=frozenset({node_id}))
+
+    def on_enter_joint(self, old: NodeId, new: NodeId) -> None:
+        """Begin to replace a voter, and stay in the joint configuration until `on_leave_joint`."""
+        self._change(removes=frozenset({old}), voters=frozenset({new}), auto_leave=False)
+
+    def on_leave_joint(self) -> None:
+        self._change(leaves=True)
+
     def on_require_acks(self, replicas: int) -> None:
         """Hold commits back until `replicas` others have them, or until `on_timeout` degrades the policy."""
         policy = AckPolicy(
@@ -219,12 +300,13 @@ class Member(Node):
         self._change(ack=policy)
 
     def _change(self, **fields: object) -> None:
-        _require(self.leads)
+        _require(self.leads or self.forwards)
         self.core.propose_change(MembershipChange(**fields, is_strict=False))
 
     # Processes and disks. A member detects lost data as soon as it starts.
 
     def on_compact(self) -> None:
+        _require(not self.core.log.is_restoring)
         self.compact(self.core.applied_index)
 
     def on_slow_disk(self) -> None:
@@ -235,14 +317,54 @@ class Member(Node):
         _require(self.writes)
         return self.sync()
 
+    def on_stall(self) -> None:
+        """The driver reports that a write of the log does not return."""
+        self.core.log_stalled(True)
+
+    def on_slow_apply(self) -> None:
+        """From now on, committed entries wait for an "apply" event."""
+        self.applies_slowly = True
+
+    def on_apply(self) -> None:
+        _require(self.applies)
+        self.apply()
+
+    def on_begin_batch(self) -> None:
+        """Take no Ready until `on_end_batch`."""
+        self.is_batching = True
+
+    def on_end_batch(self) -> None:
+        self.is_batching = False
+
+    def on_busy(self) -> None:
+        self.core.gather(True)
+
+    def on_catch_up(self) -> None:
+        """Nothing is slow or held back any more."""
+        self.has_slow_disk = self.applies_slowly = self.is_batching = False
+        self.core.log_stalled(False)
+        self.core.gather(False)
+        self.core.release_votes()
+
     def on_restart(self) -> None:
+        self.restart()
+
+    def on_restart_holding_votes(self) -> None:
+        self.restart()
+        self.core.hold_votes()
+
+    def on_power_cut(self) -> None:
+        """Restart with a state machine that has not flushed since the last compaction."""
+        del self.applied[self.disk.before_index :]
         self.restart()
 
     def on_lose(self, count: int) -> None:
         """Restart without the last `count` entries, but with term and vote."""
         _require(count <= len(self.disk.list))
         self.before_loss |= set(self._durable_log())
+        applied = self.applied[: self.disk.last_index - count]
         self.lose(count)
+        self.applied = applied  # `lose` assumes that this begins where the log does
         self.restart()
 
     def on_copy_disk(self) -> None:

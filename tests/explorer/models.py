@@ -10,22 +10,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raft.core.types import NodeId
+from tests.explorer.member import Setup
 
 
 @dataclass(frozen=True, kw_only=True)
-class Model:
+class Model(Setup):
     name: str
     about: str
-    voters: Sequence[NodeId] = (1, 2, 3)
-    learners: Sequence[NodeId] = ()
-    spares: Sequence[NodeId] = ()
-    """Nodes that run with an empty log, and can be added."""
-    older: Sequence[NodeId] = ()
-    """Members whose requests for reads are those of release 0.5.0, and always need a round."""
-    pre_vote: bool = False
-    """Whether pre-vote and check-quorum are on. They only prevent elections, at the cost of more states."""
-    defers: bool = False
-    """Whether leaders defer commit indexes and parts of rounds, as in the runtime. That resembles a loss."""
     prefix: Sequence[str] = ("1 campaign",)
     """Events before the search (member.py). All their messages arrive, unless the line ends with
     "without 2,3" or "delayed for 4"."""
@@ -41,10 +32,6 @@ class Model:
     finds: Sequence[str]
     """Planted bugs that this model must find."""
 
-    @property
-    def members(self) -> tuple[NodeId, ...]:
-        return (*self.voters, *self.learners, *self.spares)
-
     def may_delay(self, message: object) -> bool:
         return not self.delayable or type(message).__name__ in self.delayable
 
@@ -59,6 +46,7 @@ class Model:
             "members": "; ".join(f"{name} {list(ids)}" for name, ids in groups.items() if ids),
             "pre-vote": "on" if self.pre_vote else "",
             "defers": "on" if self.defers else "",
+            "forwards": "on" if self.forwards else "",
             "prefix": "; ".join(self.prefix),
             "events": "; ".join(f"{count} x ({events})" for events, count in self.budgets.items()),
             "delays": f"{self.delays} x ({' | '.join(self.delayable) or 'any message'})"
@@ -94,6 +82,25 @@ _MODELS = (
         prefix=("1 campaign", "1 slow-disk", "2 slow-disk"),
         budgets={"1 write": 1, "3 campaign": 1, "1,2 restart": 1},
         finds=["reply-before-sync"],
+    ),
+    Model(
+        name="slow-candidate",
+        about="a candidate crashes before its log and its vote are durable, and campaigns in that term again",
+        prefix=("1 campaign", "2 slow-disk", "1 write"),
+        budgets={"2 campaign": 2, "2 restart": 1},
+        cuts=[(1, 2), (2, 1)],
+        delays=1,
+        delayable=["RequestVoteReply"],
+        finds=["vote-request-before-sync"],
+    ),
+    Model(
+        name="forwarded-proposals",
+        about="a follower forwards a write, which is duplicated, or meets a transfer or another leader",
+        forwards=True,
+        budgets={"3 write": 1, "1 transfer 2 | 2 campaign": 1},
+        delays=1,
+        delayable=["Propose"],
+        finds=["appends-every-copy"],
     ),
     # Recovery
     Model(
@@ -220,9 +227,9 @@ _MODELS = (
     # Reads
     Model(
         name="reads",
-        about="any member reads while the leader changes",
-        budgets={"1 write": 1, "2 campaign": 1, "1,2,3 read": 1},
-        finds=["stale-read", "reads-before-own-commit"],
+        about="any member reads while the leader changes, and so does the first leader",
+        budgets={"1 write": 1, "2 campaign": 1, "1,2,3 read": 1, "1 read": 1},
+        finds=["stale-read", "reads-before-own-commit", "read-joins-running-round"],
     ),
     Model(
         name="late-reads",
@@ -282,6 +289,15 @@ _MODELS = (
         delays=1,
         delayable=["TimeoutNow"],
         finds=["trusts-transfer-target"],
+    ),
+    Model(
+        name="transfer-and-loss",
+        about="the target of a leadership transfer loses data before it is told to campaign",
+        prefix=("1 campaign", "1 write without 3"),
+        budgets={"1 transfer 2": 1, "2 lose 1": 1},
+        delays=1,
+        delayable=["TimeoutNow"],
+        finds=["takes-over-while-recovering"],
     ),
     Model(
         name="fast-failover",

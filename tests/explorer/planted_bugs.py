@@ -7,9 +7,20 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from raft.core.leader import Leadership
-from raft.core.messages import Message, PreVote, ReadIndex, ReadIndexReply, RecoveryGoal, RequestVote
+from raft.core.messages import (
+    AppendEntries,
+    Message,
+    PreVote,
+    Propose,
+    ReadIndex,
+    ReadIndexReply,
+    RecoveryGoal,
+    RequestVote,
+    TimeoutNow,
+)
 from raft.core.raft import Raft
-from raft.core.types import Membership, Term
+from raft.core.reads import ReadRounds, Waiter
+from raft.core.types import Membership, NodeId, Term
 from raft.testing.nodes.core_node import CoreNode
 from raft.testing.planted_bugs.catalog import CORE_BUGS, CoreBug
 
@@ -96,6 +107,62 @@ class SuspicionSkipsLogCheck(Raft):
         super()._step_vote_request(message)
 
 
+class FollowerCommitsOwnTail(Raft):
+    """Commits up to the end of its own log, and not only what an append has compared with the leader's."""
+
+    def _step_append(self, message: AppendEntries) -> None:
+        log = self.log
+        is_taken = message.prev_index + len(message.entries) > log.commit_index
+        is_taken = is_taken and log.matches(message.prev_index, message.prev_term)
+        super()._step_append(message)
+        if is_taken:
+            log.commit_to(min(message.commit_index, log.last_index))
+
+
+class _JoinableRounds(ReadRounds):
+    __slots__ = ()
+
+    def add(self, node_id: NodeId, waiter: Waiter) -> None:
+        super().add(node_id, waiter)
+        if self.under_way:
+            self.under_way[node_id] = self.waiting.pop(node_id)
+
+
+class ReadJoinsRunningRound(Raft):
+    """Lets a read share a round that began before it."""
+
+    def become_leader(self) -> None:
+        super().become_leader()
+        self._leading().reads = _JoinableRounds()
+
+
+class VoteRequestBeforeSync(Raft):
+    """Asks for votes before its term, its own vote and its log are durable."""
+
+    def _request_votes(self, *, forced: bool = False) -> None:
+        held = len(self._replies)
+        super()._request_votes(forced=forced)
+        self._messages += self._replies[held:]
+        del self._replies[held:]
+
+
+class TakesOverWhileRecovering(Raft):
+    """Campaigns when the leader hands over, although it has lost data meanwhile."""
+
+    def _step_timeout_now(self, message: TimeoutNow) -> None:
+        run, self.recovery.run = self.recovery.run, 0
+        super()._step_timeout_now(message)
+        self.recovery.run = run
+
+
+class AppendsEveryCopy(Raft):
+    """Appends a forwarded proposal again if the network has duplicated it."""
+
+    def _step_propose(self, message: Propose, leadership: Leadership) -> None:
+        leadership._tickets.clear()
+        super()._step_propose(message, leadership)
+
+
 NO_BUG = CoreBug("none", Raft)
 
 BUGS = {
@@ -110,6 +177,11 @@ BUGS = {
         CoreBug("recovering-member-confirms", _confirming(_even_if_recovering)),
         CoreBug("trusts-transfer-target", TrustsTransferTarget),
         CoreBug("suspicion-skips-log-check", SuspicionSkipsLogCheck),
+        CoreBug("follower-commits-own-tail", FollowerCommitsOwnTail),
+        CoreBug("read-joins-running-round", ReadJoinsRunningRound),
+        CoreBug("vote-request-before-sync", VoteRequestBeforeSync),
+        CoreBug("takes-over-while-recovering", TakesOverWhileRecovering),
+        CoreBug("appends-every-copy", AppendsEveryCopy),
         *(bug for bug in CORE_BUGS.values() if bug.node is CoreNode),
     )
 }

@@ -1,22 +1,45 @@
-"""What must hold in every state: the five properties of the paper's Figure 3, and five of our own.
+"""What must hold in every state: the five properties of the paper's Figure 3, and some of our own.
 
 They see only `Observation`s, and count quorums with the simulator's code, not with the core's.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from itertools import zip_longest
 from typing import NamedTuple
 
 from raft.core.acks.types import AckState
 from raft.core.ready import ReadState
 from raft.core.types import Entry, EntryKind, LogIndex, Membership, NodeId, Term
-from raft.testing.checkers.configurations import ConfigurationHistory, quorum_value
+from raft.testing.checkers.configurations import quorum_value
 from raft.testing.checkers.invariants import Violation
+from tests.raft.core.helpers.node import decode_membership
 from tests.raft.core.helpers.notation import show_entry
 
 Log = tuple[Entry, ...]
 """Always from index 1 on: a snapshot stands for the entries that it has applied."""
+
+_MEMBERSHIP = int(EntryKind.MEMBERSHIP)
+
+
+def holds(log: Log, entry: Entry) -> bool:
+    return entry.index <= len(log) and log[entry.index - 1] == entry
+
+
+def last_position(log: Log) -> tuple[Term, LogIndex]:
+    return (log[-1].term, len(log)) if log else (0, 0)
+
+
+def is_quorum(membership: Membership, node_ids: Collection[NodeId]) -> bool:
+    return bool(quorum_value(membership, node_ids.__contains__))
+
+
+class Proposal(NamedTuple):
+    """A command, and the only term in which it may be appended."""
+
+    payload: bytes
+    term: Term
 
 
 class Observation(NamedTuple):
@@ -35,10 +58,12 @@ class Observation(NamedTuple):
     """Everything that was durable when it lost data. It may have acknowledged all of that."""
     last_read: int
     reads: tuple[ReadState, ...]
+    proposals: frozenset[Proposal]
+    """What its callers have proposed in all its runs, unless they were told that it was refused."""
 
     def has_promised(self, entry: Entry) -> bool:
         """Whether it may count for a commit of `entry`. While it recovers, only its former promises count."""
-        return entry in (self.before_loss if self.is_recovering else self.durable)
+        return entry in self.before_loss if self.is_recovering else holds(self.durable, entry)
 
 
 class Read(NamedTuple):
@@ -58,6 +83,18 @@ class History(NamedTuple):
     """For each committed entry, the term of the leader that committed it."""
     waiting_reads: frozenset[Read] = frozenset()
 
+    def configuration(self, log: Log) -> Membership:
+        """Return the newest configuration of `log`."""
+        for entry in reversed(log):
+            if entry.kind == _MEMBERSHIP:
+                return decode_membership(entry.data)
+        return self.initial
+
+    def configurations(self, log: Log, index: LogIndex) -> list[Membership]:
+        """Return the configuration of `log` at `index`, and all later ones."""
+        later = [decode_membership(entry.data) for entry in log[index:] if entry.kind == _MEMBERSHIP]
+        return [self.configuration(log[:index]), *later]
+
 
 def check_step(
     history: History, before: Observation, after: Observation, members: Sequence[Observation]
@@ -73,15 +110,21 @@ def check_step(
             commit_terms=history.commit_terms + (after.leader_term,) * len(entries),
         )
         holders = [member.node_id for member in members if member.has_promised(entries[-1])]
-        commit_has_a_quorum(history, before, holders)
-        ack_policy_is_met(history, holders)
+        commit_has_a_quorum(history, before, after, holders)
+        ack_policy_is_met(history, after, holders)
     leader_append_only(before, after)
     state_machine_safety(history, after)
-    for member in members:
-        log_matching(after, member)
+    commands_were_proposed(before, after, members)
+    refused_commands_are_in_no_log(before, after, members)
+    if after.log != before.log:
+        for member in members:
+            log_matching(after, member)
+    for member in members if entries else [after]:
         leader_completeness(history, member)
         recovery_is_complete(history, member)
-        only_complete_logs_can_win(history, member, members)
+    if entries or (after.durable, after.is_recovering) != (before.durable, before.is_recovering):
+        for member in members:
+            only_complete_logs_can_win(history, member, members)
     return _follow_reads(history, before, after)
 
 
@@ -98,69 +141,96 @@ def leader_append_only(before: Observation, after: Observation) -> None:
 
 
 def log_matching(one: Observation, other: Observation) -> None:
-    for own, theirs in zip(one.log, other.log, strict=False):
-        if own.term == theirs.term and one.log[: own.index] != other.log[: own.index]:
-            detail = f"{one.node_id} and {other.node_id} differ at or before {show_entry(own)}"
-            raise Violation("log_matching", detail)
+    index = min(len(one.log), len(other.log))
+    while index and one.log[index - 1].term != other.log[index - 1].term:
+        index -= 1
+    if one.log[:index] != other.log[:index]:
+        detail = f"{one.node_id} and {other.node_id} differ at or before {show_entry(one.log[index - 1])}"
+        raise Violation("log_matching", detail)
 
 
 def leader_completeness(history: History, member: Observation) -> None:
+    if not member.leader_term or member.log[: len(history.committed)] == history.committed:
+        return
     for entry, term in zip(history.committed, history.commit_terms, strict=True):
-        if member.leader_term > term and entry not in member.log:
+        if member.leader_term > term and not holds(member.log, entry):
             detail = f"{member.node_id} leads term {member.leader_term} without {show_entry(entry)}"
             raise Violation("leader_completeness", detail)
 
 
 def state_machine_safety(history: History, member: Observation) -> None:
-    for entry in (*member.log[: member.commit_index], *member.applied):
-        if entry not in history.committed:
+    for log in (member.log[: member.commit_index], member.applied):
+        if log != history.committed[: len(log)]:
+            entry = next(own for own, agreed in zip_longest(log, history.committed) if own != agreed)
             detail = f"{member.node_id} takes {show_entry(entry)} for committed, and it is not"
             raise Violation("state_machine_safety", detail)
+
+
+def commands_were_proposed(before: Observation, leader: Observation, members: Sequence[Observation]) -> None:
+    """A command is appended at most once, and only in the term for which it was proposed."""
+    for entry in leader.log[len(before.log) :] if leader.leader_term else ():
+        if entry.kind != EntryKind.COMMAND:
+            continue
+        is_proposed = any((entry.data, entry.term) in member.proposals for member in members)
+        if not is_proposed or any(other.data == entry.data for other in leader.log[: entry.index - 1]):
+            detail = f"{leader.node_id} appends {show_entry(entry)} again, too late, or after its refusal"
+            raise Violation("commands_were_proposed", detail)
+
+
+def refused_commands_are_in_no_log(
+    before: Observation, after: Observation, members: Sequence[Observation]
+) -> None:
+    for payload, _ in sorted(before.proposals - after.proposals):
+        if any(entry.data == payload for member in members for entry in member.log):
+            detail = f"{after.node_id} is told that {payload.decode()} was refused, and it was appended"
+            raise Violation("refused_commands_are_in_no_log", detail)
 
 
 def only_complete_logs_can_win(history: History, member: Observation, members: Sequence[Observation]) -> None:
     """If all members restarted now, none could be elected without a committed entry. This finds a lost write
     even if the model has no budget left for that election."""
-    if member.is_recovering or not history.committed or history.committed[-1] in member.durable:
+    if member.is_recovering or not history.committed or holds(member.durable, history.committed[-1]):
         return
     votes = [
         voter.node_id
         for voter in members
-        if not voter.is_recovering and _last_position(voter.durable) <= _last_position(member.durable)
+        if not voter.is_recovering and last_position(voter.durable) <= last_position(member.durable)
     ]
-    membership = ConfigurationHistory.of(history.initial, member.durable).newest
-    if membership.is_voter(member.node_id) and quorum_value(membership, votes.count):
+    membership = history.configuration(member.durable)
+    if membership.is_voter(member.node_id) and is_quorum(membership, votes):
         detail = f"{votes} could elect {member.node_id} without {show_entry(history.committed[-1])}"
         raise Violation("only_complete_logs_can_win", detail)
 
 
-def _last_position(log: Log) -> tuple[Term, LogIndex]:
-    return (log[-1].term, len(log)) if log else (0, 0)
-
-
 def recovery_is_complete(history: History, member: Observation) -> None:
     """A member that has recovered has every committed entry that it had before the loss."""
-    for entry in history.committed:
-        if not member.is_recovering and entry in member.before_loss and entry not in member.durable:
+    if member.is_recovering or not member.before_loss:
+        return
+    for entry in reversed(history.committed):
+        if holds(member.durable, entry):
+            return
+        if entry in member.before_loss:
             detail = f"{member.node_id} has recovered without {show_entry(entry)}"
             raise Violation("recovery_is_complete", detail)
 
 
-def commit_has_a_quorum(history: History, leader: Observation, holders: list[NodeId]) -> None:
-    """An entry is committed only by a quorum of the newest configuration that the leader had."""
-    log = max(leader.log, history.committed, key=len)
-    if not quorum_value(ConfigurationHistory.of(history.initial, log).newest, holders.count):
+def commit_has_a_quorum(
+    history: History, before: Observation, leader: Observation, holders: list[NodeId]
+) -> None:
+    """An entry is committed only by a quorum of a configuration that was the leader's newest in this step."""
+    begin = max(len(before.log), len(history.committed))
+    if not any(is_quorum(membership, holders) for membership in history.configurations(leader.log, begin)):
         detail = f"{show_entry(history.committed[-1])} is committed, and only {holders} have it"
         raise Violation("commit_has_a_quorum", detail)
 
 
-def ack_policy_is_met(history: History, holders: list[NodeId]) -> None:
+def ack_policy_is_met(history: History, leader: Observation, holders: list[NodeId]) -> None:
     """A commit ends at a command only if enough members have stored it, or the policy has degraded."""
     entry = history.committed[-1]
-    ack = ConfigurationHistory.of(history.initial, history.committed).newest.ack
+    ack = history.configuration(history.committed).ack
     if entry.kind != EntryKind.COMMAND or not ack.policy.is_on or ack.state is AckState.DEGRADED:
         return
-    if len(holders) <= ack.policy.requirement.replicas:
+    if len(set(holders) - {leader.node_id}) < ack.policy.requirement.replicas:
         raise Violation("ack_policy_is_met", f"{show_entry(entry)} is committed, and only {holders} have it")
 
 
@@ -174,6 +244,8 @@ def reads_are_linearizable(read: Read, index: LogIndex) -> None:
 
 
 def _follow_reads(history: History, before: Observation, after: Observation) -> History:
+    if not history.waiting_reads and after.last_read == before.last_read:
+        return history
     own = {read for read in history.waiting_reads if read.node_id == after.node_id}
     waiting = set(history.waiting_reads - own)
     if after.run != before.run:

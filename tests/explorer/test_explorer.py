@@ -19,6 +19,8 @@ from tests.explorer.objects import fingerprint
 from tests.explorer.planted_bugs import BUGS, NO_BUG
 from tests.explorer.search import explore, replay
 from tests.explorer.states import Delay, Event, StateSpace
+from tests.explorer.walks.trace import parse_setup
+from tests.explorer.walks.trace import replay as replay_walk
 
 TRACES = sorted((Path(__file__).parent / "traces").glob("*.txt"))
 SHORT_RUN_STATES = 5_000
@@ -57,6 +59,10 @@ def check_trace(text):
     """The core survives the trace. The planted bug that it names does not, so it has not gone stale."""
     options = parse_arguments(shlex.split(re.search(r"^# arguments: (.+)$", text, re.MULTILINE)[1]))
     trace = [line for line in text.splitlines() if not line.startswith("#")]
+    if options.walks:
+        assert replay_walk(parse_setup(text), NO_BUG, trace) is None
+        assert not options.plant or replay_walk(parse_setup(text), BUGS[options.plant], trace)
+        return
     model = widened(MODELS[options.models[0]], options)
     replay(StateSpace(model, NO_BUG), trace)
     if options.plant:
@@ -75,6 +81,24 @@ def test_a_violation_is_printed_as_a_trace_that_can_be_saved(capsys):
     # The shortest: a campaign, a vote and a commit of two messages each, and the read.
     assert summary.endswith("VIOLATION after 6 steps")
     check_trace(trace)
+
+
+def test_a_failed_walk_is_printed_with_its_command_and_a_trace_that_can_be_saved(capsys):
+    assert main(["--walks", "0:500", "--plant", "read-joins-running-round"]) == 1
+    output = capsys.readouterr().out
+    summary, trace = output.split("\n", 1)
+    assert len(trace.splitlines()) < 60
+    check_trace(trace)
+    assert main(shlex.split(summary.partition("python -m tests.explorer ")[2])) == 1
+    assert capsys.readouterr().out == output
+
+
+@pytest.mark.parametrize(
+    "arguments", ["--walks 5:5", "--walks x", "--walks 1 reads", "--walks 1 --steps 0", "--steps 9"]
+)
+def test_wrong_arguments_for_walks_are_no_violation(arguments):
+    with pytest.raises(SystemExit, match="2"):
+        main(arguments.split())
 
 
 def test_the_report_tells_a_stopped_search_from_an_exhausted_one(capsys):

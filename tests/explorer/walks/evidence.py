@@ -1,0 +1,119 @@
+"""What each member has heard, according to the messages that were delivered. No core is asked."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from raft.core import messages as m
+from raft.core.ready import Role
+from raft.core.types import LogIndex, NodeId, Term
+from tests.explorer.member import Member, Packet
+from tests.explorer.properties import History, Log, Observation
+
+
+class Stance(NamedTuple):
+    """What the rules need of a member's state before a step, besides its Observation."""
+
+    role: Role
+    term: Term
+    voted_for: NodeId
+    leader: NodeId
+    is_batching: bool
+
+    @classmethod
+    def of(cls, member: Member) -> Stance:
+        core = member.core
+        return cls(core.role, core.term, core.voted_for, core.leader, member.is_batching)
+
+
+class Transition(NamedTuple):
+    """One step of one member."""
+
+    member: Member
+    cause: Packet | None
+    """None for an event."""
+    sent: Sequence[Packet]
+    stance: Stance
+    before: Observation
+    after: Observation
+    past: History
+    history: History
+
+
+@dataclass(slots=True)
+class Heard:
+    """What one member has received with one term."""
+
+    requests: dict[NodeId, tuple[Term, LogIndex]] = field(default_factory=dict)
+    """The last position of each candidate that has asked for a vote."""
+    votes: set[NodeId] = field(default_factory=set)
+    pre_votes: set[NodeId] = field(default_factory=set)
+    is_successor: bool = False
+    """The leader has told it to campaign."""
+    matches: dict[NodeId, LogIndex] = field(default_factory=dict)
+    """The highest index that each member has acknowledged."""
+    confirmations: dict[NodeId, int] = field(default_factory=dict)
+    """The latest step at which each member is known to have been in this term, with all its data."""
+    contact_ticks: dict[NodeId, int] = field(default_factory=dict)
+    """When the last append, heartbeat or reply to one came from each member."""
+
+
+@dataclass(slots=True)
+class Tenure:
+    """One term of one leader."""
+
+    log: Log
+    begin_ticks: int
+    """When it was elected, or last changed the configuration."""
+
+
+class BegunRead(NamedTuple):
+    step: int
+    committed_index: LogIndex
+
+
+class Evidence:
+    def __init__(self) -> None:
+        self.heard: dict[tuple[NodeId, Term], Heard] = defaultdict(Heard)
+        self.tenures: dict[tuple[NodeId, Term], Tenure] = {}
+        self.reads: dict[tuple[NodeId, int], BegunRead] = {}
+        """By member and position, in the member's present run."""
+        self.created_before_loss: dict[NodeId, dict[Term, LogIndex]] = {}
+        """Where each leader's log ended when a member last started with lost data."""
+
+    def note_delivery(self, member: Member, packet: Packet, sent_step: int, *, was_recovering: bool) -> None:
+        if not isinstance(packet, m.Message):
+            return
+        heard, sender = self.heard[packet.to, packet.term], packet.sender
+        if isinstance(packet, m.AppendEntries | m.AppendEntriesReply | m.Heartbeat | m.HeartbeatReply):
+            heard.contact_ticks[sender] = member.ticks
+        match packet:
+            case m.AppendEntriesReply(rejected=False):
+                heard.matches[sender] = max(heard.matches.get(sender, 0), packet.match_index)
+            case m.HeartbeatReply() | m.ReadIndex() if not was_recovering:
+                heard.confirmations[sender] = max(heard.confirmations.get(sender, 0), sent_step)
+            case m.RequestVote():
+                position = (packet.last_term, packet.last_index)
+                heard.requests[sender] = max(heard.requests.get(sender, position), position)
+            case m.RequestVoteReply(granted=True):
+                heard.votes.add(sender)
+            case m.PreVoteReply(granted=True):
+                heard.pre_votes.add(sender)
+            case m.TimeoutNow():
+                heard.is_successor = True
+
+    def note_step(self, transition: Transition, step: int) -> None:
+        member, _, _, _, before, after, past, history = transition
+        if after.run != before.run and after.is_recovering:
+            ends = {term: len(tenure.log) for (_, term), tenure in self.tenures.items()}
+            self.created_before_loss[after.node_id] = ends
+        if after.last_read > before.last_read:
+            self.reads[after.node_id, after.last_read] = BegunRead(step, len(past.committed))
+        if after.leader_term and after.log != before.log:
+            tenure = self.tenures.setdefault((after.node_id, after.leader_term), Tenure((), member.ticks))
+            tenure.log = after.log
+            if len(history.configurations(after.log, len(before.log))) > 1:
+                tenure.begin_ticks = member.ticks

@@ -1,0 +1,100 @@
+"""What a seed draws before its walk: the cluster, the kinds of events, and how often each occurs.
+
+Each walk leaves out about half of the features, and has much of a few. That reaches more states than an
+even mix, in which the features get in each other's way (Groce et al., "Swarm Testing", ISSTA 2012).
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import NamedTuple
+
+from tests.explorer.member import Setup
+
+ALWAYS = {"tick": 5, "campaign": 1, "write": 4, "cut": 0.7, "reconnect": 1.5, "catch-up": 1}
+"""Events that every walk has, with their weights."""
+
+FEATURES = (
+    {"read": 6},
+    {"write-many": 2, "busy": 0.3},
+    {"write-large": 3},
+    {"cut": 2},
+    {"cut": 1, "disconnect": 2},
+    {"late": 4},
+    {"late": 1},
+    {"restart": 1.5, "power-cut": 0.5, "restart-holding-votes": 0.2},
+    {"slow-disk": 1, "sync": 6},
+    {"slow-disk": 2, "sync": 4, "campaign": 2},
+    {"slow-apply": 1, "apply": 2},
+    {"begin-batch": 2},
+    {"lose": 1.2},
+    {"copy-disk": 1, "roll-back": 1},
+    {"compact": 4, "disconnect": 1},
+    {"transfer": 2.5, "stall": 0.2},
+    {"add": 1, "remove": 0.7, "replace": 1, "make-learner": 0.7, "enter-joint": 0.7, "leave-joint": 0.5},
+    {"require-acks": 0.7},
+    {"suspect": 1, "timeout": 0.5, "disconnect": 0.5},
+)
+"""Events that a walk has together or not at all: those of member.py, and the network's in walk.py."""
+
+LIMITS = {
+    "election_timeout_ticks": (3, 5),
+    "append_bytes_max": (1, 1, 100, 10_000),
+    "inflight_messages_max": (1, 2, 64),
+    "uncommitted_bytes_max": (150, 10_000, 10_000),
+    "apply_bytes_max": (1, 10_000),
+    "apply_inflight_bytes_max": (1, 10_000),
+    "recent_bytes_max": (1, 100, 10_000),
+}
+"""Choices for the core's Config. An entry takes about 40 bytes."""
+
+
+class Swarm(NamedTuple):
+    setup: Setup
+    weights: dict[str, float]
+    haste: float
+    """The probability that an event comes before the next message."""
+    ambush: float
+    """The probability that a fault follows at once when a member's role, term or commit index changes."""
+    focus: float
+    """The probability that an event goes to the walk's favourite member, so that several meet there."""
+    loss: float
+    duplication: float
+    reordering: float
+
+
+def draw_swarm(random: Random) -> Swarm:
+    weights: dict[str, float] = {}
+    for feature in (ALWAYS, *(feature for feature in FEATURES if random.random() < 0.5)):
+        for event, weight in feature.items():
+            weights[event] = weights.get(event, 0) + weight * random.choice((0.4, 1, 2.5))
+    setup = _draw_setup(random, has_spares="add" in weights)
+    if setup.defers:
+        weights["send-deferred"] = 1
+    return Swarm(
+        setup,
+        weights,
+        haste=random.choice((0.05, 0.15, 0.3)),
+        ambush=random.choice((0, 0.05, 0.2)),
+        focus=random.choice((0, 0.7)),
+        loss=random.choice((0, 0.03, 0.15)),
+        duplication=random.choice((0, 0.2, 1)),
+        reordering=random.choice((0, 0.1, 0.7)),
+    )
+
+
+def _draw_setup(random: Random, *, has_spares: bool) -> Setup:
+    voters = random.choice((1, 2, 3, 3, 3, 4) if has_spares else (2, 3, 3, 3, 3, 4, 5, 5))
+    learners = random.choice((0, 0, 1))
+    ids = range(1, voters + learners + 2 * has_spares + 1)
+    options = {name: random.choice(values) for name, values in LIMITS.items()}
+    return Setup(
+        voters=tuple(ids[:voters]),
+        learners=tuple(ids[voters : voters + learners]),
+        spares=tuple(ids[voters + learners :]),
+        older=tuple(node_id for node_id in ids if random.random() < 0.15),
+        pre_vote=random.random() < 0.4,
+        defers=random.random() < 0.5,
+        forwards=True,
+        options=options,
+    )
