@@ -173,8 +173,7 @@ async def check_cluster(
     1. A seed answers for this cluster, or is silent at the address of another of its members: accept. So one
        address that was reused cannot keep a whole cluster from restarting.
     2. A seed answers for another cluster: refuse.
-    3. This cluster has never had another member, and the first seed is not this one: refuse. Of members that
-       share a list of seeds, only one can then run alone.
+    3. This cluster has never had another member, and no seed is this one: refuse.
     4. Accept: the seeds may have been removed since, or have other names here.
     """
     peers = {address for peer in members.peers(NO_NODE)[0] for address in peer.addresses}
@@ -194,7 +193,7 @@ async def check_cluster(
         has_same_id = cluster.cluster_id == config.cluster_id
         other = "another one with the same id" if has_same_id else f"cluster {cluster.cluster_id:x}"
         raise _wrong_cluster(directory, is_alone, f"{seed} belongs to {other}")
-    if is_alone and answers and not await _is_own_address(next(iter(answers)), config, directory):
+    if is_alone and answers and not await _is_among(list(answers), config, directory):
         raise _wrong_cluster(directory, is_alone, f"Node.join was given {', '.join(answers)}")
 
 
@@ -212,12 +211,12 @@ def _is_same_cluster(cluster: ClusterDescription, directory: DataDirectory) -> b
     return all(member.incarnation == known[member.node_id] for member in started)
 
 
-async def _is_own_address(seed: str, config: NodeConfig, directory: DataDirectory) -> bool:
-    """Whether `seed` leads to this running member, which is the only one of its cluster."""
-    if overlap(urls_of(seed), config.own_peer_urls):
+async def _is_among(seeds: Sequence[str], config: NodeConfig, directory: DataDirectory) -> bool:
+    """Whether one of `seeds` leads to this running member, which is the only one of its cluster."""
+    if overlap(urls_of(seeds), config.own_peer_urls):
         return True
-    answer = (await ask_seeds(config, [seed], SEED_TIMEOUT_S))[seed]
-    return isinstance(answer, ClusterDescription) and _is_same_cluster(answer, directory)
+    answers = (await ask_seeds(config, seeds, SEED_TIMEOUT_S)).values()
+    return any(isinstance(each, ClusterDescription) and _is_same_cluster(each, directory) for each in answers)
 
 
 def _wrong_cluster(directory: DataDirectory, is_alone: bool, conflict: str) -> WrongIdentity:
