@@ -205,7 +205,7 @@ class Stopping(ProposalDropped):
 
 
 class StateDiverged(Stopping):
-    """This member does not serve, because its state differs from another member's. It still votes."""
+    """This member does not serve, because its state contradicts what the voters decided. It still votes."""
 
 
 class UpgradeRequired(Stopping):

@@ -208,12 +208,18 @@ class StateReport(_Message):
     """What members that run a JsonMachine compare. The driver handles this; the core drops it."""
 
     applied_index: LogIndex
+    """How far the sender's state is confirmed, or from release 0.6.0, how far it has got."""
     failures: tuple[int, ...]
-    """The encoded record of failed commands. Empty if the sender has no usable state."""
+    """From and for release 0.6.0: the encoded outcomes of the sender's state. Empty if it has none."""
     digest_index: LogIndex
     digest: str
     next_digest_index: LogIndex
     """From the leader: the index at which the receiver should hash its state. 0 for none."""
+    vote: tuple[int, ...] = ()
+    """The last index, the decided index, and the encoded outcomes. Empty if the sender does not vote."""
+    has_state: bool = False
+    doubted_index: LogIndex = 0
+    """The first command whose outcome in the sender's state contradicts its vote. 0 for none."""
 
 
 @message

@@ -290,18 +290,24 @@ class StateRequest(_message.Message):
     def __init__(self, index: _Optional[int] = ...) -> None: ...
 
 class StateReport(_message.Message):
-    __slots__ = ("applied_index", "failures", "digest_index", "digest", "next_digest_index")
+    __slots__ = ("applied_index", "failures", "digest_index", "digest", "next_digest_index", "vote", "has_state", "doubted_index")
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     DIGEST_INDEX_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     NEXT_DIGEST_INDEX_FIELD_NUMBER: _ClassVar[int]
+    VOTE_FIELD_NUMBER: _ClassVar[int]
+    HAS_STATE_FIELD_NUMBER: _ClassVar[int]
+    DOUBTED_INDEX_FIELD_NUMBER: _ClassVar[int]
     applied_index: int
     failures: _containers.RepeatedScalarFieldContainer[int]
     digest_index: int
     digest: str
     next_digest_index: int
-    def __init__(self, applied_index: _Optional[int] = ..., failures: _Optional[_Iterable[int]] = ..., digest_index: _Optional[int] = ..., digest: _Optional[str] = ..., next_digest_index: _Optional[int] = ...) -> None: ...
+    vote: _containers.RepeatedScalarFieldContainer[int]
+    has_state: bool
+    doubted_index: int
+    def __init__(self, applied_index: _Optional[int] = ..., failures: _Optional[_Iterable[int]] = ..., digest_index: _Optional[int] = ..., digest: _Optional[str] = ..., next_digest_index: _Optional[int] = ..., vote: _Optional[_Iterable[int]] = ..., has_state: _Optional[bool] = ..., doubted_index: _Optional[int] = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
     __slots__ = ("reason",)

@@ -83,9 +83,11 @@ class Applier:
         self._version = version
         self.needed_version = 0
         """The version of the next command, if it is too high. Nothing is applied then."""
+        self.stop_index: LogIndex | None = None
+        """Apply nothing after this index, for as long as it is set. Only with a `version`."""
         self._machine = machine
         self._run_id = run_id
-        self._waiting = waiting
+        self.waiting = waiting
         self._clock = clock
         self._budget_s = budget_s
         self._flush_bytes = flush_bytes
@@ -118,7 +120,7 @@ class Applier:
     @property
     def has_work(self) -> bool:
         """Whether `run` would do something."""
-        is_halted = self.is_waiting or self.needed_version
+        is_halted = self.is_waiting or self.needed_version or self._begun_index == self.stop_index
         return self.is_busy and not is_halted and self._clock() >= self._throttled_until_s
 
     @property
@@ -159,7 +161,7 @@ class Applier:
         end_s = now_s + self._budget_s
         while self._slice is not None or self._queue:
             if self._slice is None:
-                if self._version is not None and not self._cut_at_newer_command(self._version):
+                if self._version is not None and not self._cut_next_slice(self._version):
                     break
                 self._slice = self._begin(self._queue.popleft())
             if self._step(self._slice):
@@ -170,13 +172,15 @@ class Applier:
         self.is_busy = self._slice is not None or bool(self._queue)
         return applied_index
 
-    def _cut_at_newer_command(self, own_version: int) -> bool:
-        """End the next slice before any command of a higher version. Return whether it can be applied."""
+    def _cut_next_slice(self, own_version: int) -> bool:
+        """End the next slice at `stop_index`, and before any command of a higher version. Return whether it
+        can be applied."""
         entries = self._queue[0]
-        for position, (_, _, kind, data) in enumerate(entries):
-            if kind == EntryKind.COMMAND and (version := version_of(data)) > own_version:
+        for position, (index, _, kind, data) in enumerate(entries):
+            version = version_of(data) if kind == EntryKind.COMMAND else 0
+            if version > own_version or index - 1 == self.stop_index:
                 if not position:
-                    self.needed_version = version
+                    self.needed_version = version if version > own_version else 0
                     return False
                 self._queue[0] = entries[position:]
                 self._queue.appendleft(entries[:position])
@@ -306,8 +310,8 @@ class Applier:
             self.flush()
         for sequence, result, command in zip(sequences, results, commands, strict=True):
             if sequence:
-                self._waiting.applied(sequence, result, command)
-        self._waiting.applied_term(entries[-1].term)
+                self.waiting.applied(sequence, result, command)
+        self.waiting.applied_term(entries[-1].term)
         self._stats.entries_applied += len(entries)
         self._stats.apply_slices += 1
         return True

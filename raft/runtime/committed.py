@@ -21,8 +21,10 @@ READ_BYTES_MAX: Final = 128 * 1024
 
 
 class CommittedCommands:
-    def __init__(self, log: RaftLog) -> None:
+    def __init__(self, log: RaftLog, state_index: Callable[[], LogIndex]) -> None:
+        """`state_index` returns the state machine's applied index, or 0 while its state is lost."""
         self._log = log
+        self._state_index = state_index
         self._changed = asyncio.Event()
         self.is_awaited = False
 
@@ -35,13 +37,17 @@ class CommittedCommands:
     async def follow(self, after: LogIndex, check_serving: Callable[[], object]) -> AsyncIterator[Command]:
         log = self._log
         while True:
+            # Also before an error, so that a reader that retries at once cannot block the event loop.
+            await asyncio.sleep(0)
             check_serving()
-            if after + 1 < log.first_index:
+            is_compacted = after + 1 < log.first_index
+            # While a snapshot is awaited or installed, there is no state that the reader could resume from.
+            if is_compacted and self._state_index() + 1 >= log.first_index:
                 raise Compacted(
                     f"the log no longer has entry {after + 1}: it begins at {log.first_index}. What to do: "
                     "read the state, and follow from its applied_index. To retain more, raise log_bytes_max"
                 )
-            if after >= log.applied_index:
+            if is_compacted or after >= log.applied_index:
                 self.is_awaited = True
                 await self._changed.wait()
                 continue
@@ -50,4 +56,3 @@ class CommittedCommands:
             for index, term, kind, data in entries:
                 if kind == EntryKind.COMMAND and len(data) >= ORIGIN_BYTES:
                     yield Command(index, term, data[ORIGIN_BYTES:])
-            await asyncio.sleep(0)

@@ -99,6 +99,7 @@ class Driver:
         self._log = log = parts.log
         self._past_terms = parts.directory.terms
         self._transport = parts.transport
+        self._machine = parts.machine
         self._fatal = fatal
         self.stats = stats = NodeStats()
         self.write_times = WriteTimes(loop.time)
@@ -107,7 +108,7 @@ class Driver:
         self.leader_acks = self._make_leader_acks() if config.allows_leader_ack else None
         self.proposals = self._make_proposals()
         self._rounds = SharedRounds(self.wake)
-        self.reads = self._make_reads()
+        self.reads = self._applied_waits = self._make_reads()
         self.writer = LogWriter(
             log,
             parts.log_worker,
@@ -136,7 +137,7 @@ class Driver:
             self.snapshots = self._make_snapshots(parts)
             self._installer = self.snapshots.installer
         self.comparison = self._make_comparison(parts)
-        self.committed = CommittedCommands(core.log)
+        self.committed = CommittedCommands(core.log, self._state_index)
         # The inbox
         self._messages: deque[Message] = deque()
         self._written: list[StorageAppend] = []
@@ -244,17 +245,20 @@ class Driver:
     def _make_comparison(self, parts: Parts) -> Comparison | None:
         if not isinstance(parts.machine, JsonMachine) or self.snapshots is None:
             return None
-        comparison = Comparison(
+        # Linearizable reads wait for the comparison, but a wait for the replay needs no other member.
+        self._applied_waits = self._make_reads()
+        return Comparison(
             replica_of(parts.machine),
+            self._config,
             parts,
-            self.applier,
-            self.snapshots,
-            period_ticks=self._config.election_timeout_ticks,
+            applier=self.applier,
+            snapshots=self.snapshots,
+            proposals=self.proposals,
+            reads=self.reads,
+            wake=self.wake,
             stopped_serving=self._on_stopped_serving,
             failed=self._fail,
         )
-        self.proposals.command_version = comparison.version_of
-        return comparison
 
     def _make_snapshots(self, parts: Parts) -> Snapshots:
         return Snapshots(
@@ -303,7 +307,9 @@ class Driver:
 
     def _why_leaderless(self) -> str:
         """Return a suffix for error messages that says which members this one is not connected to, and
-        why."""
+        why. If that is not the reason, what keeps a JsonMachine from serving."""
+        if self.comparison is not None and self._core.leader and (problem := self.comparison.problem):
+            return f": {problem}"
         absent = sorted(set(self.group.members.others) - self._transport.connected())
         if not absent:
             return ""
@@ -330,7 +336,11 @@ class Driver:
     def wait_applied(self, index: LogIndex) -> Barrier:
         if self.snapshots is not None and self.snapshots.is_lost:
             index = max(index, self.snapshots.needed_index)
-        return self.reads.wait_applied(index, self._core.applied_index, self._loop)
+        return self._applied_waits.wait_applied(index, self._core.applied_index, self._loop)
+
+    def _state_index(self) -> LogIndex:
+        """Return the state machine's applied index, or 0 while its state is lost."""
+        return 0 if self.snapshots is not None and self.snapshots.is_lost else self._machine.applied_index
 
     def on_messages(self, messages: Sequence[Message]) -> None:
         if not self._stopped:
@@ -380,12 +390,14 @@ class Driver:
         if self.leader_acks is not None:
             self.leader_acks.fail_all(fault)
         self.reads.fail_all(fault)
+        self._applied_waits.fail_all(fault)
         self.group.stop(fault)
         self.committed.notify()
 
     def _on_stopped_serving(self, refusal: Callable[[], Stopping]) -> None:
         self.proposals.abandon(refusal)
         self.reads.abandon(refusal)
+        self._applied_waits.abandon(refusal)
         self.committed.notify()
 
     def ack_stats(self) -> AckStats:
@@ -417,7 +429,7 @@ class Driver:
         if self.comparison is not None:
             self.comparison.restored()
         self.committed.notify()
-        self.reads.applied(self._core.applied_index)
+        self._applied_waits.applied(self._core.applied_index)
         self.acks.applied_here(self._core.applied_index)
         self._compact()
         self.wake()
@@ -561,6 +573,8 @@ class Driver:
                 self._update_write_times()
             if self.applier.is_busy and (applied_index := self.applier.run()):
                 self._applied(applied_index)
+            if self.comparison is not None:
+                self.comparison.end_turn()
             if self.acks.needs_judging:
                 self.acks.judge()
             if self.leader_acks is not None:
@@ -650,11 +664,15 @@ class Driver:
             self._are_ticks_overdue = False
 
     def _step_state_message(self, message: StateRequest | StateReport) -> None:
-        if isinstance(message, StateReport):
-            if self.comparison is not None:
-                self.comparison.received(message)
-        elif self.snapshots is not None:
-            self.snapshots.state_requested(message)
+        core, comparison = self._core, self.comparison
+        if isinstance(message, StateRequest):
+            if self.snapshots is not None and (comparison is None or comparison.may_send_state):
+                self.snapshots.state_requested(message)
+        elif comparison is not None:
+            comparison.received(message)
+        elif message.vote:  # from a JsonMachine, which must not wait for this member's vote
+            reply = StateReport(core.node_id, message.sender, core.term, core.applied_index, (), 0, "", 0)
+            self._transport.send([reply])
 
     def _take(self, ready: Ready, outgoing: list[Message]) -> None:
         """Process a Ready. Add the messages that may be sent immediately to `outgoing`."""
@@ -691,7 +709,8 @@ class Driver:
                 self.group.changes.committed(ready.apply.entries)
             self.applier.submit(ready.apply.entries)
         for state in ready.reads:
-            self.reads.confirmed(state, self._core.applied_index)
+            index = self._core.applied_index if self.comparison is None else self.comparison.confirmed_index
+            self.reads.confirmed(state, index)
         for dropped in ready.dropped:
             self.proposals.dropped(dropped.ticket, dropped.reason)
         for answer in ready.changes:
@@ -727,8 +746,6 @@ class Driver:
     def _applied(self, applied_index: LogIndex) -> None:
         """Report the new applied index to every component that may be waiting for it."""
         self._core.apply_done(applied_index)
-        if self.comparison is not None:
-            self.comparison.compare_failures()
         if self.committed.is_awaited:
             self.committed.notify()
         if self.tracker.is_needed:
@@ -737,8 +754,8 @@ class Driver:
             self._update_write_times()
         if self.acks.is_needed:
             self.acks.applied_here(applied_index)
-        if self.reads.unapplied:
-            self.reads.applied(applied_index)
+        if self._applied_waits.unapplied:
+            self._applied_waits.applied(applied_index)
         if self.proposals.fresh:
             # The first entry of a new leader was applied: proposals lost with the old one can be retried.
             self.wake()

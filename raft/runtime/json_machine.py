@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar
 
 from raft.core.types import LogIndex
+from raft.runtime.applier import StateMachineError
 from raft.runtime.json_state.encoding import UnsupportedState
 from raft.runtime.json_state.files import Sink, Source
 from raft.runtime.json_state.replica import Replica
@@ -26,8 +27,11 @@ class JsonMachine(Generic[S]):
     `apply` must be deterministic: it may depend only on its two arguments. It changes the state in place, and
     its return value is the result of `propose`. To refuse a command, it raises raft.Refused before any
     change. Any other exception also reaches the caller of `propose`, and the state is rolled back, which
-    takes as long as reading the whole state. An exception that `apply` returns counts like raft.Refused. A
-    member at which a command raised, although it succeeded at another, stops serving (raft.StateDiverged).
+    takes as long as reading the whole state. An exception that `apply` returns counts like raft.Refused.
+
+    If members run different programs, a command takes effect only if it succeeds at a majority of the voters,
+    and `propose` waits until that is decided. A member whose state then differs stops serving
+    (raft.StateDiverged) until it has fetched a voter's state.
 
     `state` is the initial state of a new cluster, a dict or a list. A member that joins gets the cluster's
     state instead. Besides JSON's types, keys and values may be tuple, set, frozenset, bytes, deque, Counter,
@@ -37,11 +41,11 @@ class JsonMachine(Generic[S]):
 
     `version`, from 1 to 65535, is the version of `apply`. Commands carry their proposer's version. A member
     with a lower one, or none, stops serving at such a command until it is upgraded (raft.UpgradeRequired).
-    With a version, a member also stops serving if its digest differs from the other members'.
+    With a version, a member also stops serving if its digest differs from that of a majority of the voters.
 
-    `command_version(command)` returns the version that introduced a command. The command then carries that
-    one, so older members keep serving until a new command is used. And all members refuse a command that was
-    proposed by a member too old for it.
+    `command_version(command)` returns the version that introduced a command, or 0 if the program had it
+    before it had a version. The command then carries that one, so older members keep serving until a new
+    command is used. And a newer member refuses a command that was proposed by a member too old for it.
     """
 
     def __init__(
@@ -65,7 +69,8 @@ class JsonMachine(Generic[S]):
     @property
     def state(self) -> S:
         """The state as of `applied_index`. Treat it as read-only, and do not keep it across an await: it may
-        be replaced by another object."""
+        be replaced by another object. Keys that a lookup adds to a defaultdict are removed again."""
+        self._replica.defaultdicts.before_read(self._replica.state)
         return self._replica.state
 
     @property
@@ -99,13 +104,15 @@ class JsonMachine(Generic[S]):
         pass
 
     def open_snapshot(self) -> Source:
+        if self._replica.doubted_index:
+            raise StateMachineError("the state may have diverged, so it is not sent to other members")
         image = self._replica.take_image()
         if image.applied_index != self.applied_index:
             raise UnsupportedState(self._replica.save_error)
         return Source(image)
 
     def begin_restore(self) -> Sink:
-        return Sink(self._replica.files, self._replica.check_snapshot)
+        return Sink(self._replica.files, self._replica.check_snapshot, self._replica.set_aside)
 
     def restore(self, sink: SnapshotSink, index: LogIndex) -> None:
         assert isinstance(sink, Sink) and sink.image.applied_index == index

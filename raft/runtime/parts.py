@@ -10,10 +10,11 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from ngrpc import forks
+from raft.core.config import Config
 from raft.core.errors import InvariantViolation, MemberRemoved, StorageError
 from raft.core.raft import Raft
 from raft.core.types import NO_NODE, NodeId
@@ -135,7 +136,7 @@ async def open_parts(
     if isinstance(machine, JsonMachine) and directory.is_joined and not log.last_index:
         await run_in(flush_worker, replica_of(machine).discard_initial_state)
     found = startup.examine(log, machine, directory)
-    core = _make_core(config, run_id, directory, log, found, factories)
+    core = _make_core(_core_config(config, run_id, machine), directory, log, found, factories)
     moved = startup.moved_members(config, directory)
     members = Members(config.node_id, directory.members, core.membership, moved)
     config = startup.with_own_urls(config, directory, members)
@@ -202,9 +203,13 @@ async def _open_log(
     return log
 
 
+def _core_config(config: NodeConfig, run_id: int, machine: StateMachine) -> Config:
+    # The callers of a JsonMachine wait until followers have applied their commands.
+    return replace(config.core_config(run_id), delays_commits=not isinstance(machine, JsonMachine))
+
+
 def _make_core(
-    config: NodeConfig,
-    run_id: int,
+    config: Config,
     directory: DataDirectory,
     log: LogStore,
     found: startup.Found,
@@ -212,7 +217,7 @@ def _make_core(
 ) -> Raft:
     try:
         return factories.make_core(
-            config.core_config(run_id),
+            config,
             log=log,
             hard_state=log.hard_state,
             membership=initial_membership(directory.members),

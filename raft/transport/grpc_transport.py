@@ -286,6 +286,7 @@ class GrpcTransport:
         """Forget a member that is no longer a peer, listed or not."""
         self._end_sender(node_id)
         self._admission.forget(node_id)
+        self.stats.legacy_peers.discard(node_id)
 
     def _sender_ended(self, sender: PeerSender, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -312,6 +313,10 @@ class GrpcTransport:
             try:
                 with _replacing(self._inbound, hello) as own:
                     self._admission.note_run_id(hello.sender, hello.run_id)
+                    if hello.to_address:
+                        self.stats.legacy_peers.discard(hello.sender)
+                    else:
+                        self.stats.legacy_peers.add(hello.sender)
                     if self._handler is not None:
                         self._handler.on_greeted(hello.sender, hello.incarnation)
                     await self._receive(own, hello, context, self._take_frame)

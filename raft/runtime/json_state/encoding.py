@@ -11,17 +11,16 @@ from __future__ import annotations
 
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
-from hashlib import sha256
 from itertools import chain
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from raft.runtime.applier import StateMachineError
+from raft.runtime.json_state.defaultdicts import Defaultdicts
 
 TAGGED_DEPTH_MAX: Final = 200
 """Well below Python's recursion limit, so that every member can decode what one has encoded."""
@@ -43,9 +42,12 @@ _VALUES: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]]] = 
 }
 """Immutable values, each with its conversion to JSON and back."""
 _MAPPINGS: Final = (dict, defaultdict, Counter, OrderedDict)
-_MUTABLE: Final[tuple[type, ...]] = (*_MAPPINGS, list, set, deque)
+MUTABLE: Final[frozenset[type]] = frozenset({*_MAPPINGS, list, set, deque})
 _FROZEN: Final[tuple[type, ...]] = (tuple, frozenset)
-_TYPES: Final[dict[str, Any]] = {kind.__name__: kind for kind in (*SCALARS, *_VALUES, *_MUTABLE, *_FROZEN)}
+SETS: Final = (set, frozenset)
+CONTAINERS: Final = MUTABLE.union(_FROZEN)
+_TYPES: Final[dict[str, Any]] = {kind.__name__: kind for kind in (*SCALARS, *_VALUES, *CONTAINERS)}
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 
 
 class UnsupportedState(StateMachineError):
@@ -61,59 +63,24 @@ class Encoded(NamedTuple):
         return _untag(content, []) if self.is_tagged else content
 
 
-def encode_state(state: object) -> Encoded:
-    """Raises UnsupportedState."""
+def encode_state(state: object, defaultdicts: Defaultdicts | None = None) -> Encoded:
+    """`defaultdicts`: those of `state`, if it may have been read. Raises UnsupportedState."""
     if _is_plain(state):
         try:
-            return Encoded(_dump(state), is_tagged=False)
+            return Encoded(dump(state), is_tagged=False)
         except (ValueError, RecursionError):
             pass  # a huge integer, which can be tagged, or a depth that tagging reports
-    return Encoded(_dump(_tag(state, {}, 0)), is_tagged=True)
+    return Encoded(dump(_tag(state, {}, 0, defaultdicts)), is_tagged=True)
 
 
-def digest_of(state: object) -> str:
-    """Hash a state by value. Which containers are shared does not count, since correct members differ in
-    that: a constant of the program is a copy after a restart. Raises UnsupportedState."""
-    text, is_tagged = encode_state(state)
-    if not is_tagged:
-        return sha256(text).hexdigest()
-    if _is_plain(state, allows_sharing=True):
-        with suppress(ValueError, RecursionError):  # a cycle, or a huge integer
-            return sha256(_dump(state, check_circular=True)).hexdigest()
-    return sha256(_dump(_hash_containers(json.loads(text), [], 0))).hexdigest()
+def dump(content: object) -> bytes:
+    return _ENCODER.encode(content).encode()
 
 
-def _hash_containers(tagged: Any, seen: list[Any], depth: int) -> object:
-    """Replace each container, and each reference to it, by its hash. `seen` has the hash of each numbered
-    container, or its depth while it is being visited."""
-    if type(tagged) is not list:
-        return tagged
-    name, *contents = tagged
-    if name == "ref":
-        target = seen[contents[0]]
-        return ["ancestor", depth - target] if type(target) is int else target
-    if _TYPES[name] in _VALUES:
-        return tagged
-    number, is_numbered = len(seen), _TYPES[name] in _MUTABLE
-    if is_numbered:
-        seen.append(depth)
-    members = [_hash_containers(each, seen, depth + 1) for each in contents]
-    hashed = [name, sha256(ascii(members).encode()).hexdigest()]
-    if is_numbered:
-        seen[number] = hashed
-    return hashed
-
-
-def _dump(content: object, *, check_circular: bool = False) -> bytes:
-    return json.dumps(content, separators=(",", ":"), check_circular=check_circular).encode()
-
-
-def _is_plain(state: object, *, allows_sharing: bool = False) -> bool:
+def _is_plain(state: object) -> bool:
     seen: set[int] = set()
     level: list[Any] = [state]
     while level:
-        if allows_sharing:
-            level = list({id(value): value for value in level if id(value) not in seen}.values())
         count = len(seen) + len(level)
         seen.update(map(id, level))
         if len(seen) < count:
@@ -131,34 +98,59 @@ def _is_plain(state: object, *, allows_sharing: bool = False) -> bool:
     return True
 
 
-def _tag(value: Any, numbers: dict[int, int], depth: int) -> object:
+def _tag(value: Any, numbers: dict[int, int], depth: int, defaultdicts: Defaultdicts | None) -> object:
     kind = type(value)
-    if kind in SCALARS and (kind is not int or value.bit_length() <= 64):
-        return value
-    if kind in _VALUES:
-        if type(getattr(value, "tzinfo", None)) not in (timezone, type(None)):
-            raise UnsupportedState("the state has a time whose zone is not a fixed offset")
-        return [kind.__name__, _VALUES[kind][0](value)]
-    if depth >= TAGGED_DEPTH_MAX:
-        raise UnsupportedState(f"the state is nested deeper than {TAGGED_DEPTH_MAX} levels")
-    if kind in _MUTABLE:
+    if kind not in CONTAINERS:
+        return tag_value(value)
+    check_depth(depth)
+    if kind in MUTABLE:
         if id(value) in numbers:
             return ["ref", numbers[id(value)]]
         numbers[id(value)] = len(numbers)
-    elif kind not in _FROZEN:
-        raise UnsupportedState(f"the state has a value of the unsupported type {kind.__name__}")
-    members = chain.from_iterable(value.items()) if kind in _MAPPINGS else value
-    contents = [_tag(member, numbers, depth + 1) for member in members]
-    if kind in (set, frozenset):
+    contents = [
+        member if type(member) is str else _tag(member, numbers, depth + 1, defaultdicts)
+        for member in members_of(value, defaultdicts)
+    ]
+    if kind in SETS:
         contents.sort(key=ascii)  # their own order differs between processes
-    elif kind is deque:
-        contents.append(value.maxlen)
-    elif kind is defaultdict:
-        factory = value.default_factory
+    return [kind.__name__, *contents]
+
+
+def tag_value(value: Any) -> object:
+    """Return the tagged form of anything but a container. Raises UnsupportedState."""
+    kind = type(value)
+    if kind in SCALARS and (kind is not int or value.bit_length() <= 64):
+        return value
+    if kind not in _VALUES:
+        raise UnsupportedState(f"the state has a value of the unsupported type {kind.__name__}")
+    if type(getattr(value, "tzinfo", None)) not in (timezone, type(None)):
+        raise UnsupportedState("the state has a time whose zone is not a fixed offset")
+    return [kind.__name__, _VALUES[kind][0](value)]
+
+
+def members_of(container: Any, defaultdicts: Defaultdicts | None) -> Iterator[Any]:
+    """Return the contents of a container: keys and values alternate, and a `maxlen` or the name of a
+    `default_factory` comes last. Raises UnsupportedState."""
+    kind = type(container)
+    if kind is deque:
+        return chain(container, [container.maxlen])
+    if kind is defaultdict:
+        factory = container.default_factory
         if factory is not None and factory not in _TYPES.values():
             raise UnsupportedState("the state has a defaultdict whose factory is not a type such as list")
-        contents.append(factory and factory.__name__)
-    return [kind.__name__, *contents]
+        items = container.items() if defaultdicts is None else defaultdicts.items_of(container)
+        return chain(chain.from_iterable(items), [factory and factory.__name__])
+    return chain.from_iterable(container.items()) if kind in _MAPPINGS else iter(container)
+
+
+def set_order(member: object) -> str:
+    """The key by which the members of a set are sorted. Raises UnsupportedState."""
+    return ascii(member if type(member) is str else _tag(member, {}, 0, None))
+
+
+def check_depth(depth: int) -> None:
+    if depth >= TAGGED_DEPTH_MAX:
+        raise UnsupportedState(f"the state is nested deeper than {TAGGED_DEPTH_MAX} levels")
 
 
 def _untag(tagged: Any, containers: list[Any]) -> Any:

@@ -1,26 +1,32 @@
 """The files of a JsonMachine, and the snapshots that carry its image to other members.
 
-    state.json      the image: a line with a header, then the encoded state
-    failures.json   which commands failed, including those after the image. They fail in a replay too
-    rebuild.json    exists while the state must be replaced by another member's, and says why
+    state.json        the image: a line with a header, then the encoded state
+    failures.json     this member's vote (votes.py): which commands failed, including those after the image
+    voted             how far the vote reaches, if only successes have followed the writing of failures.json
+    rebuild.json      exists while the state must be replaced by another member's, and says why
+    diverged-*.json   the images of states that were replaced
 
-Each is replaced atomically. A snapshot replaces the image, and then removes rebuild.json. After a crash
-between the two, the member asks for another snapshot.
+`voted` is overwritten in place, and is valid only with the failures.json whose checksum it has. The others
+are replaced atomically. A snapshot sets the old image aside, replaces it, and then removes rebuild.json.
+After a crash between these steps, the member asks for another snapshot.
 """
 
 from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+import os
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from struct import Struct
 from typing import Final, NamedTuple
 from zlib import crc32
 
 from raft.core.errors import StorageError
 from raft.core.types import LogIndex
 from raft.runtime.json_state.encoding import Encoded
-from raft.runtime.json_state.failures import Failures
+from raft.runtime.json_state.outcomes import Outcomes
+from raft.runtime.json_state.votes import Vote
 from raft.runtime.state_machine import SNAPSHOT_CHUNK_BYTES, SnapshotChunk
 from raft.storage.disk import OsDisk, write_file
 from raft.storage.errors import CorruptIdentity, FormatTooNew, os_reason
@@ -30,7 +36,15 @@ logger = logging.getLogger(__name__)
 
 IMAGE_NAME: Final = "state.json"
 FAILURES_NAME: Final = "failures.json"
+VOTED_NAME: Final = "voted"
 REBUILD_NAME: Final = "rebuild.json"
+DIVERGED_PREFIX: Final = "diverged-"
+
+DIVERGED_KEPT_MAX: Final = 10
+"""Older images are removed, since a faulty program may diverge again and again."""
+
+_VOTED: Final = Struct("<QQI")
+"""The last index, the decided index, and a checksum of both and of the failures."""
 
 PLAIN_FORMAT: Final = 1
 TAGGED_FORMAT: Final = 2
@@ -39,15 +53,17 @@ TAGGED_FORMAT: Final = 2
 class Image(NamedTuple):
     """The state at one index."""
 
-    applied_index: LogIndex
+    outcomes: Outcomes
     state: Encoded
     version: int = 0
     """The highest version of a command that was applied."""
-    failures: Sequence[int] = ()
-    """The encoded Failures. Empty in an image of release 0.5.0 or older."""
+
+    @property
+    def applied_index(self) -> LogIndex:
+        return self.outcomes.last_index
 
     def pack(self) -> bytes:
-        history = [self.version, *self.failures]
+        history = [self.version, *self.outcomes.encode()]
         header = {
             "format": TAGGED_FORMAT if self.state.is_tagged else PLAIN_FORMAT,
             "applied_index": self.applied_index,
@@ -70,16 +86,19 @@ class Image(NamedTuple):
         is_history_intact = header.get("history_crc32", _checksum([0])) == _checksum(history)
         if header.get("crc32") != crc32(text) or not is_history_intact or not isinstance(index, int):
             raise ValueError("the checksum is wrong")
-        return cls(index, Encoded(text, header["format"] == TAGGED_FORMAT), history[0], history[1:])
-
-    def decode_failures(self) -> Failures:
-        if self.failures:
-            return Failures.decode(self.failures)
-        return Failures(origin=self.applied_index, listed_after=self.applied_index)
+        version, *failures = history  # releases up to 0.5.0 recorded no failures
+        outcomes = Outcomes.decode(failures, index) if failures else Outcomes(index, index, index)
+        return cls(outcomes, Encoded(text, header["format"] == TAGGED_FORMAT), version)
 
 
 def _checksum(history: object) -> int:
     return crc32(json.dumps(history).encode())
+
+
+def _pack_voted(last_index: LogIndex, decided_index: LogIndex, failures_crc32: int) -> bytes:
+    return _VOTED.pack(
+        last_index, decided_index, crc32(_VOTED.pack(last_index, decided_index, failures_crc32))
+    )
 
 
 class Rebuild(NamedTuple):
@@ -88,18 +107,6 @@ class Rebuild(NamedTuple):
     reason: str
     applied_index: LogIndex = 0
     """How far the diverged state had got. 0 at a new member, which has none."""
-    failed_index: LogIndex = 0
-    """A command that must have succeeded in the new state, if one is known."""
-
-    def accepts(self, image: Image) -> bool:
-        if not self.applied_index:
-            return True
-        if not image.failures or image.applied_index < self.applied_index:
-            return False
-        if not self.failed_index:
-            return True  # the next comparison judges it
-        failures = image.decode_failures()
-        return failures.origin < self.applied_index and self.failed_index not in failures.indexes
 
 
 class Files:
@@ -109,6 +116,9 @@ class Files:
         self.path = path
         self.image_path = f"{path}/{IMAGE_NAME}"
         self._disk = OsDisk()
+        self._saved_failures: object = None
+        """What failures.json has, if this process has written it."""
+        self._failures_crc32 = 0
 
     def read_image(self) -> Image | None:
         """Raises FormatTooNew, OSError."""
@@ -133,18 +143,56 @@ class Files:
         with suppress(OSError):
             self._disk.unlink(f"{self.image_path}.{suffix}")
 
-    def read_failures(self) -> Failures:
+    def set_aside(self, image: Image) -> str:
+        """Keep the image of a diverged state, and return its path. Idempotent. Raises OSError."""
+        path = f"{self.path}/{DIVERGED_PREFIX}{image.applied_index}-{crc32(image.state.text):08x}.json"
+        if not self._disk.exists(path):
+            self.stage_image("diverged", image)
+            self._disk.rename(f"{self.image_path}.diverged", path)
+            self._disk.sync_directory(self.path)
+        kept = [entry for entry in os.scandir(self.path) if entry.name.startswith(DIVERGED_PREFIX)]
+        for entry in sorted(kept, key=lambda entry: entry.stat().st_mtime_ns)[:-DIVERGED_KEPT_MAX]:
+            logger.warning("removing %s, the oldest of the states that were set aside", entry.path)
+            self._disk.unlink(entry.path)
+        return path
+
+    def read_vote(self) -> tuple[Vote, bool]:
+        """Return the saved vote, and whether it is complete. Release 0.6.0 saved only the failures, and
+        earlier ones nothing. Raises OSError."""
         try:
-            return Failures.decode(json.loads(read_json(self._disk, self.path, FAILURES_NAME)["failures"]))
+            content = read_json(self._disk, self.path, FAILURES_NAME)
         except FileNotFoundError:
-            return Failures()
+            return Vote(), False
         except CorruptIdentity:
             logger.warning("%s/%s is damaged, and is ignored", self.path, FAILURES_NAME)
-            return Failures()
+            return Vote(), False
+        failures = json.loads(content["failures"])
+        if "last_index" not in content:
+            return Vote(Outcomes.decode(failures)), False
+        indexes = content["last_index"], 0
+        with suppress(FileNotFoundError), open(f"{self.path}/{VOTED_NAME}", "rb") as file:
+            if len(data := file.read()) == _VOTED.size:
+                last_index, decided_index, _ = _VOTED.unpack(data)
+                if data == _pack_voted(last_index, decided_index, _checksum(failures)):
+                    indexes = max(indexes, (last_index, decided_index))
+        return Vote(Outcomes.decode(failures, indexes[0]), indexes[1]), True
 
-    def write_failures(self, encoded: Sequence[int]) -> None:
-        """Raises StorageError."""
-        self._write(FAILURES_NAME, {"failures": json.dumps(encoded)})  # an indented list is slow to write
+    def write_vote(self, vote: Vote, *, syncs: bool) -> None:
+        """Save a vote. Failures are always synced. Unless `syncs`, later successes survive only the end of
+        the process, which saves a sync for each batch of commands. Raises StorageError."""
+        outcomes = vote.outcomes
+        failures = (outcomes.origin, outcomes.unlisted_count, outcomes.listed_after, outcomes.failures)
+        if failures != self._saved_failures:
+            encoded = outcomes.encode()  # as text, since an indented list is slow to write
+            self._write(FAILURES_NAME, {"failures": json.dumps(encoded), "last_index": outcomes.last_index})
+            self._saved_failures, self._failures_crc32 = failures, _checksum(encoded)
+        try:
+            with closing(self._disk.open(f"{self.path}/{VOTED_NAME}", create=True)) as file:
+                file.write_at(_pack_voted(outcomes.last_index, vote.decided_index, self._failures_crc32), 0)
+                if syncs:
+                    file.sync_data()
+        except OSError as error:
+            raise StorageError(f"{VOTED_NAME} cannot be written: {os_reason(error, self.path)}") from error
 
     def read_rebuild(self) -> Rebuild | None:
         try:
@@ -155,7 +203,7 @@ class Files:
 
     def write_rebuild(self, rebuild: Rebuild) -> None:
         """Raises StorageError."""
-        self._write(REBUILD_NAME, rebuild._asdict())
+        self._write(REBUILD_NAME, {**rebuild._asdict(), "failed_index": 0})  # release 0.6.0 needs the field
 
     def remove_rebuild(self) -> None:
         with suppress(FileNotFoundError):
@@ -190,8 +238,10 @@ class Sink:
 
     image: Image
 
-    def __init__(self, files: Files, check: Callable[[Image], None]) -> None:
-        """`check` raises an exception if this member cannot use the image."""
+    def __init__(self, files: Files, check: Callable[[Image], None], set_aside: Callable[[], None]) -> None:
+        """`check` raises an exception if this member cannot use the image. `set_aside` is called before the
+        image replaces this member's."""
+        self._set_aside = set_aside
         self._files = files
         self._check = check
         self._data = bytearray()
@@ -210,6 +260,7 @@ class Sink:
         return self.image.applied_index
 
     def commit(self) -> None:
+        self._set_aside()
         self._files.commit_image("incoming")
         self._files.remove_rebuild()
 

@@ -3,6 +3,10 @@
 The state is in memory. Its image serves as the file on disk, as the snapshot for other members, and as the
 point to roll back to when a command fails halfway.
 
+A command whose outcome is in this member's vote (votes.py) must have that outcome again, whatever the program
+has become. A failure can be enforced, by a rollback. A success cannot: the state is then *in doubt*, and is
+neither saved nor sent until comparison.py has settled that.
+
 A state that cannot be encoded does not stop the member: all members would stop at once, and again after each
 restart. The last image stays, and the log is kept from there on, until a command removes the value.
 """
@@ -20,8 +24,12 @@ from raft.core.errors import Refused, StorageError, UpgradeRequired
 from raft.core.types import LogIndex
 from raft.runtime.applier import StateMachineError
 from raft.runtime.json_state.commands import decode_command
-from raft.runtime.json_state.encoding import SCALARS, UnsupportedState, digest_of, encode_state
+from raft.runtime.json_state.defaultdicts import Defaultdicts
+from raft.runtime.json_state.digest import Steps, digest_steps
+from raft.runtime.json_state.encoding import SCALARS, UnsupportedState, encode_state
 from raft.runtime.json_state.files import Files, Image, Rebuild
+from raft.runtime.json_state.outcomes import Outcomes
+from raft.runtime.json_state.votes import Vote
 from raft.runtime.state_machine import Command, VersionedCommand
 from raft.storage.errors import os_reason
 
@@ -60,11 +68,14 @@ class Replica(Generic[S]):
         self._is_interrupted = False
         """Whether `apply` was interrupted, for example by a MemoryError. The state then corresponds to no
         index, and a `flush` that has waited for the lock must not write it."""
-        self._first_image = Image(0, encode_state(state))
+        self._first_image = Image(Outcomes(), encode_state(state))
         self._flush_after_bytes = 1
-        self.inherited_index: LogIndex = 0
-        """Commands up to this index that failed did so in an earlier process."""
-        self._failed_before: frozenset[LogIndex] = frozenset()
+        self.defaultdicts = Defaultdicts()
+        self.vote = Vote()
+        self.has_complete_vote = False
+        """False in a new directory, and in one of an older release."""
+        self.unrecorded_index: LogIndex = 0
+        """An older release may have applied the commands up to this index without recording it."""
         self.use(self._first_image)
 
     def load(self, path: str) -> None:
@@ -72,28 +83,30 @@ class Replica(Generic[S]):
         self.files = files = Files(path)
         try:
             image = files.read_image() or self._first_image
-            failures, rebuild = files.read_failures(), files.read_rebuild()
+            (self.vote, self.has_complete_vote), rebuild = files.read_vote(), files.read_rebuild()
         except OSError as error:
             raise StorageError(f"the state cannot be read: {os_reason(error, path)}") from error
         self._require_version(image.version)
         self.use(image)
         # A new member that has an image got it just before a crash.
         self.rebuild = rebuild if rebuild and (rebuild.applied_index or not image.applied_index) else None
-        self._failed_before = frozenset(failures.indexes)
-        self.inherited_index = max(image.applied_index, failures.last_index)
+        if not self.has_complete_vote:
+            # Release 0.6.0 kept the failures of a state that had diverged, also after it was replaced.
+            self.vote = Vote() if self.rebuild else Vote(image.outcomes.continued_by(self.vote.outcomes))
 
     def use(self, image: Image) -> None:
         """Switch to an image that is on disk."""
         self.state: S = image.state.decode()
-        self.applied_index = image.applied_index
-        self.failures = image.decode_failures()
+        self.outcomes = image.outcomes
+        self._failures: list[LogIndex] = []
+        """Those of the commands that are being applied. `outcomes` does not have them yet."""
         self._state_version = image.version
         self.needed_version = 0
         """The version of a snapshot that was too new for this member."""
         self.rebuild = None
-        self.last_digest: tuple[LogIndex, str] = (0, "")
-        self._digest_index: LogIndex = 0
-        self._set_image(image._replace(failures=self.failures.encode()))  # older releases have no record
+        self._digest = ""
+        """That of the state, if it is known."""
+        self._set_image(image)
 
     def _set_image(self, image: Image) -> None:
         self._image = image
@@ -101,6 +114,19 @@ class Replica(Generic[S]):
         """The commands since the image that were not rolled back."""
         self._kept_bytes = self._retry_after_bytes = 0
         self.save_error = ""
+        self._search_defaultdicts()
+
+    def _search_defaultdicts(self) -> None:
+        self.defaultdicts.search(self.state if self._image.state.is_tagged else None)
+
+    @property
+    def applied_index(self) -> LogIndex:
+        return self.outcomes.last_index
+
+    @property
+    def doubted_index(self) -> LogIndex:
+        """The first command whose outcome in this state contradicts the vote; 0 if there is none."""
+        return self.outcomes.compare(self.vote.outcomes).different_index
 
     @property
     def image_bytes(self) -> int:
@@ -113,8 +139,11 @@ class Replica(Generic[S]):
         if self._command_version is None:
             return self.version
         version = self._command_version(decode_command(data))
-        if type(version) is not int or not 1 <= version <= self.version:
-            raise ValueError(f"command_version must return a whole number from 1 to {self.version}")
+        if type(version) is not int or not 0 <= version <= self.version:
+            raise ValueError(
+                f"command_version must return a whole number from 1 to {self.version}, or 0 for a command "
+                "that the program had before it had a version"
+            )
         return version
 
     def _require_version(self, version: int) -> None:
@@ -122,16 +151,12 @@ class Replica(Generic[S]):
             raise UpgradeRequired(f"the state needs version {version} of the program. What to do: upgrade it")
 
     def apply(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:
-        results = []
-        with self._lock:
+        with self._lock, self.defaultdicts.applying():
             self._is_interrupted = True
-            for command in commands:
-                if 0 < self._digest_index < command.index:
-                    self._take_digest()
-                results.append(self._apply_one(command))
-            self.applied_index = applied_index
-            if 0 < self._digest_index <= applied_index:
-                self._take_digest()
+            results = [self._apply_one(command) for command in commands]
+            self.outcomes, self._failures = self.outcomes.followed_by(self._failures, applied_index), []
+            if commands:
+                self._digest = ""
             self._is_interrupted = False
         return results
 
@@ -144,8 +169,11 @@ class Replica(Generic[S]):
             decoded = decode_command(command.data)
         except ValueError as error:
             return error
-        if 0 < version < self.version and self._is_newer(decoded, version):
-            self.failures.add(command.index)
+        voted = self.vote.outcomes
+        must_fail = voted.has_failed(command.index)
+        may_have_succeeded = not must_fail and command.index <= max(voted.last_index, self.unrecorded_index)
+        if 0 < version < self.version and not may_have_succeeded and self._is_newer(decoded, version):
+            self._failures.append(command.index)
             return Refused(f"the command is unknown to version {version}, which proposed it")
         try:
             result = self._function(self.state, decoded)
@@ -157,10 +185,10 @@ class Replica(Generic[S]):
             self._roll_back(command.index)
             return error
         if isinstance(result, Exception):
-            self.failures.add(command.index)
-        elif command.index in self._failed_before:
-            self._roll_back(command.index)  # its caller was told that it failed
-            return Refused("the command failed when it was first applied")
+            self._failures.append(command.index)
+        elif must_fail:
+            self._roll_back(command.index)
+            return Refused("the command failed when it was first applied, by a different program")
         # Refused commands are kept too. If one did change the state, a rollback must not undo that at only
         # those members whose image is older.
         self._kept.append(command.data)
@@ -181,44 +209,60 @@ class Replica(Generic[S]):
 
     def _roll_back(self, index: LogIndex) -> None:
         """Record that the command at `index` failed, and undo whatever it has changed."""
-        self.failures.add(index)
+        self._failures.append(index)
         self.state = self._image.state.decode()
         for data in self._kept:
             with suppress(Refused):
                 self._function(self.state, decode_command(data))
         if self._kept_bytes > max(self.image_bytes, self._retry_after_bytes):
-            self._renew_image(index)  # makes the next rollback faster
+            self._renew_image(self.outcomes.followed_by(self._failures, index))  # for a faster next rollback
+        else:
+            self._search_defaultdicts()
 
     # Digests
 
     def digest(self) -> str:
-        return digest_of(self.state)
-
-    def request_digest(self, index: LogIndex) -> None:
-        """Set `last_digest` when the state is at `index`, unless it is past that."""
-        if index >= self.applied_index:
-            self._digest_index = index
-            if index == self.applied_index:
-                self._take_digest()
-
-    def _take_digest(self) -> None:
+        """Raises UnsupportedState."""
+        steps = digest_steps(self.state, self.defaultdicts)
         try:
-            self.last_digest = (self._digest_index, self.digest())
+            while True:
+                next(steps)
+        except StopIteration as done:
+            return str(done.value)
+
+    def digest_steps(self) -> Steps[str]:
+        """Hash the state, unless no command was applied since the last time. Nothing may be applied until the
+        end. The result is empty if the state cannot be hashed."""
+        state = self.state
+        try:
+            digest = self._digest or (yield from digest_steps(state, self.defaultdicts))
         except UnsupportedState as error:
             self._note_unsupported(error)
-        else:
-            self.save_error = ""
-        self._digest_index = 0
+            return ""
+        except RuntimeError:
+            logger.error("the state has changed outside of `apply`. Treat `state` as read-only")
+            return ""
+        if self.state is state:  # a snapshot may have replaced it
+            self._digest, self.save_error = digest, ""
+        return digest
+
+    def adopt_outcomes(self, index: LogIndex) -> None:
+        """Take the outcomes up to `index` from the vote, since the state there has proved to be right."""
+        with self._lock:
+            self.outcomes = self.vote.outcomes.through(index).continued_by(self.outcomes)
 
     # Durability
 
     def flush_wanted(self) -> bool:
-        return self._kept_bytes >= max(self._flush_after_bytes, 2 * self.image_bytes, self._retry_after_bytes)
+        bytes_max = max(self._flush_after_bytes, 2 * self.image_bytes, self._retry_after_bytes)
+        return self._kept_bytes >= bytes_max and not self.doubted_index
 
     def flush(self) -> LogIndex:
         if not self.files.path or self.rebuild is not None:
             return 0
         image = self.take_image()
+        if image.outcomes.compare(self.vote.outcomes).different_index:
+            return 0  # the saved image stays, so that the right program can replay the log on it
         # The first flushes come early, to find out soon if the state cannot be saved.
         self._flush_after_bytes = min(4 * self._flush_after_bytes, KEPT_BYTES_MAX)
         self.files.stage_image("new", image)
@@ -230,15 +274,13 @@ class Replica(Generic[S]):
         with self._lock:
             if self._is_interrupted:
                 raise StateMachineError("the state corresponds to no log index: a command was interrupted")
-            if self._image.applied_index != self.applied_index:
-                self._renew_image(self.applied_index)
+            if self._image.outcomes != self.outcomes:
+                self._renew_image(self.outcomes)
             return self._image
 
-    def _renew_image(self, index: LogIndex) -> None:
+    def _renew_image(self, outcomes: Outcomes) -> None:
         try:
-            self._set_image(
-                Image(index, encode_state(self.state), self._state_version, self.failures.encode())
-            )
+            self._set_image(Image(outcomes, encode_state(self.state, self.defaultdicts), self._state_version))
         except UnsupportedState as error:
             self._retry_after_bytes = self._kept_bytes + max(self._kept_bytes // 4, self._flush_after_bytes)
             self._note_unsupported(error)
@@ -267,9 +309,18 @@ class Replica(Generic[S]):
         self.rebuild = None
 
     def check_snapshot(self, image: Image) -> None:
-        """Raise UpgradeRequired or ValueError if this member cannot use a state that it has received."""
+        """Raise UpgradeRequired if this member cannot use a state that it has received."""
         if image.version > self.version:
             self.needed_version = image.version
         self._require_version(image.version)
-        if self.rebuild is not None and not self.rebuild.accepts(image):
-            raise ValueError("it may have diverged in the same way as this member's")
+
+    def set_aside(self) -> None:
+        """Keep the state on disk if it has diverged or is in doubt. Blocking. Raises StorageError."""
+        if self.files.path and self.applied_index and (self.rebuild is not None or self.doubted_index):
+            try:
+                path = self.files.set_aside(self.take_image())
+            except OSError as error:
+                raise StorageError(
+                    f"the state cannot be kept: {os_reason(error, self.files.path)}"
+                ) from error
+            logger.warning("this member's former state is kept in %s", path)

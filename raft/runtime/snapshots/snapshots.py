@@ -13,7 +13,7 @@ from typing import Final
 
 from raft.core.messages import StateRequest
 from raft.core.raft import Raft
-from raft.core.types import NO_NODE, LogIndex, LogReader, NodeId
+from raft.core.types import LogIndex, LogReader, NodeId
 from raft.runtime.applier import Applier
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import RandomBits
@@ -94,8 +94,8 @@ class Snapshots:
             ended=self._ended,
         )
         self._others = others
-        self.may_ask = True
-        """Whether a lost state is requested from other members yet."""
+        self.donors = others
+        """Returns the members that may be asked for their state now."""
         self._ask_turn = 0
         self._ask_in_ticks = 0
         # What the driver calls directly.
@@ -126,22 +126,19 @@ class Snapshots:
 
     def tick(self) -> None:
         """Request a snapshot periodically, while this member's state is lost and none is arriving."""
-        if not (self.is_lost and self.may_ask) or self.installer.is_busy or self._receiver.is_receiving:
+        if not self.is_lost or self.installer.is_busy or self._receiver.is_receiving:
             return
         self._ask_in_ticks -= 1
         if self._ask_in_ticks > 0:
             return
-        others = self._others()
+        others = self.donors()
         if not others:
             return
         self._ask_in_ticks = ASK_TICKS
         leader = self._core.leader
         turn = self._ask_turn
         self._ask_turn += 1
-        if turn % 2 == 0 and leader not in (NO_NODE, self._core.node_id):
-            whom = leader
-        else:
-            whom = others[turn // 2 % len(others)]
+        whom = leader if turn % 2 == 0 and leader in others else others[turn // 2 % len(others)]
         if turn == 0:
             logger.warning("the state here is lost, or this member is new: asking the others for a snapshot")
         request = StateRequest(self._core.node_id, whom, self._core.term, self.needed_index)

@@ -1,4 +1,4 @@
-"""A program with a JsonMachine, beside members of 0.5.0 and on their directories."""
+"""A program with a JsonMachine, beside members of earlier releases and on their directories."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ import pytest
 
 import raft
 from tests.support.ports import free_ports
-from tests.support.releases import since
+from tests.support.releases import Release, since
 
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import asyncio, json, sys, raft
-assert not hasattr(raft, "Refused")
+assert not hasattr(raft.TransportStats(), "legacy_peers")
 
 def apply(state, command):
     state[command[0]] = command[1]
@@ -48,9 +48,11 @@ def apply(state: dict, command: list) -> int:
 
 
 @asynccontextmanager
-async def released_member(root: Path, address: str) -> AsyncIterator[Callable[..., Awaitable[object]]]:
-    """Yield a function that calls a method of a node of 0.5.0."""
-    since("0.5.0")[0].unpack(root / "source")
+async def released_member(
+    release: Release, root: Path, address: str
+) -> AsyncIterator[Callable[..., Awaitable[object]]]:
+    """Yield a function that calls a method of a node of this release."""
+    release.unpack(root / "source")
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", PROGRAM, root / "1", address, cwd=root / "source", stdin=PIPE, stdout=PIPE
     )
@@ -66,20 +68,26 @@ async def released_member(root: Path, address: str) -> AsyncIterator[Callable[..
         await process.wait()
 
 
-async def test_new_members_join_an_old_one_which_is_upgraded_and_downgraded(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", since("0.5.0"), ids=str)
+async def test_new_members_join_an_old_one_which_is_upgraded_and_downgraded(
+    tmp_path: Path, release: Release
+) -> None:
     first, second, third = (f"127.0.0.1:{port}" for port in free_ports(3))
+    # The old program has no version. Release 0.5.0 ignores those of commands.
+    versions = {"version": 1, "command_version": lambda _: int(release.version == "0.5.0")}
     async with AsyncExitStack() as stack:
 
         async def join(name: str, address: str) -> raft.Node:
             config = raft.NodeConfig(data_dir=str(tmp_path / name), peer_urls=(f"http://{address}",))
-            node = await raft.Node.join(config, raft.JsonMachine(apply, {}, version=1), first)
+            node = await raft.Node.join(config, raft.JsonMachine(apply, {}, **versions), first)
             stack.push_async_callback(node.stop)
             return node
 
-        async with released_member(tmp_path, first) as call:
+        async with released_member(release, tmp_path, first) as call:
             assert await call("propose", [], timeout_s=60) == "IndexError"
             assert await call("add_member", 2, [f"http://{second}"], is_learner=True, timeout_s=60) is None
             node = await join("2", second)
+            assert await node.propose(["initial", 1], timeout_s=60) == 1, "the old voter decides with it"
             await asyncio.gather(node.admit(third), join("3", third))
             assert await node.propose(["versioned", 1], timeout_s=60) == 2
             assert await call("propose", [], timeout_s=60) == "IndexError"
@@ -88,12 +96,12 @@ async def test_new_members_join_an_old_one_which_is_upgraded_and_downgraded(tmp_
         assert await upgraded.propose(["upgraded", 1], timeout_s=60) == 4
         assert not upgraded.status().mismatched and not node.status().mismatched
         await upgraded.stop()
-        async with released_member(tmp_path, first) as call:
+        async with released_member(release, tmp_path, first) as call:
             assert await call("propose", ["downgraded", 1], timeout_s=60) == 5
 
 
 async def test_a_directory_that_an_integer_key_has_stopped_opens(tmp_path: Path) -> None:
-    async with released_member(tmp_path, f"127.0.0.1:{free_ports(1)[0]}") as call:
+    async with released_member(since("0.5.0")[0], tmp_path, f"127.0.0.1:{free_ports(1)[0]}") as call:
         assert await call("propose", [7, "x" * 100], timeout_s=60) == 2
         assert await call("wait_stopped") == "StateMachineError"
     for _ in range(2):

@@ -1,52 +1,49 @@
-"""Members that run a JsonMachine never differ silently."""
+"""Members that run a JsonMachine never differ silently, and a minority overrules nobody."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 from pathlib import Path
 
 import pytest
 
 import raft
+from raft.core.messages import StateReport
 from raft.runtime.json_machine import replica_of
 from raft.runtime.json_state.encoding import encode_state
-from raft.runtime.json_state.failures import FAILURES_KEPT_MAX, Difference, Failures
-from raft.runtime.json_state.files import Image, Rebuild
+from raft.runtime.json_state.files import Image
+from raft.runtime.json_state.outcomes import Outcomes
 from tests.raft.runtime.job_cluster import Jobs, new, old
 from tests.raft.runtime.virtual_cluster import VirtualJobs
 from tests.support.raft.cluster import until
+from tests.support.raft.machines import DictMachine
 
 SECOND = {"version": 2, "command_version": lambda command: 2 if command[0] == "urgent" else 1}
 
 
-def failures(*indexes: int, origin: int = 0) -> Failures:
-    record = Failures(origin, origin)
-    for index in indexes:
-        record.add(index)
-    return Failures.decode(record.encode())
+def ignores_unknown(jobs: list, command: list) -> None:
+    if command[0] == "add":
+        jobs.append(command[1])
 
 
-def test_the_first_difference_decides() -> None:
-    one, other = failures(2, 5), failures(2, 6, 7)
-    assert one.first_difference(other, 4) is None
-    assert one.first_difference(other, 9) == Difference(5, failed_here=True)
-    assert other.first_difference(one, 9) == Difference(5, failed_here=False)
-    assert one.first_difference(failures(5, origin=3), 9) is None
+def refuses_all(jobs: list, command: list) -> None:
+    raise raft.Refused("a bug")
 
 
-def test_old_failures_are_compared_by_their_number() -> None:
-    many = range(10, 20 + FAILURES_KEPT_MAX)
-    assert failures(*many).first_difference(failures(*many[:-5]), many[-6]) is None
-    assert failures(*many).first_difference(failures(10), 10) is None
-    assert failures(1, *many).first_difference(failures(*many), many[-1]) == Difference(19, True, False)
+async def rebuilt(cluster: Jobs, node_id: int) -> list:
+    node = cluster.nodes[node_id]
+    await until(lambda: node.stats.snapshots_installed and not node.status().state_problem, "it is rebuilt")
+    return await cluster.read(node_id)
 
 
-def test_a_diverged_member_accepts_only_a_state_that_has_the_command() -> None:
-    rebuild, state = Rebuild("", applied_index=7, failed_index=5), encode_state([])
-    assert rebuild.accepts(Image(7, state, 0, failures(2).encode()))
-    assert not rebuild.accepts(Image(7, state, 0, failures(5).encode()))
-    assert not rebuild.accepts(Image(4, state, 0, failures().encode()))
-    assert not rebuild.accepts(Image(9, state)), "an older release does not say"
+async def kill_all(cluster: VirtualJobs) -> None:
+    """Stop all members so that they replay their whole logs."""
+    for node in cluster.nodes.values():
+        node._driver.on_fatal(raft.RaftError("killed"))
+    for node_id in list(cluster.nodes):
+        await cluster.stop(node_id)
+        (cluster.directory / f"n{node_id}/state/state.json").unlink(missing_ok=True)
 
 
 async def compared(cluster: Jobs) -> None:
@@ -60,87 +57,171 @@ async def compared(cluster: Jobs) -> None:
     await until(lambda: all(map(has_all, cluster.nodes.values())), "digests are exchanged")
 
 
-async def test_a_majority_that_raised_stops_serving_and_is_rebuilt(tmp_path: Path) -> None:
-    async with Jobs(tmp_path, tick_interval_s=0.01, election_timeout_ticks=20) as cluster:
-        await cluster.write(1, "add", "mow")
-        await cluster.restart(1, new)
-        await cluster.read(1)
-        calls = [cluster.nodes[1].propose([kind, "fire"], timeout_s=60) for kind in ("urgent", "first")]
-        results = await asyncio.gather(*calls, return_exceptions=True)
-        assert results[0] is None and type(results[1]) is raft.Refused  # only here, as a consequence
-        for i in (2, 3):
-            assert "raised an exception here, but succeeded at member 1" in await cluster.problem(i)
-        node = cluster.nodes[2]
-        for call in (node.read_barrier(), node.propose(["add", "x"]), anext(node.committed())):
-            with pytest.raises(raft.StateDiverged):
-                await call
-        await cluster.write(1, "add", "wash")
+@pytest.mark.parametrize("canary", [1, 2], ids=["leader", "follower"])
+def test_a_canary_is_overruled_and_keeps_its_state_aside(tmp_path: Path, canary: int, caplog) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.restart(canary, new)
+        await cluster.lead(1)
+        await cluster.write(canary, "add", "mow")
+        cluster.drops = lambda message: isinstance(message, StateReport) and message.to == canary
+        call = asyncio.create_task(cluster.nodes[canary].propose(["urgent", "fire"], timeout_s=30))
+        await until(lambda: "fire" in cluster.machines[canary].state, "the canary has applied it")
+        read = asyncio.create_task(cluster.read(canary))
+        assert await cluster.read(3) == ["mow"] and not call.done() and not read.done()
+        cluster.drops = lambda _: False
+        with pytest.raises(raft.Refused):
+            await call
+        with pytest.raises(raft.StateDiverged):
+            await read
+        assert await rebuilt(cluster, canary) == ["mow"]
+
+    VirtualJobs(tmp_path).run(scenario)
+    [kept] = tmp_path.glob("*/state/diverged-*")
+    assert json.loads(kept.read_text().splitlines()[1]) == ["fire", "mow"] and str(kept) in caplog.text
+
+
+def test_a_canary_that_fails_never_reports_a_refusal(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.restart(2, refuses_all)
+        with pytest.raises(raft.OutcomeUnknown):
+            await cluster.write(2, "add", "mow")
+        assert await cluster.read(1) == await rebuilt(cluster, 2) == ["mow"]
+
+    VirtualJobs(tmp_path).run(scenario)
+
+
+def test_without_a_majority_for_an_outcome_callers_wait(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
         await cluster.restart(2, new)
-        assert await cluster.read(2) == ["fire", "mow", "wash"]
-        assert not cluster.nodes[2].status().state_problem
-        assert not (tmp_path / "n2/state/rebuild.json").exists()
+        await cluster.stop(3)
+        call = asyncio.create_task(cluster.write(2, "urgent", "fire"))
+        assert "neither has a majority" in await cluster.problem(1)
+        with pytest.raises(raft.NoQuorum, match="neither has a majority"):
+            await cluster.nodes[1].read_barrier(timeout_s=2)
+        assert cluster.nodes[1].status().mismatched == {2}
+        await cluster.restart(3, new)
+        await call
+        assert await rebuilt(cluster, 1) == ["fire"]
+
+    VirtualJobs(tmp_path).run(scenario)
 
 
-@pytest.mark.slow
-async def test_a_member_that_was_upgraded_before_it_found_out_rebuilds_at_once(tmp_path: Path) -> None:
-    async with Jobs(tmp_path) as cluster:
-        await cluster.write(1, "add", "mow")
-        await cluster.restart(1, new)
-        cluster.nodes[2]._driver.comparison = None
+@pytest.mark.parametrize("upgraded", [(3,), (2, 3)])
+def test_members_with_equal_states_keep_serving(tmp_path: Path, upgraded: tuple) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        for node_id in upgraded:
+            await cluster.restart(node_id, new, **SECOND)
+        for job in "abc":
+            await asyncio.gather(cluster.write(1, "urgent", job), return_exceptions=True)
+            await cluster.write(1, "add", job)
+        assert [await cluster.read(i) for i in (1, 2, 3)] == [list("abc")] * 3
+        assert not any(node.stats.snapshots_installed for node in cluster.nodes.values())
+
+    cluster = VirtualJobs(tmp_path)
+    cluster.make_machine = lambda _: raft.JsonMachine(ignores_unknown, [], version=1)
+    cluster.run(scenario)
+
+
+@pytest.mark.parametrize("has_votes", [True, False], ids=["", "directories of 0.6.0"])
+def test_a_replay_keeps_a_command_that_is_newer_than_its_proposer(tmp_path: Path, has_votes: bool) -> None:
+    async def scenario(cluster: VirtualJobs) -> None:
         await cluster.write(1, "urgent", "fire")
-        assert await cluster.read(2) == ["mow"]
-        await cluster.restart(2, new)
-        await until(lambda: cluster.nodes[2].stats.snapshots_installed, "it is rebuilt")
-        assert await cluster.read(2) == ["fire", "mow"]
+        await kill_all(cluster)
+        for node_id in (1, 2, 3):
+            if not has_votes:
+                (tmp_path / f"n{node_id}/state/failures.json").unlink()
+            await cluster.restart(node_id, new, **SECOND)
+        assert [await cluster.read(i) for i in (1, 2, 3)] == [["fire"]] * 3
+
+    cluster = VirtualJobs(tmp_path)
+    cluster.make_machine = lambda _: raft.JsonMachine(new, [], version=1)
+    cluster.run(scenario)
 
 
-@pytest.mark.slow
-async def test_an_operator_can_keep_a_diverged_state(tmp_path: Path) -> None:
-    async with Jobs(tmp_path) as cluster:
-        await cluster.write(1, "add", "mow")
-        await cluster.restart(1, new)
-        await cluster.write(1, "urgent", "fire")
-        await asyncio.gather(cluster.problem(2), cluster.problem(3))
-        await cluster.stop(1)
-        for i in (2, 3):
-            await cluster.stop(i)
-            (tmp_path / f"n{i}/state/rebuild.json").unlink()
-            await cluster.restart(i, old)
-        assert await cluster.read(2) == await cluster.read(3) == ["mow"]
-
-
-@pytest.mark.slow
-async def test_a_shared_refusal_stays_one_when_a_newer_program_replays_it(tmp_path: Path) -> None:
-    async with Jobs(tmp_path) as cluster:
+def test_a_refusal_stays_one_when_all_replay_it_with_a_newer_program(tmp_path: Path) -> None:
+    async def scenario(cluster: VirtualJobs) -> None:
         with pytest.raises(raft.Refused):
             await cluster.write(1, "urgent", "fire")
-        await until((tmp_path / "n2/state/failures.json").exists, "the failure is saved")
-        await cluster.stop(2)
-        (tmp_path / "n2/state/state.json").unlink()  # as if it had been killed before a flush
-        await cluster.restart(2, new)
         await compared(cluster)
-        assert [await cluster.read(i) for i in (1, 2, 3)] == [[], [], []]
+        await kill_all(cluster)
+        for node_id in (1, 2, 3):
+            await cluster.restart(node_id, new)
+        assert [await cluster.read(i) for i in (1, 2, 3)] == [[]] * 3
+
+    VirtualJobs(tmp_path).run(scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("size", "version", "wrong"), [(3, None, 1), (3, 1, 1), (2, 1, 2)])
-async def test_a_digest_mismatch_stops_only_a_versioned_member(
-    tmp_path: Path, size: int, version: int | None, wrong: int, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_rollback_that_cannot_replay_a_command_does_not_serve(tmp_path: Path, size: int) -> None:
+    async def scenario(cluster: VirtualJobs) -> None:
+        await cluster.write(1, "urgent", "fire")
+        await compared(cluster)
+        await kill_all(cluster)
+        for node_id in cluster.members:
+            await cluster.restart(node_id, old)
+        with pytest.raises(raft.StateDiverged, match="the program that first applied the command"):
+            await cluster.read(1)
+        await cluster.restart(1, new)
+        assert await cluster.read(1) == ["fire"]
+        if size > 1:
+            assert await rebuilt(cluster, size) == ["fire"]
+
+    cluster = VirtualJobs(tmp_path, size=size)
+    cluster.make_machine = lambda _: raft.JsonMachine(new, [])
+    cluster.run(scenario)
+
+
+def test_voters_with_another_kind_of_state_machine_hold_nobody_up(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.write(1, "add", "mow")
+        assert await cluster.read(1) == ["mow"]
+
+    class Witness(DictMachine):
+        def apply(self, commands, applied_index):
+            super().apply([], applied_index)
+            return [None] * len(commands)
+
+    cluster = VirtualJobs(tmp_path)
+    cluster.make_machine = lambda node_id: raft.JsonMachine(old, []) if node_id == 1 else Witness()
+    cluster.run(scenario)
+
+
+def test_an_operator_can_keep_a_diverged_state(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.write(1, "add", "mow")
+        cluster.machines[3].state.append("stray")
+        await cluster.write(1, "add", "wash")
+        await cluster.problem(3)
+        await cluster.stop(3)
+        for name in ("rebuild.json", "failures.json"):
+            (tmp_path / "n3/state" / name).unlink()
+        await cluster.restart(3, old, version=1)
+        assert "wash" in await cluster.read(3) and not cluster.nodes[3].stats.snapshots_installed
+
+    VirtualJobs(tmp_path, version=1).run(scenario)
+
+
+@pytest.mark.parametrize(("size", "version"), [(3, None), (3, 1), (2, 1)])
+def test_a_digest_mismatch_stops_only_a_versioned_member_and_only_by_a_majority(
+    tmp_path: Path, size: int, version: int | None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Jobs(tmp_path, size, version) as cluster:
-        right = cluster.nodes[3 - wrong]
-        await cluster.write(wrong, "add", "mow")
-        cluster.machines[wrong].state.append("stray")
-        await until(lambda: right.status().mismatched == {wrong}, "the mismatch is shown")
-        assert "do not match" in caplog.text and await cluster.read(right.node_id) == ["mow"]
-        if version is None:
-            await until(lambda: cluster.nodes[1].status().mismatched == {2, 3}, "it knows too")
-            assert await cluster.read(wrong) == ["mow", "stray"]
-            return
-        assert "its digest" in await cluster.problem(wrong)
-        await cluster.restart(wrong, old, version=version)
-        assert await cluster.read(wrong) == ["mow"]
-        await until(lambda: not right.status().mismatched, "the mismatch is gone")
+    async def scenario(cluster: Jobs) -> None:
+        right = cluster.nodes[2]
+        await cluster.write(1, "add", "mow")
+        cluster.machines[1].state.append("stray")
+        await until(lambda: right.status().mismatched == {1}, "the mismatch is shown")
+        if version is None or size == 2:
+            await until(lambda: 2 in cluster.nodes[1].status().mismatched, "it knows too")
+            assert await cluster.read(1) == ["mow", "stray"]
+        else:
+            assert "its digest" in await cluster.problem(1)
+            await until(lambda: right.leader in (2, 3), "it has handed over")
+            await cluster.restart(1, old, version=version)
+            assert await cluster.read(1) == ["mow"]
+            await until(lambda: not right.status().mismatched, "the mismatch is gone")
+        assert "do not match" in caplog.text and await cluster.read(2) == ["mow"]
+
+    VirtualJobs(tmp_path, size=size, version=version).run(scenario)
 
 
 def test_a_constant_in_the_state_is_no_mismatch_after_a_restart(tmp_path: Path) -> None:
@@ -162,29 +243,14 @@ def test_a_constant_in_the_state_is_no_mismatch_after_a_restart(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_a_diverged_leader_hands_over_to_a_member_that_can_send_snapshots(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        await cluster.restart(2, new)
-        await cluster.stop(3)
-        while min(node.status().first_index for node in cluster.nodes.values()) < 10:
-            await cluster.write(1, "add", "x" * 1000)
-        await cluster.write(2, "urgent", "fire")
-        await cluster.problem(1)
-        await cluster.restart(3, new)
-        assert await cluster.read(3) == await cluster.read(2)
-        assert await cluster.leader() == 2
-
-    VirtualJobs(tmp_path, log_segment_bytes=4096, log_bytes_max=8192).run(scenario)
-
-
-@pytest.mark.slow
 def test_an_idle_member_is_rebuilt_from_a_state_of_an_older_release(tmp_path: Path) -> None:
     async def scenario(cluster: Jobs) -> None:
         await cluster.write(1, "add", "mow")
         await cluster.applied_everywhere()
         for node_id, machine in cluster.machines.items():
             state = encode_state(["stray" if node_id == 3 else "mow"])
-            replica_of(machine).use(Image(machine.applied_index, state))
+            index = machine.applied_index
+            replica_of(machine).use(Image(Outcomes(index, index, index), state))
         assert "its digest" in await cluster.problem(3)
         await cluster.restart(3, old, version=1)
         assert await cluster.read(3) == ["mow"]
@@ -192,11 +258,52 @@ def test_an_idle_member_is_rebuilt_from_a_state_of_an_older_release(tmp_path: Pa
     VirtualJobs(tmp_path, version=1).run(scenario)
 
 
-def test_a_digest_is_taken_at_its_index_however_commands_are_grouped() -> None:
-    machine = raft.JsonMachine(old, [])
-    replica_of(machine).request_digest(2)
-    machine.apply([raft.Command(index, 1, b'["add", %d]' % index) for index in (1, 2, 3)], 4)
-    assert replica_of(machine).last_digest == (2, raft.JsonMachine(old, [1, 2]).digest())
+def test_members_that_are_written_to_all_the_time_hash_at_the_same_index(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        async def write() -> None:
+            while True:
+                await asyncio.gather(*(cluster.nodes[2].propose(["add", job]) for job in "abc"))
+
+        await cluster.read(2)
+        writers = asyncio.gather(write(), write())
+        await compared(cluster)
+        writers.cancel()
+        await asyncio.gather(writers, return_exceptions=True)
+        await compared(cluster)
+        assert not any(node.status().mismatched for node in cluster.nodes.values())
+
+    VirtualJobs(tmp_path, version=1).run(scenario)
+
+
+def test_a_program_without_a_version_is_upgraded_member_by_member(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        for node_id in (1, 2, 3):
+            await cluster.restart(node_id, new, version=1, command_version=lambda c: int(c[0] == "urgent"))
+            await cluster.write(node_id, "add", node_id)
+            assert [await cluster.read(i) for i in (1, 2, 3)] == [[1, 2, 3][:node_id]] * 3
+
+    VirtualJobs(tmp_path).run(scenario)
+
+
+def test_a_reader_of_the_log_is_only_sent_to_a_state_that_it_can_follow_from(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.read(3)
+        await cluster.stop(3)
+        await cluster.write(1, "add", "mow")
+        for node_id in (1, 2):
+            await cluster.read(node_id)
+            await cluster.nodes[node_id].compact_log()
+        await cluster.restart(3, old)
+        node, machine = cluster.nodes[3], cluster.machines[3]
+        await until(lambda: node.status().first_index > 1, "the snapshot is being installed")
+        assert not machine.state
+        with pytest.raises(raft.Compacted):
+            await anext(node.committed(machine.applied_index))
+        following = anext(node.committed(machine.applied_index))
+        await cluster.write(1, "add", "wash")
+        assert (await following).data == b'["add","wash"]'
+
+    VirtualJobs(tmp_path, disk_s=0.02).run(scenario)
 
 
 @pytest.mark.parametrize("version", [1, pytest.param(None, marks=pytest.mark.slow)])

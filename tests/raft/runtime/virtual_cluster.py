@@ -22,8 +22,17 @@ ONE_WAY_S = 0.02
 class LoopWorker:
     """Runs a node's disk jobs on the event loop."""
 
+    def __init__(self, job_s: float = 0.0) -> None:
+        self._job_s = job_s
+        self._free_s = 0.0
+
     def submit(self, job: Callable, done: Callable) -> None:
-        asyncio.get_running_loop().call_soon(self._run, job, done)
+        loop = asyncio.get_running_loop()
+        if not self._job_s:
+            loop.call_soon(self._run, job, done)
+            return
+        self._free_s = max(self._free_s, loop.time()) + self._job_s
+        loop.call_at(self._free_s, self._run, job, done)
 
     def _run(self, job: Callable, done: Callable) -> None:
         try:
@@ -34,16 +43,17 @@ class LoopWorker:
             done(result, None)
 
     async def stop(self) -> None:
-        await asyncio.sleep(0)
+        await asyncio.sleep(max(self._free_s + self._job_s - asyncio.get_running_loop().time(), 0))
 
 
 class VirtualJobs(Jobs):
-    def __init__(self, path: Path, **settings: Any) -> None:
+    def __init__(self, path: Path, *, disk_s: float = 0.0, **settings: Any) -> None:
         super().__init__(path, **{"tick_interval_s": 0.05, "election_timeout_ticks": 20, **settings})
         self.drops: Callable[[Message], bool] = lambda _: False
         self.network.fault = self._delay_s
         self._random = random.Random(0)
         self._arrival_s = 0.0
+        self._disk_s = disk_s
 
     def run(self, scenario: Callable[[VirtualJobs], Awaitable[None]]) -> None:
         """Run a scenario, which begins with member 1 as the leader."""
@@ -62,7 +72,7 @@ class VirtualJobs(Jobs):
             self.config(node_id),
             self.machines[node_id],
             transport=self.network.transport(node_id),
-            make_worker=lambda _: LoopWorker(),
+            make_worker=lambda _: LoopWorker(self._disk_s),
             factories=NodeFactories(random_bits=self._random.getrandbits, clock_s=clock_s),
         )
         return steady(self.nodes[node_id])

@@ -72,6 +72,16 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         yield made
 
 
+async def test_the_first_proposal_of_a_new_member_gets_its_result(tmp_path: Path) -> None:
+    cluster = GrowingCluster(tmp_path, 1)
+    cluster.make_machine = lambda _: raft.JsonMachine(lambda jobs, job: jobs.append(job) or len(jobs), [])
+    async with cluster:
+        await cluster.nodes[1].propose(["mow"], timeout_s=60)
+        await cluster.nodes[1].add_member(2, [url(2)], is_learner=True, timeout_s=60)
+        node = await cluster.join(2)
+        assert await asyncio.gather(*(node.propose([job], timeout_s=60) for job in "ab")) == [2, 3]
+
+
 async def test_two_members_join_at_once_and_get_the_clusters_state_and_log(cluster: Growing) -> None:
     nodes = await asyncio.gather(cluster.grow(new_address()), cluster.grow(new_address()))
     for node in nodes:
@@ -154,13 +164,12 @@ async def test_the_founder_of_another_cluster_is_refused_and_keeps_its_data(
     assert (await anext(cluster.nodes[-1].committed())).data == b'["add","elsewhere"]'
 
 
-async def test_a_lone_founder_starts_only_as_the_first_seed(cluster: Growing) -> None:
+async def test_a_lone_founder_starts_only_if_it_is_among_the_seeds(cluster: Growing) -> None:
     await cluster.stop(1)
     own, down = cluster.address, new_address()
-    for seeds in ([down], [down, own]):
-        with pytest.raises(raft.WrongIdentity, match="has never had another member"):
-            await cluster.join_as_founder(*seeds)
-    for seeds in ([own, down], [own.replace("127.0.0.1", "localhost")], []):
+    with pytest.raises(raft.WrongIdentity, match="has never had another member"):
+        await cluster.join_as_founder(down)
+    for seeds in ([down, own], [down, own.replace("127.0.0.1", "localhost")], []):
         await (await cluster.join_as_founder(*seeds)).stop()
 
 

@@ -1,0 +1,36 @@
+from __future__ import annotations
+
+import argparse
+import logging
+import sys
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+from tests.mixed_programs.ledger import Violation
+from tests.mixed_programs.simulation import Simulation
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        "python -m tests.mixed_programs", description="Simulate members that run different programs."
+    )
+    parser.add_argument("--seeds", default="0:100", metavar="FIRST:END", help="default: %(default)s")
+    parser.add_argument("--log", action="store_true", help="show the members' logs")
+    options = parser.parse_args()
+    logging.basicConfig(level=logging.INFO if options.log else logging.CRITICAL, format="%(message)s")
+    counts: Counter[str] = Counter()
+    for seed in range(*map(int, options.seeds.split(":"))):
+        with tempfile.TemporaryDirectory() as directory:
+            try:
+                counts += Simulation(seed, Path(directory)).run()
+            except Violation as violation:
+                counts["violations"] += 1
+                print(f"{violation}\n  {parser.prog} --seeds {seed}:{seed + 1} --log", flush=True)
+    for name, number in sorted(counts.items()):
+        print(f"{name:<28}{number:>8}")
+    return 1 if counts["violations"] else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

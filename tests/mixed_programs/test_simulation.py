@@ -1,0 +1,43 @@
+"""What callers were told stands, and the ledger notices if it does not."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from raft.runtime.json_state import comparison
+from raft.runtime.json_state.files import Files
+from raft.runtime.json_state.votes import Vote
+from tests.mixed_programs.ledger import Violation
+from tests.mixed_programs.simulation import Simulation
+
+
+def run(seeds: range, path: Path) -> Counter[str]:
+    return sum((Simulation(seed, path / str(seed)).run() for seed in seeds), Counter())
+
+
+@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 80), marks=pytest.mark.slow)], ids=str)
+def test_what_callers_were_told_stands(tmp_path: Path, seeds: range) -> None:
+    counts = run(seeds, tmp_path)
+    assert all(counts[name] for name in ("acknowledged", "Refused", "StateDiverged", "states_set_aside"))
+
+
+def trusts_itself(own: Vote, *_: object) -> Vote:
+    return Vote(own.outcomes, own.outcomes.last_index)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "bug"),
+    [
+        (comparison, "count_votes", trusts_itself),
+        pytest.param(Files, "read_vote", lambda _: (Vote(), True), marks=pytest.mark.slow),
+        pytest.param(comparison, "follow_decisions", lambda own, *_: own, marks=pytest.mark.slow),
+    ],
+    ids=["trusts-itself", "forgets-its-vote", "ignores-decisions"],
+)
+def test_a_planted_bug_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner, name, bug) -> None:
+    monkeypatch.setattr(owner, name, bug)
+    with pytest.raises(Violation):
+        run(range(100), tmp_path)
