@@ -1,4 +1,4 @@
-"""The digest of a state, computed in steps of about a millisecond, so that the event loop can run between
+"""The digest of a state, computed in steps of a few milliseconds, so that the event loop can run between
 them. Members of all releases compare it, so the formula must not change:
 
 * A state that JSON can represent is hashed as its JSON.
@@ -37,7 +37,7 @@ Steps: TypeAlias = Generator[None, None, T]
 CHUNK_ITEMS: Final = 256
 """How many members of a large container are handled together."""
 STEP_VALUES_MAX: Final = 8192
-"""The most values that one step writes as JSON."""
+"""The most values that one step sorts, or writes as JSON."""
 CHARS_PER_VALUE: Final = 32
 """This many characters of a string take about as long as one value."""
 
@@ -154,10 +154,16 @@ class _ContainerHasher:
 
 
 def _sorted(members: set[Any] | frozenset[Any]) -> Steps[Iterator[Any]]:
-    if len(members) <= CHUNK_ITEMS:
+    if len(members) <= STEP_VALUES_MAX:
         return iter(sorted(members, key=set_order))
     runs, unsorted = [], iter(members)
-    while run := sorted(islice(unsorted, CHUNK_ITEMS), key=set_order):
-        runs.append(run)
+    while run := sorted(islice(unsorted, STEP_VALUES_MAX), key=set_order, reverse=True):
+        runs.append(_popped(run))
         yield
     return heapq.merge(*runs, key=set_order)
+
+
+def _popped(values: list[Any]) -> Iterator[Any]:
+    """Empty a list from its end. Releasing all runs of a large set at once would take too long for a step."""
+    while values:
+        yield values.pop()

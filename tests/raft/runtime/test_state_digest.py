@@ -27,7 +27,7 @@ def cycle() -> list:
 
 
 STATES = {
-    "sets": lambda: [{(1, "a"), (10, "b"), 2, "é", b"x", None}, frozenset(range(1000))],
+    "sets": lambda: [{(1, "a"), (10, "b"), 2, "é", b"x", None}, frozenset(range(20_000))],
     "types": lambda: {1: deque([1.5], 3), 2: defaultdict(list, a=[]), 3: Counter("aab"), 4: OrderedDict(b=1)},
     "values": lambda: [(timedelta(1), 1 << 70, float("nan"), True, "\ud83d\ude00", "it's")],
     "huge": lambda: [10**5000],
@@ -35,7 +35,7 @@ STATES = {
     "large": lambda: {f"u{i}": {"roles": {"a", "b"}, "n": i} for i in range(1000)},
 }
 RELEASED = {
-    "sets": "0531bc1e9ec4767c",
+    "sets": "f1a9b5912e3ab4e6",
     "types": "80542d692ccd91a8",
     "values": "7c16adb83d49bfaa",
     "huge": "bcb9e1915d9a59bd",
