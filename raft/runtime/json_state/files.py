@@ -143,18 +143,18 @@ class Files:
         with suppress(OSError):
             self._disk.unlink(f"{self.image_path}.{suffix}")
 
-    def set_aside(self, image: Image) -> str:
-        """Keep the image of a diverged state, and return its path. Idempotent. Raises OSError."""
+    def set_aside(self, image: Image) -> None:
+        """Keep the image of a diverged state, and log where. Idempotent. Raises OSError."""
         path = f"{self.path}/{DIVERGED_PREFIX}{image.applied_index}-{crc32(image.state.text):08x}.json"
         if not self._disk.exists(path):
             self.stage_image("diverged", image)
             self._disk.rename(f"{self.image_path}.diverged", path)
             self._disk.sync_directory(self.path)
+            logger.warning("this member's diverged state is kept in %s", path)
         kept = [entry for entry in os.scandir(self.path) if entry.name.startswith(DIVERGED_PREFIX)]
         for entry in sorted(kept, key=lambda entry: entry.stat().st_mtime_ns)[:-DIVERGED_KEPT_MAX]:
             logger.warning("removing %s, the oldest of the states that were set aside", entry.path)
             self._disk.unlink(entry.path)
-        return path
 
     def read_vote(self) -> tuple[Vote, bool]:
         """Return the saved vote, and whether it is complete. Release 0.6.0 saved only the failures, and

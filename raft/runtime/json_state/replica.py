@@ -318,9 +318,8 @@ class Replica(Generic[S]):
         """Keep the state on disk if it has diverged or is in doubt. Blocking. Raises StorageError."""
         if self.files.path and self.applied_index and (self.rebuild is not None or self.doubted_index):
             try:
-                path = self.files.set_aside(self.take_image())
+                self.files.set_aside(self.take_image())
             except OSError as error:
                 raise StorageError(
                     f"the state cannot be kept: {os_reason(error, self.files.path)}"
                 ) from error
-            logger.warning("this member's former state is kept in %s", path)
