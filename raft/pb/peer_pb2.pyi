@@ -56,7 +56,7 @@ class PeerFrame(_message.Message):
     def __init__(self, handshake: _Optional[_Union[Handshake, _Mapping]] = ..., messages: _Optional[_Iterable[_Union[PeerMessage, _Mapping]]] = ...) -> None: ...
 
 class Handshake(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "sender", "to", "incarnation", "run_id", "name", "addresses", "start", "receiver_start", "to_address")
+    __slots__ = ("protocol_version", "cluster_id", "sender", "to", "incarnation", "run_id", "name", "addresses", "start", "receiver_start", "to_address", "answers_votes")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
@@ -68,6 +68,7 @@ class Handshake(_message.Message):
     START_FIELD_NUMBER: _ClassVar[int]
     RECEIVER_START_FIELD_NUMBER: _ClassVar[int]
     TO_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    ANSWERS_VOTES_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: int
     sender: int
@@ -79,7 +80,8 @@ class Handshake(_message.Message):
     start: int
     receiver_start: int
     to_address: str
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., incarnation: _Optional[int] = ..., run_id: _Optional[int] = ..., name: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., start: _Optional[int] = ..., receiver_start: _Optional[int] = ..., to_address: _Optional[str] = ...) -> None: ...
+    answers_votes: bool
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., incarnation: _Optional[int] = ..., run_id: _Optional[int] = ..., name: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., start: _Optional[int] = ..., receiver_start: _Optional[int] = ..., to_address: _Optional[str] = ..., answers_votes: _Optional[bool] = ...) -> None: ...
 
 class HandshakeReply(_message.Message):
     __slots__ = ("refusal", "text", "incarnation", "run_id", "start", "receiver_start")

@@ -104,7 +104,7 @@ class JsonMachine(Generic[S]):
         pass
 
     def open_snapshot(self) -> Source:
-        if self._replica.doubted_index:
+        if not self._replica.agrees_with_vote(self._replica.outcomes):
             raise StateMachineError("the state may have diverged, so it is not sent to other members")
         image = self._replica.take_image()
         if image.applied_index != self.applied_index:

@@ -129,6 +129,8 @@ class Handshake:
     """The last start of the receiver that the sender knows."""
     to_address: str = ""
     """The host:port that was dialled. Releases up to 0.5.0 send none."""
+    answers_votes: bool = False
+    """Whether the sender answers a StateReport that has a vote. Releases up to 0.6.0 do not."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +196,7 @@ def encode_handshake(handshake: Handshake) -> bytes:
             start=handshake.start,
             receiver_start=handshake.receiver_start,
             to_address=handshake.to_address,
+            answers_votes=handshake.answers_votes,
         )
     ).SerializeToString()
 
@@ -437,6 +440,7 @@ def _handshake(body: pb.Handshake) -> Handshake:
         start=body.start,
         receiver_start=body.receiver_start,
         to_address=body.to_address,
+        answers_votes=body.answers_votes,
     )
 
 

@@ -313,7 +313,7 @@ class GrpcTransport:
             try:
                 with _replacing(self._inbound, hello) as own:
                     self._admission.note_run_id(hello.sender, hello.run_id)
-                    if hello.to_address:
+                    if hello.answers_votes:
                         self.stats.legacy_peers.discard(hello.sender)
                     else:
                         self.stats.legacy_peers.add(hello.sender)

@@ -124,6 +124,7 @@ class Handshaker:
             start=self._starts.own,
             receiver_start=self._starts.last_start_of(peer.node_id),
             to_address=address,
+            answers_votes=True,
         )
         try:
             async with asyncio.timeout(self._options.handshake_timeout_s):

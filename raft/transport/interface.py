@@ -174,7 +174,7 @@ class TransportStats:
     """Peers that get no messages from this member now, each with the reason. One that has only just stopped
     responding is not among them yet."""
     legacy_peers: set[NodeId] = field(default_factory=set)
-    """Peers whose latest stream to this member came from release 0.5.0 or an earlier one."""
+    """Peers whose latest stream to this member came from release 0.6.0 or an earlier one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raft.runtime.json_state import comparison
+from raft.runtime.json_state import comparison, votes
 from raft.runtime.json_state.files import Files
 from raft.runtime.json_state.votes import Vote
 from tests.mixed_programs.ledger import Violation
@@ -24,14 +24,14 @@ def test_what_callers_were_told_stands(tmp_path: Path, seeds: range) -> None:
     assert all(counts[name] for name in ("acknowledged", "Refused", "StateDiverged", "states_set_aside"))
 
 
-def trusts_itself(own: Vote, *_: object) -> Vote:
+def trusts_itself(own: Vote, *_: object, **__: object) -> Vote:
     return Vote(own.outcomes, own.outcomes.last_index)
 
 
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
     [
-        (comparison, "count_votes", trusts_itself),
+        (votes, "count_votes", trusts_itself),
         pytest.param(Files, "read_vote", lambda _: (Vote(), True), marks=pytest.mark.slow),
         pytest.param(comparison, "follow_decisions", lambda own, *_: own, marks=pytest.mark.slow),
     ],

@@ -36,7 +36,7 @@ from raft.runtime.json_state.files import Rebuild
 from raft.runtime.json_state.held_results import HeldResults
 from raft.runtime.json_state.outcomes import Outcomes
 from raft.runtime.json_state.replica import Replica
-from raft.runtime.json_state.votes import Vote, count_votes, follow_decisions
+from raft.runtime.json_state.votes import Electorate, Vote, follow_decisions
 from raft.runtime.parts import Parts
 from raft.runtime.proposals import Proposals
 from raft.runtime.reads import Reads
@@ -49,6 +49,9 @@ REPORT_LIFETIME_PERIODS: Final = 3
 
 HANDOVER_PERIODS: Final = 10
 """The time between attempts to hand over. One that fails holds up writes for a period."""
+
+CHANGE_PERIODS_MAX: Final = 10
+"""How long after a change of the voters the former ones may still be needed for a decision."""
 
 DOUBT_PERIODS_MAX: Final = 60
 """A state that could not be compared for this long counts as diverged."""
@@ -108,6 +111,9 @@ class Comparison:
         self._results = applier.waiting = HeldResults(replica, proposals)
         period_s = self._period_ticks * config.tick_interval_s
         self._digests = DigestRounds(replica, applier, asyncio.get_running_loop().time, period_s)
+        self._electorate = Electorate(
+            parts.core.membership.committed, CHANGE_PERIODS_MAX * self._period_ticks
+        )
         self._peers: dict[NodeId, _Peer] = {}
         self._ticks = self._leader_ticks = self._doubt_ticks = self._next_handover_ticks = 0
         self._news: object = None
@@ -115,7 +121,7 @@ class Comparison:
         self._has_input = True
         self._counted_index: LogIndex = 0
         self._saved = self._synced = replica.vote.outcomes if replica.has_complete_vote else Outcomes()
-        self._is_saving = False
+        self._is_saving = self._is_sync_due = False
         self._divergence = ""
         """Why the state has diverged, if it has in this process."""
         self._rebuild_ticks: int | None = None if self._is_new else 0
@@ -140,10 +146,10 @@ class Comparison:
         if self._replica.rebuild is not None:
             return f"waiting for another member's state: {self._replica.rebuild.reason}"
         for node_id, index in self._contradictions().items():
-            if index > self._replica.vote.decided_index:
+            if index > self._replica.vote.decided_index or index <= self._peers[node_id].vote.decided_index:
                 return (
                     f"the command at index {index} had another outcome at member {node_id:x}, and neither "
-                    "has a majority. What to do: start the voters that are down, or remove them"
+                    "has a majority. What to do: start the voters that are down, or remove one side"
                 )
         return self._replica.save_error
 
@@ -166,7 +172,7 @@ class Comparison:
             self._results.forget_ended()
             for node_id, index in self._contradictions().items():
                 self._note_mismatch(node_id, f"the command at index {index} had another outcome there")
-            self._save_vote(syncs=True)
+            self._is_sync_due = self._synced != replica.vote.outcomes
             if self._core.leadership is not None and (is_lost or (self.refusal and replica.doubted_index)):
                 self._hand_over()
         if self._is_new:
@@ -220,6 +226,7 @@ class Comparison:
         votes = peer is not None and peer.votes
         saved = self._saved.after(peer.vote.decided_index) if peer is not None else self._saved
         decided_index = min(replica.vote.decided_index, saved.compare(replica.vote.outcomes).same_index)
+        digest_index, digest = self._digests.last
         return StateReport(
             self._core.node_id,
             to,
@@ -227,7 +234,8 @@ class Comparison:
             self.confirmed_index if has_state else replica.applied_index,
             # A member of release 0.6.0 yields to any success, so it must not learn of a learner's.
             replica.outcomes.encode() if not votes and has_state and self._is_voter else (),
-            *self._digests.last,
+            digest_index if digest else 0,
+            digest,
             next_digest_index,
             vote=(saved.last_index, decided_index, *saved.encode()),
             has_state=has_state,
@@ -266,10 +274,13 @@ class Comparison:
     def _count_votes(self) -> None:
         replica, core, is_lost = self._replica, self._core, self._snapshots.is_lost
         self._has_input, self._counted_index = False, replica.applied_index
-        membership = core.membership.committed
+        electorate = self._electorate
+        electorate.update(
+            core.membership.committed, core.commit_index, replica.vote.decided_index, self._ticks
+        )
         votes, assenting = self._others_votes()
         vote = replica.vote if is_lost else replica.vote.continued_by(replica.outcomes)
-        vote = follow_decisions(vote, votes, membership)
+        vote = follow_decisions(vote, votes, electorate.membership)
         cannot_apply = (
             is_lost or self._needed_version or replica.outcomes.compare(vote.outcomes).different_index
         )
@@ -277,7 +288,7 @@ class Comparison:
             for other in votes.values():
                 vote = vote.continued_by(other.outcomes)
         saved = {node_id: other.outcomes for node_id, other in votes.items()} | {core.node_id: self._saved}
-        replica.vote = vote = count_votes(vote, saved, assenting, membership)
+        replica.vote = vote = electorate.count(vote, saved, assenting)
         self._save_vote()
         same_index, doubted_index = replica.outcomes.compare(vote.outcomes)
         self.confirmed_index = 0 if is_lost else min(same_index, vote.decided_index)
@@ -310,7 +321,7 @@ class Comparison:
                 votes[node_id] = peer.vote
             else:
                 assenting.add(node_id)
-        return votes, assenting
+        return votes, assenting - votes.keys()
 
     def _contradictions(self) -> dict[NodeId, LogIndex]:
         """Return the voters whose vote contradicts this member's, each with the first such command."""
@@ -318,9 +329,9 @@ class Comparison:
         matches = {node_id: own.compare(peer.vote.outcomes) for node_id, peer in self._voters().items()}
         return {node_id: match.different_index for node_id, match in matches.items() if match.different_index}
 
-    def _save_vote(self, *, syncs: bool = False) -> None:
-        vote = self._replica.vote
-        if self._is_saving or vote.outcomes == (self._synced if syncs else self._saved):
+    def _save_vote(self) -> None:
+        vote, syncs = self._replica.vote, self._is_sync_due
+        if self._is_saving or (vote.outcomes == self._saved and not syncs):
             return
 
         def saved(_: object, error: BaseException | None) -> None:
@@ -330,7 +341,7 @@ class Comparison:
             self._saved, self._is_saving, self._has_input = vote.outcomes, False, True
             self._wake()
 
-        self._is_saving = True
+        self._is_saving, self._is_sync_due = True, False
         if syncs:
             self._synced = vote.outcomes
         self._parts.snapshot_worker.submit(partial(self._replica.files.write_vote, vote, syncs=syncs), saved)
@@ -348,7 +359,7 @@ class Comparison:
 
     def _compare_digests(self) -> None:
         replica, (index, own) = self._replica, self._digests.last
-        if not own or index > replica.vote.decided_index:
+        if not index or index > replica.vote.decided_index:
             return
         digests = {
             i: peer.report.digest for i, peer in self._peers.items() if peer.report.digest_index == index
@@ -367,7 +378,7 @@ class Comparison:
                 self._doubt_ticks = 0
             elif answers and (answers.keys() == sound.keys() or self._doubt_ticks > self._lifetime_ticks):
                 self._diverge(self._doubt, needs_restart=False)
-        elif replica.version:
+        elif replica.version and own:
             for digest in set(answers.values()) - {own}:
                 if self._core.membership.committed.has_quorum(i for i in answers if answers[i] == digest):
                     self._diverge(f"its digest at index {index} is not the majority's", needs_restart=True)

@@ -94,9 +94,11 @@ def _search(state: object, values_max: int) -> dict[int, defaultdict[Any, Any]]:
         if values_max <= 0 or id(container) in seen:
             continue
         seen.add(id(container))
-        count = len(container) if len(container) <= values_max else NEWEST_VALUES
+        is_whole = len(container) <= values_max
+        if is_whole and type(container) is defaultdict:
+            container = container.copy()  # a full search runs in a thread, while readers may add keys
+        count = len(container) if is_whole else NEWEST_VALUES
         values_max -= count + 1
         values = container.values() if isinstance(container, dict) else container
-        newest = list(islice(reversed(values), count))  # at once, since another thread may add a key
-        queue.extend([value for value in newest if type(value) in _CONTAINERS])
+        queue.extend([value for value in islice(reversed(values), count) if type(value) in _CONTAINERS])
     return found

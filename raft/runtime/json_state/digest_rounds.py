@@ -36,7 +36,7 @@ class DigestRounds:
         self._clock = clock
         self._period_s = period_s
         self.last: tuple[LogIndex, str] = (0, "")
-        """The index and the digest of the latest round. The digest is empty if there is none."""
+        """The index and the digest of the latest round. The digest is empty if the state has none."""
         self._requested_index: LogIndex = 0
         self._steps: Steps[str] | None = None
         self._spent_s = self._duration_s = 0.0
@@ -59,6 +59,7 @@ class DigestRounds:
 
     def reset(self) -> None:
         """Forget the state that was hashed, which is no longer this member's."""
+        self._requested_index = 0
         self._end("")
 
     @property
@@ -80,6 +81,6 @@ class DigestRounds:
         self._spent_s += self._clock() - begin_s
 
     def _end(self, digest: str) -> None:
-        self.last = (self._requested_index if digest else 0, digest)
+        self.last = (self._requested_index, digest)
         self._steps = self._applier.stop_index = None
         self._last_round_s = self._clock()

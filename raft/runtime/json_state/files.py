@@ -150,7 +150,7 @@ class Files:
             self.stage_image("diverged", image)
             self._disk.rename(f"{self.image_path}.diverged", path)
             self._disk.sync_directory(self.path)
-            logger.warning("this member's diverged state is kept in %s", path)
+            logger.warning("the diverged state, as of index %d, is kept in %s", image.applied_index, path)
         kept = [entry for entry in os.scandir(self.path) if entry.name.startswith(DIVERGED_PREFIX)]
         for entry in sorted(kept, key=lambda entry: entry.stat().st_mtime_ns)[:-DIVERGED_KEPT_MAX]:
             logger.warning("removing %s, the oldest of the states that were set aside", entry.path)

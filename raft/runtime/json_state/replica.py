@@ -132,6 +132,11 @@ class Replica(Generic[S]):
     def image_bytes(self) -> int:
         return len(self._image.state.text)
 
+    def agrees_with_vote(self, outcomes: Outcomes) -> bool:
+        """False also if the vote is so far ahead that it no longer lists these commands."""
+        voted = self.vote.outcomes
+        return outcomes.last_index >= voted.listed_after and not outcomes.compare(voted).different_index
+
     # Commands
 
     def version_of(self, data: bytes) -> int:
@@ -261,7 +266,7 @@ class Replica(Generic[S]):
         if not self.files.path or self.rebuild is not None:
             return 0
         image = self.take_image()
-        if image.outcomes.compare(self.vote.outcomes).different_index:
+        if not self.agrees_with_vote(image.outcomes):
             return 0  # the saved image stays, so that the right program can replay the log on it
         # The first flushes come early, to find out soon if the state cannot be saved.
         self._flush_after_bytes = min(4 * self._flush_after_bytes, KEPT_BYTES_MAX)

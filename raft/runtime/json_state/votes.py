@@ -31,6 +31,39 @@ class Vote(NamedTuple):
         return Vote(self.outcomes.continued_by(outcomes), self.decided_index)
 
 
+class Electorate:
+    """Whose votes count. A member may not yet have heard of a decision when the voters change, and must not
+    decide again with other voters. So until it knows the outcomes up to the change, only a majority of those
+    that remain counts: that overlaps every earlier majority. This ends after `change_ticks`, since some of
+    them may be down for good."""
+
+    def __init__(self, membership: Membership, change_ticks: int) -> None:
+        self._latest = self.membership = membership
+        self._change_ticks = change_ticks
+        self._change_index: LogIndex = 0
+        self._end_ticks = 0
+
+    @property
+    def is_changing(self) -> bool:
+        return self._change_index > 0
+
+    def update(self, latest: Membership, commit_index: LogIndex, decided_index: LogIndex, ticks: int) -> None:
+        if (latest.voters, latest.voters_outgoing) != (self._latest.voters, self._latest.voters_outgoing):
+            remaining = self.membership.voters & (latest.voters | latest.voters_outgoing)
+            self.membership = Membership(voters=remaining) if remaining else latest
+            self._latest, self._change_index = latest, commit_index
+            self._end_ticks = ticks + self._change_ticks
+        if decided_index >= self._change_index or ticks >= self._end_ticks:
+            self.membership, self._change_index = latest, 0
+
+    def count(self, own: Vote, saved: Mapping[NodeId, Outcomes], assenting: Collection[NodeId]) -> Vote:
+        """See count_votes. The former voters decide nothing after the change."""
+        counted = count_votes(own, saved, assenting, self.membership, breaks_ties=not self.is_changing)
+        if self.is_changing:
+            return Vote(own.outcomes, max(own.decided_index, min(counted.decided_index, self._change_index)))
+        return counted
+
+
 def follow_decisions(own: Vote, votes: Mapping[NodeId, Vote], membership: Membership) -> Vote:
     """Return `own` with everything that is decided according to the `votes` of other voters."""
     for other in votes.values():
@@ -51,13 +84,18 @@ def follow_decisions(own: Vote, votes: Mapping[NodeId, Vote], membership: Member
 
 
 def count_votes(
-    own: Vote, saved: Mapping[NodeId, Outcomes], assenting: Collection[NodeId], membership: Membership
+    own: Vote,
+    saved: Mapping[NodeId, Outcomes],
+    assenting: Collection[NodeId],
+    membership: Membership,
+    *,
+    breaks_ties: bool = True,
 ) -> Vote:
     """Return `own` with the index up to which the voters' `saved` records decide it. `assenting` are voters
     that do not vote on outcomes, such as those of older releases. They count as agreeing."""
     support = _support(own.outcomes, saved) | dict.fromkeys(assenting, own.outcomes.last_index)
     index = max(own.decided_index, membership.quorum_index(support))
-    if own.outcomes.has_failed(index + 1):
+    if breaks_ties and own.outcomes.has_failed(index + 1):
         undecided = (voter for voter in membership.members if support.get(voter, 0) <= index)
         if not membership.has_quorum(undecided):
             index += 1

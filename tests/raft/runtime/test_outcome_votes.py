@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from raft import Membership
+from raft import Command, JsonMachine, Membership
 from raft.runtime.json_state.encoding import encode_state
 from raft.runtime.json_state.files import DIVERGED_KEPT_MAX, Files, Image
 from raft.runtime.json_state.outcomes import FAILURES_KEPT_MAX, Match, Outcomes
-from raft.runtime.json_state.votes import Vote, count_votes, follow_decisions
+from raft.runtime.json_state.votes import Electorate, Vote, count_votes, follow_decisions
 
 
 def record(last_index: int, *failures: int, origin: int = 0) -> Outcomes:
@@ -77,6 +77,26 @@ def test_only_a_decision_overrules_a_vote() -> None:
     assert follow_decisions(own, {2: Vote(other), 3: Vote(other)}, voters(3)) == Vote(other, 7)
     decided = Vote(record(9), 9)
     assert follow_decisions(decided, {2: Vote(other, 5)}, voters(3)) == decided
+
+
+def test_new_voters_do_not_decide_again_what_the_former_ones_may_have_decided() -> None:
+    electorate, own = Electorate(voters(3), change_ticks=10), Vote(record(9, 3), 2)
+    electorate.update(voters(4), commit_index=5, decided_index=2, ticks=0)
+    assert electorate.count(own, {3: own.outcomes, 4: own.outcomes}, ()).decided_index == 2
+    assert electorate.count(own, {2: own.outcomes, 3: own.outcomes}, ()).decided_index == 5
+    electorate.update(voters(2), commit_index=6, decided_index=2, ticks=1)
+    assert electorate.count(own, {2: own.outcomes}, ()).decided_index == 2
+    electorate.update(voters(2), commit_index=9, decided_index=2, ticks=11)
+    assert electorate.count(own, {2: own.outcomes}, ()).decided_index == 3
+
+
+def test_a_replay_is_not_saved_before_it_can_be_compared_with_the_vote(tmp_path: Path) -> None:
+    many = range(2, 3 + FAILURES_KEPT_MAX)
+    Files(str(tmp_path)).write_vote(Vote(record(many[-1], *many)), syncs=False)
+    machine = JsonMachine(lambda state, command: state[0], [])
+    machine.use_directory(str(tmp_path))
+    machine.apply([Command(1, 1, b"[]")], 1)
+    assert machine.flush() == 0
 
 
 def test_a_vote_is_saved_and_a_stale_index_is_not_believed(tmp_path: Path) -> None:

@@ -90,6 +90,30 @@ def test_a_canary_that_fails_never_reports_a_refusal(tmp_path: Path) -> None:
     VirtualJobs(tmp_path).run(scenario)
 
 
+def test_a_canary_whose_state_cannot_be_hashed_is_rebuilt(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.restart(2, lambda jobs, _: jobs.append(object()) or KeyError())
+        await cluster.write(1, "add", "mow")
+        assert await rebuilt(cluster, 2) == ["mow"]
+
+    VirtualJobs(tmp_path).run(scenario)
+
+
+def test_a_vote_is_synced_although_it_is_being_saved_all_the_time(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.read(1)
+        files, syncs = replica_of(cluster.machines[1]).files, []
+        files.write_vote = lambda _, **options: syncs.append(options["syncs"])
+        calls = []
+        for _ in range(300):
+            calls.append(cluster.nodes[1].propose_nowait(["add", 1]))
+            await asyncio.sleep(0.01)
+        assert 2 <= sum(syncs) < len(syncs) / 2
+        await asyncio.gather(*calls)
+
+    VirtualJobs(tmp_path, disk_s=0.05).run(scenario)
+
+
 def test_without_a_majority_for_an_outcome_callers_wait(tmp_path: Path) -> None:
     async def scenario(cluster: Jobs) -> None:
         await cluster.restart(2, new)
