@@ -15,6 +15,7 @@
     command_kinds.py  commands that not every release knows, while members are upgraded
     storage_format.py quorumlogpb.Storage: the switch to the newest storage format
     watch.py          etcdserverpb.Watch: changes, as they happen
+    leader_monitor.py ends the streams that require a leader when there is none
     cluster.py        the members, and how they change
     maintenance.py    status, hashes, alarms, moving the leader
     alarms.py         which alarms are active, and which writes they refuse
@@ -49,6 +50,7 @@ from kvstore.server.dispatch import answer, answer_bidi, answer_stream
 from kvstore.server.election import ElectionService
 from kvstore.server.guards import Guards
 from kvstore.server.kv import KvService
+from kvstore.server.leader_monitor import LeaderMonitor
 from kvstore.server.lease import LeaseService
 from kvstore.server.lock import LockService
 from kvstore.server.lock_queue import Candidates
@@ -93,4 +95,5 @@ def build_methods(context: ApiContext) -> dict[str, AnyMethod]:
     ]
     settings = context.settings
     guards = Guards(context.store, context.access, settings.auth_allow_anonymous, settings.max_txn_ops)
-    return {method.path: guards.guard(method) for method in served}
+    leader = LeaderMonitor(lambda: bool(context.replica.leader), settings.election_timeout_s)
+    return {method.path: leader.monitor(guards.guard(method)) for method in served}

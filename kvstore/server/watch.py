@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from kvstore.auth.permissions import Permissions
-from kvstore.errors import COMPACTED, NO_LEADER, PERMISSION_DENIED, TOO_MANY_WATCHES, ApiError
+from kvstore.errors import COMPACTED, PERMISSION_DENIED, TOO_MANY_WATCHES, ApiError
 from kvstore.mvcc.keys import Span, request_span
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.server.access import reconnect_error
@@ -37,12 +37,9 @@ a megabyte."""
 LARGE_REPLY_S_MAX: Final = 5.0
 """After this time a large reply releases its slot, so that a slow client does not block the others."""
 
-LEADERLESS_ELECTIONS: Final = 3
-"""After this many election timeouts without a leader, the streams of clients that require one end."""
-
 AWAITED_ELECTIONS: Final = 1.5
-"""For this many election timeouts, new streams of such clients wait for a leader. With the default, that is
-less than our own client waits before it asks another member."""
+"""For this many election timeouts, a new stream that requires a leader waits for one. With the default, that
+is less than our own client waits before it asks another member."""
 
 
 class WatchService:
@@ -50,7 +47,6 @@ class WatchService:
         self._context = context
         self._hub = context.watches
         self._large_replies = asyncio.Semaphore(LARGE_REPLIES_MAX)
-        self._requiring_leader: set[WatchStream] = set()
         self._clock: asyncio.Task[None] | None = None
         self._callers: dict[WatchStream, tuple[Call, Permissions]] = {}
         """The call of each stream, with the permissions against which its watches were last checked."""
@@ -69,8 +65,6 @@ class WatchService:
         permissions = self._context.access.permissions(call, may_have_expired=True)
         stream = self._hub.open()
         self._callers[stream] = call, permissions
-        if call.metadata("hasleader") == "true":
-            self._requiring_leader.add(stream)
         if self._clock is None:
             self._clock = asyncio.create_task(self._run_timers())
             self._unfollow = self._context.store.feed.follow_groups(self._check_again)
@@ -87,7 +81,6 @@ class WatchService:
                             yield b"".join((header, *reply.parts))
         finally:
             reader.cancel()
-            self._requiring_leader.discard(stream)
             del self._callers[stream]
             self._hub.close(stream)
             if not self._hub.streams:
@@ -217,21 +210,15 @@ class WatchService:
                     )
 
     async def _run_timers(self) -> None:
-        """Send periodic progress notifications, and end streams that require a leader when there is none."""
+        """Send periodic progress notifications, and those that were requested while there was no leader."""
         settings = self._context.settings
         loop = asyncio.get_running_loop()
-        leader_s = loop.time()
         due_s = self._next_notification_s()
         while True:
             await asyncio.sleep(settings.election_timeout_s / 2)
-            now_s = loop.time()
             if self._context.replica.leader:
-                leader_s = now_s
                 self._hub.answer_progress_requests()
-            elif now_s - leader_s >= LEADERLESS_ELECTIONS * settings.election_timeout_s:
-                for stream in self._requiring_leader:
-                    stream.fail(NO_LEADER.error())
-            if now_s >= due_s:
+            if loop.time() >= due_s:
                 await self._hub.notify_progress()
                 due_s = self._next_notification_s()
 
