@@ -1,5 +1,23 @@
-# Prometheus alerts for backups, certificates, the ack policy and transactions. etcd's alerts cover the rest
+# Prometheus alerts for members, backups, certificates, the ack policy and transactions
 groups:
+  - name: members
+    rules:
+      - alert: MemberDown
+        # For every job that has scraped a member within the last day.
+        expr: up == 0 and on (job) max_over_time(quorumlog_raft_term[1d])
+        for: 3m
+        annotations: {summary: "{{ $labels.instance }} does not answer. See quorumlog doctor"}
+      - alert: MemberHasNoLeader
+        expr: etcd_server_has_leader == 0 and on (job, instance) quorumlog_raft_term
+        for: 1m
+        annotations: {summary: "{{ $labels.instance }} is cut off, or there is no majority. See quorumlog doctor"}
+      - alert: MemberSteppedAside
+        expr: quorumlog_stepped_aside == 1
+        for: 1m
+        annotations: {summary: "{{ $labels.instance }} has stepped aside: {{ $labels.cause }}. See quorumlog doctor"}
+      - alert: NoSpace
+        expr: max by (job) (quorumlog_no_space) > 0
+        annotations: {summary: "New writes are refused: a disk is full, or the quota is reached. See quorumlog doctor"}
   - name: backups and certificates
     rules:
       - alert: BackupOverdue

@@ -67,13 +67,14 @@ async def publish_member(
         predates_sessions=before is not None
         and (before.predates_sessions or CommandKind.SESSION not in before.command_kinds),
         predates_value_files=before is not None and _predates_value_files(before),
-        shortage=context.shortages.get(member_id, 0),
+        supports_stepping_aside=True,
         knows_journals=True,
         journal_format=JOURNAL_FORMAT,
         etcd_patch=ETCD_PATCH,
         recovery=context.recovery,
         has_dismissed_recovery=before is not None and before.has_dismissed_recovery,
     )
+    _copy_space(before or request, request)
     while context.store.published_members().get(member_id) != request:
         if not (await _carry_over(context, request) and await publish(context, request)):
             await asyncio.sleep(PUBLISH_BACKOFF_S)
@@ -81,6 +82,11 @@ async def publish_member(
 
 def _predates_value_files(record: PublishRequest) -> bool:
     return record.predates_value_files or CommandKind.FORMAT not in record.command_kinds
+
+
+def _copy_space(record: PublishRequest, request: PublishRequest) -> None:
+    """Keep what was published about this member's disk, until kvstore.tasks.space corrects it."""
+    request.shortage, request.steps_aside = record.shortage, record.steps_aside
 
 
 async def _carry_over(context: ApiContext, request: PublishRequest) -> bool:
@@ -95,6 +101,7 @@ async def _carry_over(context: ApiContext, request: PublishRequest) -> bool:
     latest = context.store.published_members().get(request.member_id, request)
     request.has_dismissed_recovery = latest.has_dismissed_recovery
     request.predates_value_files = _predates_value_files(latest)
+    _copy_space(latest, request)
     return True
 
 

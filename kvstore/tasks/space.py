@@ -1,7 +1,7 @@
-"""Refuses writes that add to the state while any member has no space for them.
+"""Refuses writes that add to the state while a majority has no space for them.
 
-They are refused before they are proposed, never while they are applied: every member applies what is
-committed, or the states would differ.
+They are refused before they are proposed, never while they are applied: every member that runs applies what
+is committed, or the states would differ.
 
     measured    by each member: the free space on its disk, and the size of its state
     published   by a member when it becomes short of space, and when it no longer is. While its disk space is
@@ -9,6 +9,10 @@ committed, or the states would differ.
     refused     by every member while it is short itself, or is connected to one that is. A member that is
                 down fills no disk, and must not keep the others from writing. Before that, requests
                 reserve space, so that those in flight fit (kvstore.server.room)
+
+A member whose disk is much fuller than those of a majority of the voters holds up nothing. Instead of its
+numbers it publishes that it *steps aside*, and it stops once it is short (ADR 0043). From then on no other
+member counts on it. The log orders these decisions, so a majority never steps aside.
 
 Whatever frees space continues: deletes, compactions, and transactions of the coordinator that have begun.
 These and the background work (LevelDB's compactions, the next log segment) need space themselves. The
@@ -19,7 +23,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvstore.errors import ApiError
@@ -81,6 +86,16 @@ class SpaceLimits(NamedTuple):
         plenty_bytes = LITTLE_ROOM_BYTES * (1 + RECOVERED_SHARE if before else 1)
         return max(room_bytes, 1) if self.reserve_bytes and room_bytes < plenty_bytes else 0
 
+    def can_step_aside(self, room_bytes: float, others: Iterable[float], voters: int) -> bool:
+        """Whether a member with this much room should step aside rather than hold up writes. `others`: the
+        room of each other voter that can go on without it.
+
+        A majority must have more room, by so much that their disks are not even nearly full when this one is
+        short. So equal disks fill together, and all take part in the deletes that free them.
+        """
+        needed_bytes = room_bytes + (TIGHT_RESERVES - 1) * self.reserve_bytes
+        return 2 * sum(each >= needed_bytes for each in others) > voters
+
     def shortage(self, space: Space, before: Shortage = Shortage.NONE) -> Shortage:
         """Return what a member with this much `space` is short of. `before` is the previous result."""
         reserve, quota = float(self.reserve_bytes), float(self.quota_bytes)
@@ -104,14 +119,19 @@ class SpaceWatch:
         limits: SpaceLimits,
         measure: Callable[[], Space],
         make_way: Callable[[bool], None] = lambda is_tight: None,
+        step_aside: Callable[[], None] | None = None,
     ) -> None:
         """`measure` is called in a thread, since it may block on the disk. It may raise OSError. `make_way`
         is called after each measurement: with True while the disk is nearly full, to delete expendable files
-        before writes are refused, and otherwise with False."""
+        before writes are refused, and otherwise with False. `step_aside` must stop this member soon. Without
+        it, a full disk here makes all members refuse writes."""
         self._context = context
         self._limits = limits
         self._measure = measure
         self._make_way = make_way
+        self._step_aside = step_aside
+        self._steps_aside = False
+        """Whether this member would step aside, rather than hold up writes."""
         self._is_tight = False
         self._is_critical = False
         self._own = Shortage.NONE
@@ -122,10 +142,11 @@ class SpaceWatch:
     async def run(self) -> None:
         """Measure and publish until cancelled. This member must have published its name."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._keep_measuring())
-            tasks.create_task(self._keep_publishing())
+            tasks.create_task(self.keep_measuring())
+            tasks.create_task(self.keep_publishing())
 
-    async def _keep_measuring(self) -> None:
+    async def keep_measuring(self) -> None:
+        """Do the first half of `run`, which needs no leader."""
         while True:
             await self.look()
             await asyncio.sleep(MEASURE_INTERVAL_S)
@@ -147,6 +168,7 @@ class SpaceWatch:
                 logger.warning("cannot tell how much space there is: %s", error)
             self._measure_failed = str(error)
         published = self._published()
+        self._steps_aside = self._can_step_aside(published)
         found = self._found(published)
         context.store.note_space(is_short=bool(self._own), is_critical=self._is_critical)
         if bool(found) != bool(context.shortages):
@@ -160,16 +182,49 @@ class SpaceWatch:
                 logger.info("there is space again: new writes are accepted")
         context.shortages = found
         context.room.update(self._rooms(published), is_short=bool(found))
+        if self._step_aside is not None and self._is_time_to_step_aside():
+            self._step_aside()
+
+    def _can_step_aside(self, published: Sequence[PublishRequest]) -> bool:
+        if self._step_aside is None or not self._room.room_bytes:
+            return False
+        members, written_bytes = self._context.replica.members, self._context.store.written_bytes
+        voters = {member for member, info in members.items() if not info.is_learner}
+        rooms = [
+            self._published_room(each).left_bytes(written_bytes) if each.room_bytes else math.inf
+            for each in published
+            if each.member_id in voters
+            and each.supports_stepping_aside
+            and not (each.steps_aside or each.shortage)
+        ]
+        return self._limits.can_step_aside(self._room.room_bytes, rooms, len(voters))
+
+    def _is_time_to_step_aside(self) -> bool:
+        """Whether this member is short, can step aside, and has said so in the log."""
+        if not (self._own is Shortage.DISK and self._steps_aside):
+            return False
+        own = self._all_published().get(self._context.replica.node_id)
+        return own is not None and own.steps_aside
+
+    @property
+    def _own_shortage(self) -> Shortage:
+        """The shortage of this member for which writes are refused."""
+        return Shortage.NONE if self._steps_aside and self._own is Shortage.DISK else self._own
+
+    @property
+    def _own_room_bytes(self) -> int:
+        """The room of this member that limits writes; 0 if it does not."""
+        return 0 if self._steps_aside else self._room.room_bytes
 
     def _found(self, published: Sequence[PublishRequest]) -> Mapping[int, int]:
         found = {each.member_id: each.shortage for each in published if each.shortage}
-        if self._own:
-            found[self._context.replica.node_id] = self._own
+        if self._own_shortage:
+            found[self._context.replica.node_id] = self._own_shortage
         return found
 
     def _rooms(self, published: Sequence[PublishRequest]) -> Sequence[Limit]:
         rooms = [self._published_room(each) for each in published if each.room_bytes]
-        return [*rooms, self._room] if self._room.room_bytes else rooms
+        return [*rooms, self._room] if self._own_room_bytes else rooms
 
     def _published_room(self, published: PublishRequest) -> Limit:
         written_bytes = self._context.store.published_at.get(published.member_id, 0)
@@ -188,22 +243,30 @@ class SpaceWatch:
         except (ApiError, StateError):
             return {}  # no state yet, or none any more: then nothing can be written here
 
-    async def _keep_publishing(self) -> None:
+    async def keep_publishing(self) -> None:
+        """Do the second half of `run`."""
         while True:
-            delay_s = MEASURE_INTERVAL_S
-            if self._needs_publishing() and not await change_published(
-                self._context, shortage=self._own, room_bytes=self._room.room_bytes
-            ):
-                delay_s = PUBLISH_BACKOFF_S
-            await asyncio.sleep(delay_s)
+            await asyncio.sleep(MEASURE_INTERVAL_S)  # first: just after a start, nobody is connected yet
+            if self._needs_publishing() and not await self._publish():
+                await asyncio.sleep(PUBLISH_BACKOFF_S)
+
+    async def _publish(self) -> bool:
+        return await change_published(
+            self._context,
+            shortage=self._own_shortage,
+            room_bytes=self._own_room_bytes,
+            steps_aside=self._steps_aside,
+        )
 
     def _needs_publishing(self) -> bool:
         """Whether the latest measurement differs enough from the published one to be published."""
         own = self._all_published().get(self._context.replica.node_id)
         if own is None:
             return False
-        room_bytes = self._room.room_bytes
-        if own.shortage != self._own or bool(own.room_bytes) != bool(room_bytes):
+        room_bytes = self._own_room_bytes
+        if own.shortage != self._own_shortage or bool(own.room_bytes) != bool(room_bytes):
+            return True
+        if own.steps_aside != self._steps_aside:
             return True
         if self._own or not room_bytes:
             return False

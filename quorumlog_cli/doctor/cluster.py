@@ -9,6 +9,7 @@ from dataclasses import replace
 from kvstore.client import Member, MemberStatus
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from quorumlog_cli.doctor.acks import diagnose_acks
+from quorumlog_cli.doctor.aside import diagnose_aside
 from quorumlog_cli.doctor.facts import Facts, Observation
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.links import diagnose_links
@@ -145,6 +146,7 @@ def diagnose(facts: Facts) -> list[Finding]:
         *_majority(facts),
         *diagnose_acks(facts.acks),
         *_absent(facts),
+        *(finding for seen in facts.seen for finding in diagnose_aside(_name(facts, seen), seen)),
         *diagnose_links([status for _, status in _answered(facts)], _names(facts)),
         *_cut_off(facts),
         *_reported(facts),
@@ -237,7 +239,7 @@ def _answered(facts: Facts) -> Iterator[tuple[Observation, MemberStatus]]:
 
 def _name(facts: Facts, seen: Observation) -> str:
     if seen.status is None:
-        return seen.endpoint
+        return next((member.name for member in facts.members if _is_at(seen, member)), seen.endpoint)
     return _names(facts).get(seen.status.header.member_id, seen.endpoint)
 
 
@@ -249,7 +251,8 @@ def _majority(facts: Facts) -> Iterator[Finding]:
     """Check for a leader and a majority. Without them nobody can write, or read consistently."""
     statuses = {status.header.member_id: status for _, status in _answered(facts)}
     if not statuses:
-        yield _no_member_answers(facts)
+        if silent := [seen for seen in facts.seen if seen.aside is None]:
+            yield _no_member_answers(replace(facts, seen=silent))
         return
     if any(status.leader or _says(status, NO_CLUSTER_YET) for status in statuses.values()):
         return
@@ -332,7 +335,7 @@ def _absent(facts: Facts) -> Iterator[Finding]:
     can_change = any(status.leader for status in statuses.values())
     for member in facts.members:
         member_id = f"{member.member_id:x}"
-        if member.member_id in statuses:
+        if member.member_id in statuses or any(seen.aside and _is_at(seen, member) for seen in facts.seen):
             continue
         if not member.client_urls:
             otherwise = f", or remove it: quorumlog member remove {member_id}" if can_change else ""

@@ -17,6 +17,7 @@ from coordinator.storage import encoding, keys
 from coordinator.storage.kv import prefix_end
 from kvstore.client import AckStatus, Client, ClientError, MemberStatus, PermissionDenied
 from ngrpc.tls import channel_credentials
+from quorumlog_cli.doctor.aside import reported_cause
 from quorumlog_cli.doctor.facts import CLIENTS, PEERS, Facts, Failing, Observation
 from quorumlog_cli.doctor.records import find_unreadable, is_readable, reported_unreadable
 from quorumlog_cli.doctor.workers import reported_unserved
@@ -26,6 +27,8 @@ from quorumlog_server.monitoring.workflows import UNSERVED_FUNCTIONS
 _ANSWER_BYTES_MAX: Final = 4 << 20
 FAILING_MAX: Final = 10
 """The most failing services to report. If more fail, they probably have a common cause."""
+ASIDE_TIMEOUT_S: Final = 2.0
+"""How long a member that serves no gRPC may take to say that it has stepped aside."""
 _TLS: Final = "https://"
 _SERIES: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{.*\})? (\S+)")
 
@@ -81,7 +84,9 @@ async def _seen(
     endpoint: str, answer: MemberStatus | ClientError, timeout_s: float, tls: ssl.SSLContext | None
 ) -> Observation:
     if isinstance(answer, ClientError):
-        return Observation(endpoint, problem=answer.message)
+        # A member that hangs must not double the wait.
+        metrics = await asyncio.to_thread(_get, endpoint, "/metrics", min(timeout_s, ASIDE_TIMEOUT_S), tls)
+        return Observation(endpoint, problem=answer.message, aside=reported_cause(metrics.text))
     metrics = await asyncio.to_thread(_get, endpoint, "/metrics", timeout_s, tls)
     version = await asyncio.to_thread(_get, endpoint, "/version", timeout_s, tls)
     numbers = _numbers(metrics.text)

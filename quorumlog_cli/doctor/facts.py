@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kvstore.client import AckStatus, Member, MemberStatus
+from quorumlog_server.monitoring.aside import Cause
 
 CLIENTS = "clients"
 PEERS = "other members"
@@ -38,6 +39,8 @@ class Observation:
     """The records that its coordinator has failed to read, as in `Facts`."""
     unserved: Sequence[Unserved] | None = None
     """None if it reports nothing about workers: it runs no coordinator, or an earlier release."""
+    aside: Cause | None = None
+    """Why it has stepped aside, if it has. It then has no status."""
 
 
 @dataclass(frozen=True, slots=True)

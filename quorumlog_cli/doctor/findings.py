@@ -26,6 +26,7 @@ class Section(Enum):
     RECOVERING = "reference/failures.md", "A member lost the end of its log"
     DIFFERS = "reference/failures.md", "A member's state differs"
     NO_SPACE = "operations/troubleshooting.md", "No space for new writes"
+    ASIDE = "reference/failures.md", "A member steps aside"
     ALARMS = "reference/store.md", "Alarms"
     ETCD_FAILURES = "reference/coordinator-on-etcd.md", "When something fails"
     DISK_HANGS = "operations/troubleshooting.md", "A disk hangs"

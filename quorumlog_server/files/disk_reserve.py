@@ -51,14 +51,23 @@ class DiskReserve:
 
     def has_more(self) -> bool:
         """Return whether clearly more than the reserve is free, so that writes can go on."""
-        return self.free_bytes() >= self._reserve_bytes * 5 // 4
+        return self.spare_bytes() >= 0
+
+    def spare_bytes(self) -> int:
+        """Return how much may be written before `has_more` becomes false; negative if it is false."""
+        return self.free_bytes() - self._reserve_bytes * 5 // 4
 
     def adjust(self) -> None:
         """Remove the file if its space is needed, and create it if there is room for it."""
-        free, reserve = free_bytes(self._data_dir), self._reserve_bytes
-        if self._is_held and free < reserve // 4:
+        if self._is_held and free_bytes(self._data_dir) < self._reserve_bytes // 4:
             self._give_back()
-        elif not self._is_held and reserve and free >= reserve // 2 + self._file_bytes:
+        else:
+            self.replenish()
+
+    def replenish(self) -> None:
+        """Create the file if it is missing, and there is room for it."""
+        reserve = self._reserve_bytes
+        if not self._is_held and reserve and free_bytes(self._data_dir) >= reserve // 2 + self._file_bytes:
             self._hold()
 
     @property

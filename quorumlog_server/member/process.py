@@ -16,6 +16,8 @@ The start, in this order, because each step protects the next:
 Shutdown goes in reverse: the gRPC server refuses new requests, the node finishes those in flight and hands
 over leadership, the gRPC server closes when all clients have their answers, and then the rest follows.
 
+A member that lacks space stops in the same way, and starts again in the same process (aside.py).
+
 A second signal ends the process at once, which is no worse than a crash. Shutdown does not wait for a disk
 that hangs: clients get their answers where possible, the reason is reported, and the process ends.
 """
@@ -73,11 +75,14 @@ from quorumlog_server.files import second_cluster
 from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.files.restored_note import read_base, read_recovery
 from quorumlog_server.member import full_disk
+from quorumlog_server.member.aside import Step, SteppedAside, report_state_size, wait_aside
 from quorumlog_server.member.certificates import check_certificates, transport_options
 from quorumlog_server.member.data_directory import has_founded, open_directory, warn_of_outdated_beginning
 from quorumlog_server.member.join import StoreJoinPolicy
 from quorumlog_server.member.loop_watchdog import LoopWatchdog
-from quorumlog_server.monitoring.monitor import Monitor, answer_unready, listening
+from quorumlog_server.monitoring.aside import AsideStatus, Cause
+from quorumlog_server.monitoring.monitor import Monitor, listening
+from quorumlog_server.monitoring.unready import answer_unready
 from quorumlog_server.release import release
 from quorumlog_server.service_manager import notify
 from quorumlog_server.settings.addresses import is_https, reachable_urls
@@ -172,32 +177,74 @@ class Member:
         """Set by a signal, or by a fatal error, which is in `_fatal`."""
         self._fatal: BaseException | None = None
         self._is_stopping = False
+        self._is_signalled = False
+        self._aside = AsideStatus()
+        self._is_state_discarded = False
+        """Until the next start. Replaying the log would fill the disk again."""
         self._faults: FaultyTransport | None = None
         """None without --enable-fault-injection: then nothing stands between the node and its network."""
         self._reserve = DiskReserve(config.data_dir, config.disk_reserve_bytes)
 
     async def run(self) -> None:
-        """Serve until a signal. Raises the error if a fatal one ends it, except for a full disk: until there
-        is space again, this only serves reads."""
+        """Serve until a signal. Raises the error if a fatal one ends it, except for a full disk: then this
+        member steps aside."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_signal, number)
         while True:
             try:
                 return await self._run_member()
+            except SteppedAside as stepped:
+                cause = stepped.cause
             except (RaftError, StateError, OSError) as error:
                 if not full_disk.is_disk_full(error, self._config.data_dir, self._reserve):
                     raise
                 logger.error("%s", error)
-            faulthandler.cancel_dump_traceback_later()
-            await asyncio.sleep(
-                0
-            )  # threads of that member may have reported failures, which no longer matter
-            self._fatal, self._is_stopping = None, False
-            self._ended.clear()
-            await self._serve_reads()
+                cause = Cause.FULL_DISK
+            await self._forget_run()
+            await self._stay_aside(cause)
+            if not self._ended.is_set() and not self._reserve.has_room_for_start():
+                await self._serve_reads()
             if self._ended.is_set():
                 return
+
+    def stop(self) -> None:
+        """Make `run` return soon, as a signal does."""
+        self._is_signalled = True
+        self._ended.set()
+
+    async def _forget_run(self) -> None:
+        """Prepare for another start in this process."""
+        await asyncio.sleep(0)  # threads of the last run may have reported failures, which no longer matter
+        self._fatal, self._is_stopping = None, False
+        gc.unfreeze()
+        if not self._is_signalled:
+            faulthandler.cancel_dump_traceback_later()
+            self._ended.clear()
+
+    def _step_aside(self, cause: Cause) -> None:
+        self._fail(SteppedAside(cause))
+
+    async def _stay_aside(self, cause: Cause) -> None:
+        """Answer only probes, until this member should return or the process should end."""
+        config, aside = self._config, self._aside
+        aside.cause = cause
+        aside.steps += 1
+        logger.warning(
+            "this member has stepped aside: %s. It returns by itself when it has room, or when the others "
+            "need it. What to do: remove other files from the disk of %s, or enlarge it",
+            cause.text,
+            config.data_dir,
+        )
+        notify(f"STATUS=stepped aside: {cause.text}")
+        tls = None if config.client_tls is None else server_credentials(*config.client_tls)
+        urls = (*config.listen_client_urls, *config.listen_metrics_urls)
+        with listening(StoreHttpServer(aside.answer), urls, tls):
+            if await wait_aside(config, self._reserve, cause, self._ended) is Step.REPLACE_STATE:
+                self._is_state_discarded = True
+                aside.states_discarded += 1
+        aside.cause = None
+        self._reserve.open()
 
     async def _serve_reads(self) -> None:
         """Serve what is in the data directory until there is space for a start, or the process should end."""
@@ -237,7 +284,8 @@ class Member:
                 self._fatal = error
         finally:
             self._is_stopping = True
-            notify("STOPPING=1\nSTATUS=stopping")
+            if self._fatal is None:  # otherwise the process fails, or goes on: systemd would then kill it
+                notify("STOPPING=1\nSTATUS=stopping")
             if self._owns_process:
                 _end_process_after(END_S_MAX)
             try:
@@ -319,8 +367,16 @@ class Member:
         def state_failed(error: StateError) -> None:  # on whichever thread noticed it
             loop.call_soon_threadsafe(self._fail, error)
 
+        def has_space_for_snapshot() -> bool:  # on the thread that receives it
+            has_space = reserve.has_more()
+            if not has_space and not store.is_lost:  # else it has no state that could make room
+                loop.call_soon_threadsafe(self._step_aside, Cause.NO_ROOM_FOR_SNAPSHOT)
+            return has_space
+
         store.on_failure = state_failed
-        store.has_space = reserve.has_more
+        store.has_space = has_space_for_snapshot
+        store.is_lost |= self._is_state_discarded
+        self._is_state_discarded = False
         node = await Node.start(
             _node_config(config, directory),
             store,
@@ -343,6 +399,8 @@ class Member:
         config, context = self._config, monitor.context
         space = self._space_watch(context, node, self._reserve)
         await space.look()
+        self._run_in_background(stack, space.keep_measuring(), "space")
+        self._run_in_background(stack, report_state_size(node, store), "state size")
         if config.auto_compaction is not None:
             self._run_in_background(stack, self._compact(config.auto_compaction, context), "auto-compaction")
         if config.coordinator is not None:
@@ -479,6 +537,7 @@ class Member:
         context.recovery = read_recovery(self._config.data_dir)
         methods = build_methods(context)
         monitor = Monitor(context, node)
+        monitor.aside = self._aside
         if (tls := self._config.client_tls) is not None:
             monitor.credentials = server_credentials(*tls)
         probes.answer = monitor.answer
@@ -595,7 +654,8 @@ class Member:
         def make_way(is_tight: bool) -> None:
             node.keep_log(config.log_bytes_max // (TIGHT_LOG_SHARE if is_tight else 1))
 
-        return SpaceWatch(context, SpaceLimits(config.disk_reserve_bytes, quota_bytes), measure, make_way)
+        limits = SpaceLimits(config.disk_reserve_bytes, quota_bytes)
+        return SpaceWatch(context, limits, measure, make_way, partial(self._step_aside, Cause.FULL_DISK))
 
     async def _publish(self, stack: AsyncExitStack, context: ApiContext, space: SpaceWatch) -> None:
         notify("STATUS=waiting until a majority of the members runs")
@@ -616,7 +676,7 @@ class Member:
         addresses = ",".join(self._config.listen_client_urls)
         logger.info("ready to serve client requests on %s", addresses)
         notify(f"READY=1\nSTATUS=serving clients on {addresses}")
-        self._run_in_background(stack, space.run(), "space")
+        self._run_in_background(stack, space.keep_publishing(), "published space")
         self._run_in_background(stack, self._enable_features(context), "features")
         if self._config.corrupt_check_s:
             await StateComparison(context, self._config.corrupt_check_s).run()
@@ -654,13 +714,13 @@ class Member:
 
     def _on_signal(self, number: int) -> None:
         name = signal.Signals(number).name
-        if self._is_stopping or self._ended.is_set():
+        if self._is_signalled:
             logger.warning("%s again: leaving at once", name)
             _exit_now(EXIT_FATAL)
         logger.info("%s: stopping", name)
         if self._owns_process:
             _end_process_after(END_S_MAX)
-        self._ended.set()
+        self.stop()
 
 
 def _end_process_after(after_s: float) -> None:

@@ -20,7 +20,10 @@ from ngrpc.addresses import listening_sockets
 from ngrpc.http_messages import JSON, Request, Response, text_response
 from ngrpc.listener import Listener
 from quorumlog_server.descriptors import reserved_descriptors
+from quorumlog_server.monitoring import METRICS
+from quorumlog_server.monitoring.aside import AsideStatus
 from quorumlog_server.monitoring.health import CheckId, Health
+from quorumlog_server.monitoring.unready import health_json
 from quorumlog_server.release import release
 from quorumlog_server.settings.addresses import is_https
 from raft import ListenError, Node, address_of
@@ -30,8 +33,6 @@ if TYPE_CHECKING:
     from quorumlog_server.monitoring.metrics import Metrics
 
 HANDSHAKE_S_MAX: Final = 5.0
-UNREADY_REASON: Final = "this member is starting or stopping"
-METRICS: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 Query: TypeAlias = Mapping[str, Sequence[str]]
 Page: TypeAlias = Callable[[Query], Awaitable[Response]]
@@ -50,6 +51,8 @@ class Monitor:
         """Follows the same certificate files as the client port. Set by `serve` if that has TLS."""
         self.coordinator: Coordinator | None = None
         """Set by `serve` if this member takes part in distributed transactions."""
+        self.aside = AsideStatus()
+        """Replaced by `serve` with that of its process."""
         self._metrics: Metrics | None = None
         self._pages: dict[str, Page] = {
             "/version": self._version,
@@ -83,7 +86,7 @@ class Monitor:
         reason = await self.health.failure_reason(
             is_serializable=query.get("serializable", ("",))[0] == "true", excluded=query.get("exclude", ())
         )
-        text = _health_json("false" if reason else "true", reason)
+        text = health_json("false" if reason else "true", reason)
         if reason:
             return text_response(HTTPStatus.SERVICE_UNAVAILABLE, text + "\n")
         return text_response(HTTPStatus.OK, text)
@@ -110,6 +113,7 @@ class Monitor:
 
         self._metrics = self._metrics or Metrics(self._node, self.context, self.health, self.servers)
         read = [*self._metrics.read(await self.health.results()), *ack_metrics(self.context)]
+        read += self.aside.metrics()
         if (tls := self._node.config.transport.tls) is not None:
             read.append(await in_thread(peer_certificate, tls))
         if self.credentials is not None:
@@ -147,25 +151,3 @@ def listening(server: StoreHttpServer, urls: Iterable[str], tls: ssl.SSLContext 
         for listener in listeners:
             listener.close()
         server.disconnect()
-
-
-# Before a member serves, and while it stops ---------------------------------------------------------------
-
-
-async def answer_unready(request: Request) -> Response:
-    """Answer probes while the member starts or stops: it is alive, and does not serve.
-
-    A start may take minutes: the member replays a long log, upgrades the state of an earlier release, or
-    gets a lost state from another member. A supervisor that restarted it meanwhile would make it start over.
-    """
-    if request.path == "/livez" or request.path.startswith("/livez/"):
-        return text_response(HTTPStatus.OK, "ok\n")
-    if request.path != "/health":
-        return text_response(HTTPStatus.SERVICE_UNAVAILABLE, f"{UNREADY_REASON}\n")
-    if request.parameters().get("serializable", ("",))[0] == "true":
-        return text_response(HTTPStatus.OK, _health_json("true", ""), JSON)
-    return text_response(HTTPStatus.SERVICE_UNAVAILABLE, _health_json("false", UNREADY_REASON), JSON)
-
-
-def _health_json(health: str, reason: str) -> str:
-    return json.dumps({"health": health, "reason": reason}, separators=(",", ":"))

@@ -12,9 +12,9 @@ from prometheus_client import ProcessCollector
 from coordinator.coordinator import Coordinator
 from coordinator.storage.kv import KVUnavailable
 from ngrpc.http_messages import JSON, Request, Response, text_response
+from quorumlog_server.monitoring import METRICS
 from quorumlog_server.monitoring.health import SCRAPE_CHECK_S_MAX
 from quorumlog_server.monitoring.metrics import as_text, gauge
-from quorumlog_server.monitoring.monitor import METRICS
 from quorumlog_server.monitoring.transactions import transaction_metrics
 from quorumlog_server.standalone.etcd_view import NO_SPACE_ALARM, EtcdView
 

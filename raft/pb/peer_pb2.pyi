@@ -532,20 +532,26 @@ class JoinRequest(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class ClusterDescription(_message.Message):
-    __slots__ = ("cluster_id", "members", "initial", "removed", "application", "is_founding")
+    __slots__ = ("cluster_id", "members", "initial", "removed", "application", "is_founding", "leader", "applied_index", "state_bytes")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     INITIAL_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
     APPLICATION_FIELD_NUMBER: _ClassVar[int]
     IS_FOUNDING_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    STATE_BYTES_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     members: _containers.RepeatedCompositeFieldContainer[DescribedMember]
     initial: _containers.RepeatedCompositeFieldContainer[DescribedMember]
     removed: _containers.RepeatedScalarFieldContainer[int]
     application: bytes
     is_founding: bool
-    def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[DescribedMember, _Mapping]]] = ..., initial: _Optional[_Iterable[_Union[DescribedMember, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., application: _Optional[bytes] = ..., is_founding: _Optional[bool] = ...) -> None: ...
+    leader: int
+    applied_index: int
+    state_bytes: int
+    def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[DescribedMember, _Mapping]]] = ..., initial: _Optional[_Iterable[_Union[DescribedMember, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., application: _Optional[bytes] = ..., is_founding: _Optional[bool] = ..., leader: _Optional[int] = ..., applied_index: _Optional[int] = ..., state_bytes: _Optional[int] = ...) -> None: ...
 
 class DescribedMember(_message.Message):
     __slots__ = ("node_id", "peer_urls", "is_learner", "incarnation")

@@ -812,6 +812,11 @@ class Node:
         unchanged."""
         self._driver.keep_log(bytes_max)
 
+    def report_state_bytes(self, size_bytes: int) -> None:
+        """Tell callers of `describe_cluster` how large the state is on disk, so that a member that is short
+        of space can find out whether a snapshot would fit. 0 means that the size is not known."""
+        self._driver.group.state_bytes = size_bytes
+
     async def compact_log(self, *, timeout_s: float = TIMEOUT_S) -> LogIndex:
         """Drop all applied entries from this node's log now, however short it is. Return the last index that
         is dropped. A member that still needs one of them gets a snapshot, so this is a way to test snapshots.

@@ -225,6 +225,9 @@ def encode_describe_reply(reply: ClusterDescription | Refused) -> bytes:
         removed=reply.removed,
         application=reply.application,
         is_founding=reply.is_founding,
+        leader=reply.leader,
+        applied_index=reply.applied_index,
+        state_bytes=reply.state_bytes,
     )
     return pb.DescribeReply(cluster=cluster).SerializeToString()
 
@@ -250,6 +253,9 @@ def decode_describe_reply(data: bytes) -> ClusterDescription | Refused:
             removed=tuple(cluster.removed),
             application=cluster.application,
             is_founding=cluster.is_founding,
+            leader=cluster.leader,
+            applied_index=cluster.applied_index,
+            state_bytes=cluster.state_bytes,
         )
     except ValueError as error:
         raise CodecError(f"a bad description of a cluster: {error}") from error

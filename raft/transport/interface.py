@@ -209,6 +209,12 @@ class ClusterDescription:
     """Application-defined data about the cluster, opaque to the library."""
     is_founding: bool = False
     """Whether the answering member is a founder that has neither a term nor an entry yet."""
+    leader: NodeId = field(default=NO_NODE, compare=False)
+    """The leader, as far as the answering member knows. Releases before 0.7.0 name none."""
+    applied_index: int = field(default=0, compare=False)
+    """That of the answering member."""
+    state_bytes: int = field(default=0, compare=False)
+    """The size of that member's state on disk (`Node.report_state_bytes`); 0 if it is not known."""
 
     def __post_init__(self) -> None:
         _check_members(self.members)

@@ -83,7 +83,7 @@ class Pods:
 
     async def stop(self, *names: str) -> None:
         for name in names:
-            self.running[name][0]._ended.set()
+            self.running[name][0].stop()
         await asyncio.gather(*map(self.exits, names))
 
     async def lose(self, *names: str) -> None:

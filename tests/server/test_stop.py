@@ -32,7 +32,7 @@ async def test_a_log_that_cannot_be_closed_is_no_clean_stop(
     task = asyncio.create_task(server.run())
     async with Client(config.listen_client_urls, timeout_s=15) as client:
         await served(client)
-    server._ended.set()
+    server.stop()
     with pytest.raises(StorageError, match="Input/output error"):
         await asyncio.wait_for(task, 20)
 

@@ -39,7 +39,7 @@ async def running(config: ServeConfig) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        server._ended.set()
+        server.stop()
         async with asyncio.timeout(20):
             await task
 

@@ -12,6 +12,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from raft.core.errors import ChangeRefused, MemberRemoved, NotLeader
@@ -59,6 +60,8 @@ class Group:
         self._application_note = application_note
         self._failed = failed
         self.members = members
+        self.state_bytes = 0
+        """The size of the state on disk, if the application has reported it."""
         self.changes = MembershipChanges(core.propose_change, members.view)
         self._transfers = TransferWaiters()
         self._soft_state = SoftState(core.role, core.leader, core.term)
@@ -97,9 +100,13 @@ class Group:
         """Return what a new member needs to know in order to join; None as long as nothing is known here."""
         if not self.members.committed:
             return None
-        has_begun = bool(self._core.term or self._core.last_index)
-        return self.members.describe(
+        core = self._core
+        has_begun = bool(core.term or core.last_index)
+        cluster = self.members.describe(
             self._config.cluster_id, self._application_note, self._incarnations(), has_begun=has_begun
+        )
+        return replace(
+            cluster, leader=core.leader, applied_index=core.applied_index, state_bytes=self.state_bytes
         )
 
     def note_incarnation(self, node_id: NodeId, incarnation: int) -> None:

@@ -4,6 +4,7 @@ continues."""
 from __future__ import annotations
 
 import asyncio
+import math
 
 import pytest
 
@@ -57,6 +58,26 @@ def test_without_a_quota_the_state_may_be_of_any_size() -> None:
 def test_a_disk_begins_to_be_full_before_writes_are_refused() -> None:
     assert LIMITS.is_tight(Space(1499), before=False) and not LIMITS.is_tight(Space(1500), before=False)
     assert LIMITS.is_tight(Space(1999), before=True) and not LIMITS.is_tight(Space(2000), before=True)
+
+
+@pytest.mark.parametrize(
+    ("room_bytes", "others", "voters", "can"),
+    [
+        (1, [math.inf, math.inf], 3, True),
+        (1, [501, 501], 3, True),
+        (1, [math.inf, 500], 3, False),  # the second is nearly full
+        (9000, [9400, 9400], 3, False),  # equal disks
+        (9000, [9500, 9500], 3, True),
+        (1, [math.inf], 3, False),
+        (1, [math.inf], 2, False),
+        (1, [math.inf], 1, True),  # a learner
+        (1, [], 1, False),
+        (1, [math.inf, math.inf, 2, 2], 5, False),
+        (1, [math.inf, math.inf, math.inf, 2], 5, True),
+    ],
+)
+def test_a_member_can_step_aside_if_a_majority_has_clearly_more_room(room_bytes, others, voters, can) -> None:
+    assert LIMITS.can_step_aside(room_bytes, others, voters) is can
 
 
 class Member:
@@ -223,3 +244,87 @@ async def test_what_cannot_be_published_is_tried_again(member: Member) -> None:
     assert not await change_published(member.context, shortage=Shortage.DISK)
     member.replica.failure = None
     assert await change_published(member.context, shortage=Shortage.DISK)
+
+
+class Trio:
+    """Three members that share one store, so each sees at once what another publishes."""
+
+    def __init__(self, store: Store) -> None:
+        self.members = {number: Member(store) for number in (1, 2, 3)}
+        self.connected, self.aside = {1, 2, 3}, []
+        for number, member in self.members.items():
+            member.space = Space(1 << 40)
+            member.replica.node_id = number
+            member.replica.members = {each: LocalMember(()) for each in self.members}
+            member.replica.status = lambda own=number: LocalStatus(
+                connected=frozenset(self.connected - {own})
+            )
+            member.watch._step_aside = lambda own=number: self.aside.append(own)
+
+    async def look(self, *numbers: int) -> None:
+        for number in numbers:
+            await self.members[number].watch.look()
+
+    async def publish(self, *numbers: int) -> None:
+        for number in numbers:
+            watch = self.members[number].watch
+            assert watch._needs_publishing() and await watch._publish()
+
+
+@pytest.fixture
+async def trio(store: Store) -> Trio:
+    trio = Trio(store)
+    for number, member in trio.members.items():
+        await publish_member(member.context, f"n{number}", ())
+    return trio
+
+
+@pytest.mark.parametrize("space", [FULL, Space(LIMITS.reserve_bytes + 1)])
+async def test_a_full_minority_holds_up_no_write(trio: Trio, space: Space) -> None:
+    trio.members[3].space = space
+    await trio.look(3)
+    assert not trio.aside, "not before the log says so"
+    await trio.publish(3)
+    await trio.look(1, 2, 3)
+    assert trio.aside == ([3] if space is FULL else [])
+    assert [await member.takes_writes() for member in trio.members.values()] == [True] * 3
+
+
+async def test_two_of_three_that_are_full_at_once_both_stay(trio: Trio) -> None:
+    trio.members[2].space = trio.members[3].space = FULL
+    for _ in range(2):  # each counts on the other, and then takes that back
+        await trio.look(2, 3)
+        await trio.publish(2, 3)
+    await trio.look(1, 2, 3)
+    assert not trio.aside and not await trio.members[1].takes_writes()
+
+
+@pytest.mark.parametrize("other", ["down", "learner", "older"])
+async def test_a_full_member_stays_if_the_majority_needs_it(trio: Trio, other: str) -> None:
+    if other == "down":
+        trio.connected.remove(2)
+    elif other == "learner":
+        trio.members[3].replica.members[2] = LocalMember((), 0, True)
+    else:
+        await change_published(trio.members[2].context, supports_stepping_aside=False)
+    trio.members[3].space = FULL
+    await trio.look(3)
+    await trio.publish(3)
+    await trio.look(1, 3)
+    assert not trio.aside and not await trio.members[1].takes_writes()
+
+
+async def test_the_quota_stays_cluster_wide(trio: Trio) -> None:
+    trio.members[3].space = Space(PLENTY.free_bytes, LIMITS.quota_bytes)
+    await trio.look(3)
+    await trio.publish(3)
+    await trio.look(1, 3)
+    assert not trio.aside and not await trio.members[1].takes_writes()
+
+
+async def test_a_restart_keeps_what_was_published_about_the_disk(trio: Trio, store: Store) -> None:
+    trio.members[3].space = FULL
+    await trio.look(3)
+    await trio.publish(3)
+    await publish_member(trio.members[3].context, "n3", ("http://moved",))
+    assert store.published_members()[3].steps_aside

@@ -20,7 +20,11 @@ SYNC, MISSED = 'quorumlog_ack_policy_state{state="sync",', "quorumlog_ack_no_tx_
 SUSPENDED = "quorumlog_ack_policy_suspended{"
 BACKUP = "quorumlog_last_backup_timestamp_seconds{"
 EXPIRY = "quorumlog_server_certificate_expiry_timestamp_seconds{"
-HEALTHY = {MET: "1x20", LEADER: "1x20", SYNC: "1x20", MISSED: "0x20", SUSPENDED: "0x20"}
+UP, TERM = "up{", "quorumlog_raft_term{"
+ASIDE, NO_SPACE = 'quorumlog_stepped_aside{cause="full_disk",', "quorumlog_no_space{"
+HEALTHY = dict.fromkeys((UP, TERM, MET, LEADER, SYNC), "1x20") | dict.fromkeys(
+    (MISSED, SUSPENDED, ASIDE, NO_SPACE), "0x20"
+)
 """A sample for each minute."""
 
 
@@ -28,12 +32,16 @@ HEALTHY = {MET: "1x20", LEADER: "1x20", SYNC: "1x20", MISSED: "0x20", SUSPENDED:
     ("series", "firing"),
     [
         ({}, []),
+        ({UP: "1x9 0x10", TERM: "1x9 stale"}, ["MemberDown"]),
+        ({UP: "1x18 0 0", LEADER: "1x19 0", ASIDE: "0x19 1"}, []),
+        ({ASIDE: "0x17 1x2"}, ["MemberSteppedAside"]),
+        ({NO_SPACE: "0x19 1"}, ["NoSpace"]),
         ({MET: "1x17 0x2"}, ["AckPolicyUnmet"]),
         ({MET: "1x19 0", SYNC: "1x19 0"}, []),
         ({MET: "0x18 1 1", SYNC: "0x18 1 1"}, []),
         ({MET: "0x20", SYNC: "0x20"}, ["AckPolicyUnmet", "AckPolicyDegraded"]),
         ({SYNC: "1x17 0x2"}, ["AckPolicyDegraded"]),
-        ({SYNC: "0x20", LEADER: "0x20"}, []),
+        ({SYNC: "0x20", LEADER: "0x20"}, ["MemberHasNoLeader"]),
         ({MISSED: "0+1x20"}, ["AckPolicyMissed"]),
         ({MISSED: "0x17 9x2"}, []),
         ({SUSPENDED: "0x19 1"}, ["AckPolicySuspended"]),

@@ -1,0 +1,185 @@
+"""Stepping aside: a member that lacks space stops, and starts again by itself (ADR 0043).
+
+It stops as on a signal, so it hands over leadership, and is down to the others and to an ack policy. The
+process stays, and answers only probes (quorumlog_server.monitoring.aside). It writes nothing, and asks the
+other voters once a second whether to return:
+
+    the others                    this disk                               the member
+    ----------------------------  --------------------------------------  -------------------------------
+    have had no leader for long   any                                     returns, since they may need it
+    have a leader                 has room again                          returns
+    have a leader                 has room for their state, but only in   discards its state, and returns
+                                  place of its own                        for a snapshot
+    have a leader                 has less                                waits
+
+The third case brings a member back after deletes and compactions that it has missed. Its log and its vote
+stay, and it discards its state only if a majority of the voters has applied all of that log.
+
+None of this is stored. After a crash the member starts as usual, with its state or an empty one, and steps
+aside again if it must.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from kvstore import Store
+from kvstore.storage.leveldb import directory_bytes
+from kvstore.storage.slots import active_slot
+from quorumlog_server.files.disk_reserve import DiskReserve
+from quorumlog_server.member.certificates import transport_options
+from quorumlog_server.monitoring.aside import Cause
+from quorumlog_server.settings.flags import ServeConfig
+from raft import (
+    ClusterDescription,
+    DataDirectory,
+    DescribeFailed,
+    Inspection,
+    Node,
+    address_of,
+    describe_cluster,
+    inspect_directory,
+    logged_members,
+)
+
+logger = logging.getLogger("quorumlog.serve")
+
+POLL_INTERVAL_S: Final = 1.0
+"""The interval between two rounds of questions, and their timeout."""
+
+LEADERLESS_ELECTIONS: Final = 3
+"""The member returns once the others have had no leader for this many election timeouts."""
+
+REPORT_INTERVAL_S: Final = 2.0
+"""How often a running member measures its state for those that are away."""
+
+
+class SteppedAside(Exception):
+    """Stops a member, but not its process."""
+
+    def __init__(self, cause: Cause) -> None:
+        super().__init__(f"this member steps aside: {cause.text}")
+        self.cause = cause
+
+
+class Step(Enum):
+    """What a member that has stepped aside does next."""
+
+    WAIT = auto()
+    RETURN = auto()
+    REPLACE_STATE = auto()
+    """It discards its state, and returns."""
+
+
+class Own(NamedTuple):
+    """What a member that has stepped aside knows of itself."""
+
+    node_id: int
+    last_index: int
+    """Of its log."""
+    state_bytes: int
+    spare_bytes: int
+    """What its disk can take while writes still go on; negative if it is too full already."""
+
+
+def next_step(cause: Cause, own: Own, answers: Sequence[ClusterDescription]) -> Step:
+    """Decide by the `answers` of other voters that have a leader. There is at least one."""
+    if any(own.node_id in each.removed for each in answers):
+        return Step.RETURN  # its start then reports the removal
+    if cause is Cause.FULL_DISK and own.spare_bytes >= 0:
+        return Step.RETURN
+    complete = [each for each in answers if each.state_bytes and each.applied_index >= own.last_index]
+    if not complete:
+        return Step.WAIT
+    needed_bytes = min(each.state_bytes for each in complete)  # the others have more garbage
+    if own.spare_bytes >= needed_bytes:
+        return Step.RETURN
+    voters = max(sum(not member.is_learner for member in each.members) for each in answers)
+    if 2 * len(complete) > voters and own.spare_bytes + own.state_bytes >= needed_bytes:
+        return Step.REPLACE_STATE
+    return Step.WAIT
+
+
+async def wait_aside(config: ServeConfig, reserve: DiskReserve, cause: Cause, ended: asyncio.Event) -> Step:
+    """Wait until this member, which is stopped, should return, or `ended` is set. Return REPLACE_STATE if its
+    state was discarded. Raises StorageError, StateError, OSError."""
+    now_s = asyncio.get_running_loop().time
+    with closing(DataDirectory.open(config.data_dir)) as directory:
+        found = await asyncio.to_thread(inspect_directory, directory.path, disk=directory.disk)
+        voters = _other_voters(found, directory.identity.node_id)
+        leader_s, limit_s = now_s(), LEADERLESS_ELECTIONS * config.election_timeout_ms / 1000
+        while voters and not ended.is_set():
+            answers = await _ask(config, voters, directory.identity.cluster_id)
+            if answers:
+                leader_s = now_s()
+                own = await asyncio.to_thread(_measure, directory, found, reserve)
+                step = next_step(cause, own, answers)
+                if step is Step.REPLACE_STATE:
+                    await asyncio.to_thread(_discard_state, directory)
+                if step is not Step.WAIT:
+                    logger.info("this member returns")
+                    return step
+            elif now_s() - leader_s >= limit_s:
+                logger.warning("the other members have no leader, and may need this one")
+                break
+            with suppress(TimeoutError):
+                await asyncio.wait_for(ended.wait(), POLL_INTERVAL_S)
+    return Step.RETURN
+
+
+def _other_voters(found: Inspection, own_id: int) -> list[tuple[str, ...]]:
+    """Return the peer URLs of each."""
+    members = logged_members(found).items()
+    return [info.peer_urls for node_id, info in members if node_id != own_id and not info.is_learner]
+
+
+async def _ask(
+    config: ServeConfig, voters: Sequence[Sequence[str]], cluster_id: int
+) -> list[ClusterDescription]:
+    """Return the answers of the voters that have a leader."""
+    options = transport_options(config)
+
+    async def ask(urls: Sequence[str]) -> ClusterDescription | None:
+        for url in urls:
+            with suppress(DescribeFailed):
+                return await describe_cluster(address_of(url), timeout_s=POLL_INTERVAL_S, options=options)
+        return None
+
+    answers = await asyncio.gather(*map(ask, voters))
+    return [each for each in answers if each is not None and each.cluster_id == cluster_id and each.leader]
+
+
+def _measure(directory: DataDirectory, found: Inspection, reserve: DiskReserve) -> Own:
+    with suppress(OSError):  # another program was faster
+        reserve.replenish()  # first, or it would take the room for which the member returns
+    slot = active_slot(directory.state_path)
+    return Own(
+        node_id=directory.identity.node_id,
+        last_index=max((segment.last_index for segment in found.segments), default=0),
+        state_bytes=directory_bytes(slot) if slot else 0,
+        spare_bytes=reserve.spare_bytes(),
+    )
+
+
+def _discard_state(directory: DataDirectory) -> None:
+    logger.warning(
+        "discarding the state in %s: a majority has a newer one, which fits on this disk only in its place",
+        directory.state_path,
+    )
+    Store.wipe(directory.state_path)
+
+
+async def report_state_size(node: Node, store: Store) -> None:
+    """While any member is away, let it find out how large the state is now. Runs until cancelled."""
+    while True:
+        size_bytes = 0
+        if node.members.keys() - node.status().connected - {node.node_id} and not store.is_lost:
+            with suppress(OSError):  # a snapshot has just replaced the state
+                size_bytes = await asyncio.to_thread(store.size_bytes)
+        node.report_state_bytes(size_bytes)
+        await asyncio.sleep(REPORT_INTERVAL_S)
