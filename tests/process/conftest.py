@@ -60,9 +60,9 @@ def make_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mak
     made: list[LocalCluster] = []
     request.node.stash[_clusters] = made
 
-    def make(**options: Any) -> LocalCluster:
+    def make(made_by: type[LocalCluster] = LocalCluster, **options: Any) -> LocalCluster:
         options.setdefault("kind", KIND)
-        cluster = LocalCluster(tmp_path / f"cluster{len(made) + 1}", **options)
+        cluster = made_by(tmp_path / f"cluster{len(made) + 1}", **options)
         made.append(cluster)
         return cluster
 

@@ -65,6 +65,12 @@ async def test_members_come_and_go_while_one_is_killed_or_cut_off(tmp_path: Path
     assert [figures[f"fault:_{kind}"] for kind in ("kill", "cut", "cut_off_peers")] == [1, 1, 1]
 
 
+async def test_a_few_sick_members(tmp_path: Path) -> None:
+    figures = await figures_of(tmp_path, "sick_members", "--seed", "1", "--minutes", "0.25")
+    assert figures["writes_acknowledged"] > 50
+    assert any(name.startswith("trouble:") for name in figures)
+
+
 async def test_a_short_storm(tmp_path: Path) -> None:
     figures = await figures_of(tmp_path, "storm", "--seed", "1", "--minutes", "0.25")
     assert figures["writes_acknowledged"] > 100

@@ -140,6 +140,7 @@ class Place(NamedTuple):
     peer_host: str = "127.0.0.1"
     prefix: tuple[str, ...] = ()
     """Words to put before the command line of the member."""
+    peer_scheme: str = "http"
 
 
 @dataclass(slots=True)
@@ -165,7 +166,7 @@ class Member:
 
     @property
     def peer_url(self) -> str:
-        return f"http://{self.place.peer_host}:{self.peer_port}"
+        return f"{self.place.peer_scheme}://{self.place.peer_host}:{self.peer_port}"
 
     @property
     def pid(self) -> int:

@@ -1,0 +1,85 @@
+"""One sick member never harms the majority, and heals by itself.
+
+`python -m tests.soak.sick_members` combines these troubles with kills and partitions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator
+
+import pytest
+
+from kvstore.client import Client
+from tests.support.cluster.cluster import HANG_S
+from tests.support.cluster.troubles import LEARNER, TROUBLES, VOTERS, TroubledCluster
+
+pytestmark = [pytest.mark.ours, pytest.mark.slow]
+
+PAUSE_S_MAX = 3.0
+TTL_S = 6
+CALLS = 30
+"""How many must succeed before, during and after each trouble."""
+
+
+class Caller:
+    """Writes and reads without pause, and holds a lease. Any failure ends it."""
+
+    def __init__(self, client: Client, prefix: str) -> None:
+        self.written: dict[bytes, bytes] = {}
+        self.longest_pause_s = 0.0
+        self._client, self._prefix = client, prefix
+
+    async def run(self) -> None:
+        async with self._client.lease(TTL_S) as lease:
+            await self._client.put(f"lease/{self._prefix}", "held", lease=lease.id)
+            while True:
+                begin_s = time.monotonic()
+                key, value = f"{self._prefix}{len(self.written):06}".encode(), os.urandom(100)
+                await self._client.put(key, value)
+                self.written[key] = value
+                assert (await self._client.get(key)).value == value
+                self.longest_pause_s = max(self.longest_pause_s, time.monotonic() - begin_s)
+                await asyncio.sleep(0.02)
+
+    async def goes_on(self) -> None:
+        wanted = len(self.written) + CALLS
+        while len(self.written) < wanted:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+@pytest.fixture
+async def cluster(make_cluster) -> AsyncIterator[TroubledCluster]:
+    cluster = make_cluster(made_by=TroubledCluster, heartbeat_ms=50, election_ms=500)
+    async with cluster.serving():
+        yield cluster
+
+
+@pytest.mark.parametrize("role", ["leader", "follower", "learner"])
+@pytest.mark.parametrize("trouble", TROUBLES)
+async def test_the_majority_goes_on_and_the_member_returns(cluster, trouble, role, record_property) -> None:
+    leader = await cluster.leader()
+    sick = {"leader": leader, "follower": (leader + 1) % 3, "learner": LEARNER}[role]
+    majority = [index for index in VOTERS if index != sick]
+    pids = [cluster.members[index].pid for index in majority]
+    async with cluster.client(*majority, timeout_s=20) as client, asyncio.timeout(2 * HANG_S):
+        caller = Caller(client, "k/")
+        async with asyncio.TaskGroup() as tasks:
+            calling = tasks.create_task(caller.run())
+            await caller.goes_on()
+            async with TROUBLES[trouble](cluster, sick):
+                await caller.goes_on()
+            await cluster.wait_whole()
+            await caller.goes_on()
+            assert await client.get("lease/k/") is not None
+            calling.cancel()
+    record_property("longest_pause_s", round(caller.longest_pause_s, 2))
+    assert caller.longest_pause_s <= PAUSE_S_MAX
+    assert [cluster.members[index].pid for index in majority] == pids
+    async with cluster.client(sick, timeout_s=HANG_S) as client, asyncio.timeout(HANG_S):
+        found = {}
+        while not found.keys() >= caller.written.keys():  # a learner serves only serializable reads
+            found = {kv.key: kv.value for kv in await client.get_prefix("k/", serializable=True)}
+        assert found.items() >= caller.written.items()

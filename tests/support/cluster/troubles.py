@@ -1,0 +1,144 @@
+"""The troubles that one member of a cluster may have, each with its cure.
+
+The cluster has three voters and a learner, with TLS, --auto-join, and an ack policy that one member less can
+still meet. Each member has a small disk of its own, so this needs what bad_disk.Mount needs.
+
+A trouble is a context manager. On entry the member has noticed it. On exit its cause is gone, and nobody
+has given the cluster a command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+
+from kvstore.client import AckSettings, Client, ClientError
+from tests.support.certificates import make_authority, make_certificate
+from tests.support.cluster import links
+from tests.support.cluster.bad_disk import Mount
+from tests.support.cluster.cluster import HANG_S, LocalCluster, Place, wait_until
+from tests.support.cluster.lagging_member import Output
+from tests.support.ports import free_port
+
+MIB = 1 << 20
+DISK_BYTES = 150 * MIB
+VOTERS, LEARNER = (0, 1, 2), 3
+FLAGS = (
+    *("--auto-join", "--max-learners=2"),
+    *(f"--log-segment-bytes={MIB}", f"--state-flush-bytes={MIB}", f"--log-bytes-max={4 * MIB}"),
+    *links.FAULT_INJECTION,
+)
+
+
+class TroubledCluster(LocalCluster):
+    """Each member has two client ports: one with TLS for `client`, and a plain one for histories."""
+
+    def __init__(self, directory: Path, **options) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        make_authority(directory)
+        make_certificate(directory, "member")
+        files = {"cert-file": "member.crt", "key-file": "member.key", "trusted-ca-file": "ca.crt"}
+        tls = [f"--{side}{flag}={directory / name}" for side in ("", "peer-") for flag, name in files.items()]
+        place = Place(peer_scheme="https")
+        super().__init__(directory, size=3, extra_args=[*FLAGS, *tls], place=lambda _: place, **options)
+        self.make_member(joins=True)
+        self.tls_urls = [f"https://127.0.0.1:{free_port()}" for _ in self.members]
+        self.disks: list[Path] = []
+
+    def command(self, index: int, **changed: str) -> list[str]:
+        urls = f"http://{self.members[index].endpoint},{self.tls_urls[index]}"
+        return super().command(index, **{"listen_client_urls": urls} | changed)
+
+    def client(self, *indices: int, **options) -> Client:
+        ca, cert, key = (str(self.directory / name) for name in ("ca.crt", "member.crt", "member.key"))
+        return Client([self.tls_urls[index] for index in indices], cacert=ca, cert=cert, key=key, **options)
+
+    @asynccontextmanager
+    async def serving(self) -> AsyncIterator[None]:
+        async with AsyncExitStack() as stack:
+            for member in self.members:
+                mount = await stack.enter_async_context(Mount(self, member.data_dir, DISK_BYTES))
+                member.place = member.place._replace(prefix=mount.prefix)
+                member.data_dir = mount.inside / "data"
+                self.disks.append(mount.inside)
+            self.start(*VOTERS)
+            await self.wait_healthy(VOTERS)
+            async with self.client(*VOTERS, timeout_s=HANG_S) as client:
+                await client.member_add(self.members[LEARNER].peer_url, is_learner=True)
+                self.start(LEARNER)
+                await self.wait_whole()
+                await client.storage_upgrade()
+                await client.ack_set(AckSettings(replicas=2, counts_learners=True, wait_timeout_ms=20_000))
+            yield
+
+    async def wait_whole(self) -> None:
+        """Return when the members are three voters and the learner, and each has what was written before."""
+        await self.wait_healthy(VOTERS)
+
+        async def is_whole() -> bool:
+            with suppress(ClientError):
+                async with self.client(*VOTERS) as client, self.client(LEARNER) as learner:
+                    listed = await client.member_list()
+                    found = {
+                        (*each.peer_urls, each.is_learner) for each in listed.members if each.client_urls
+                    }
+                    wanted = {(each.peer_url, each is self.members[LEARNER]) for each in self.members}
+                    newest = (await client.range("k")).header.revision
+                    learned = (await learner.range("k", serializable=True)).header.revision
+                    return found == wanted and len(listed.members) == len(wanted) and learned >= newest - 100
+            return False
+
+        await wait_until(is_whole, "the cluster has three voters and a learner", poll_s=0.2)
+
+
+def _fill(path: Path, left_bytes: int) -> None:
+    """Enlarge a file until its disk has only `left_bytes`."""
+    with path.open("ab") as file:
+        while (free_bytes := shutil.disk_usage(path).free) > left_bytes:
+            with suppress(OSError):  # the member has just written
+                os.posix_fallocate(file.fileno(), path.stat().st_size, free_bytes - left_bytes)
+
+
+@asynccontextmanager
+async def full_disk(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
+    """Another program takes all but a megabyte."""
+    said, path = Output(cluster.members[index]), cluster.disks[index] / "other"
+    await asyncio.to_thread(_fill, path, MIB)
+    await said.wait("has stepped aside")
+    yield
+    path.unlink()
+
+
+@asynccontextmanager
+async def no_free_byte(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
+    """Another program takes every byte, also those that the member frees."""
+    said, path = Output(cluster.members[index]), cluster.disks[index] / "other"
+
+    async def take_all() -> None:
+        while not is_over.is_set():
+            await asyncio.to_thread(_fill, path, 0)
+            await asyncio.sleep(0.005)
+
+    is_over = asyncio.Event()
+    taking = asyncio.create_task(take_all())
+    try:
+        await said.wait("has stepped aside")
+        yield
+    finally:
+        is_over.set()
+        await taking
+    path.unlink()
+
+
+@asynccontextmanager
+async def cut_off(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
+    await links.isolate(cluster, index)
+    yield
+    await links.heal(cluster, index)
+
+
+TROUBLES = {each.__name__: each for each in (full_disk, no_free_byte, cut_off)}
