@@ -17,6 +17,7 @@ from typing import Any, Final, TypeAlias
 from google.protobuf.message import DecodeError
 
 import ngrpc
+from raft.core.acks.codec import decode_labels, encode_labels
 from raft.core.membership_codec import MEMBERS_MAX, REMOVED_MAX
 from raft.pb import peer_pb2 as pb
 from raft.transport.codec import (
@@ -127,6 +128,7 @@ async def ask_to_join(
         name=request.name,
         peer_urls=request.peer_urls,
         incarnation=request.incarnation,
+        labels=None if request.labels is None else encode_labels(request.labels),
     )
     return await _call(address, JOIN_PATH, message.SerializeToString(), timeout_s, options)
 
@@ -206,11 +208,12 @@ def _decode_join_request(data: bytes) -> tuple[int, JoinRequest]:
         raise CodecError(f"a request of {len(data)} bytes; the limit is {HANDSHAKE_BYTES_MAX}")
     try:
         body = pb.JoinRequest.FromString(data)
-    except DecodeError as error:
+        labels = decode_labels(body.labels) if body.HasField("labels") else None
+    except (DecodeError, ValueError) as error:
         raise CodecError("not a request to join") from error
     if not body.incarnation or not 0 < len(body.name) <= NAME_CHARS_MAX:
         raise CodecError(f"joining needs an incarnation, and a name of 1 to {NAME_CHARS_MAX} characters")
-    request = JoinRequest(body.cluster_id, body.name, tuple(body.peer_urls), body.incarnation)
+    request = JoinRequest(body.cluster_id, body.name, tuple(body.peer_urls), body.incarnation, labels)
     return body.protocol_version, request
 
 

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 from raft.core.errors import RaftError
 from raft.core.membership_codec import MEMBERS_MAX, REMOVED_MAX
 from raft.core.messages import Message
-from raft.core.types import NO_NODE, NodeId
+from raft.core.types import NO_NODE, Labels, NodeId
 from raft.transport.codec import ADDRESS_CHARS_MAX, ADDRESSES_MAX
 
 _MIB: Final = 1024 * 1024
@@ -251,6 +251,8 @@ class JoinRequest:
     peer_urls: tuple[str, ...]
     incarnation: int
     """That of the data directory which it will create."""
+    labels: Labels | None = None
+    """Those that it will give itself; None if it keeps those that it gets."""
 
 
 def _check_members(members: Sequence[DescribedMember]) -> None:
