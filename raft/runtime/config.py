@@ -21,6 +21,9 @@ MIB = 1024 * 1024
 _ANY_ID = 1
 """Stands for an id that only the data directory knows, while the other settings are checked."""
 
+TARGET_VOTERS_MIN = 3
+"""Fewer voters cannot commit the removal of a dead one."""
+
 LOG_STALL_TICKS_MIN = 4
 """Twice the number of ticks that the core gets after a process pause, so that a write which completed during
 the pause is noticed before it counts as a stall."""
@@ -52,6 +55,10 @@ class NodeConfig:
             that the cluster has stored.
         listen_peer_urls: Where to listen for peers. By default at this member's peer URLs.
         learners_max: The most learners that the group may have at a time.
+        target_voters: The number of voters wanted, at least 3; or 0 to keep dead voters. While there are
+            more, the leader permanently removes those that are dead (raft.runtime.membership.dead_voters).
+        dead_voter_timeout_s: A voter is dead once the leader has not heard from it for this long, but not
+            before five election timeouts.
         transport: Settings of the gRPC transport, including TLS.
 
     Timing:
@@ -112,6 +119,8 @@ class NodeConfig:
     peer_urls: tuple[str, ...] = ()
     listen_peer_urls: tuple[str, ...] = ()
     learners_max: int = 1
+    target_voters: int = 0
+    dead_voter_timeout_s: float = 10.0
     tick_interval_s: float = 0.05
     heartbeat_ticks: int = 2
     election_timeout_ticks: int = 20
@@ -152,6 +161,8 @@ class NodeConfig:
             faults.append(
                 f"node_id {self.node_id!r} is not among the members {known}, and no peer_urls are given"
             )
+        if self.target_voters and self.target_voters < TARGET_VOTERS_MIN:
+            faults.append(f"target_voters must be 0, or at least {TARGET_VOTERS_MIN}")
         if not self.data_dir:
             faults.append("data_dir is empty")
         urls = [*self.listen_peer_urls, *self.peer_urls]
@@ -170,6 +181,7 @@ class NodeConfig:
                 faults.append(str(error))
         for name in (
             "tick_interval_s",
+            "dead_voter_timeout_s",
             "turn_budget_s",
             "high_water_interval_s",
             "log_stall_exit_s",

@@ -51,6 +51,7 @@ from raft.runtime.log_entries import LogEntry
 from raft.runtime.log_stalls import LogStalled
 from raft.runtime.membership import joining
 from raft.runtime.membership.auto_join import JoinPolicy, JoinRequests
+from raft.runtime.membership.dead_voters import Removals
 from raft.runtime.membership.leader_changes import LeaderChange
 from raft.runtime.membership.members import (
     MemberInfo,
@@ -573,6 +574,11 @@ class Node:
         """Ids of removed members, oldest first; very old ones are forgotten. Neither these nor the current
         ids can be reused."""
         return self._driver.group.members.view.committed.removed
+
+    @property
+    def dead_member_removals(self) -> Removals:
+        """How many dead members this node has removed or replaced as the leader, and when it last did."""
+        return self._driver.group.dead_voters.removals
 
     @property
     def is_learner(self) -> bool:

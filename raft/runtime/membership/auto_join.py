@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from raft.core.errors import RaftError, Stopping
 from raft.core.raft import Raft
-from raft.core.types import NodeId, Term
+from raft.core.types import NodeId
 from raft.runtime.membership import join_rules
 from raft.runtime.membership.join_rules import Answers, Decision, EmptyMember, Step, addresses_of, clusters_in
 from raft.runtime.membership.joining import NotYet, Place, catch_up
@@ -89,8 +89,9 @@ class Discovery:
 
     async def _ask_leader(self, described: Answers) -> Place | Decision:
         own = self._own
+        self.incarnation = join_rules.usable_incarnation(self.incarnation, own.name, described)
         cluster_id = next(each.cluster_id for each in clusters_in(described) if not each.is_founding)
-        request = JoinRequest(cluster_id, own.name, own.peer_urls, self.incarnation)
+        request = JoinRequest(cluster_id, own.name, own.peer_urls, self.incarnation, own.labels)
         failed = [address for address, answer in described.items() if isinstance(answer, DescribeFailed)]
         answers = await self._ask_all(lambda address: self._peers.join(address, request), failed)
         for cluster in clusters_in(answers):
@@ -139,7 +140,6 @@ class JoinRequests:
         self._core = core
         self._driver = driver
         self._policy = policy
-        self._unheard_since_s: dict[tuple[Term, NodeId], float] = {}
 
     async def answer(self, request: JoinRequest) -> ClusterDescription | None:
         """Return the cluster once the sender's addition is committed, and None unless this node leads a
@@ -170,25 +170,20 @@ class JoinRequests:
         if any(member.incarnation == request.incarnation for member in infos_of(current).values()):
             return
         names = {**self._driver.group.members.initial_names, **self._policy.names()}
-        change = join_rules.admission(request, current, names, self._silent())
+        dead_voters = self._driver.group.dead_voters
+        silent = dead_voters.detector.silent()
+        if target := self._node.config.target_voters:
+            liveness = dead_voters.detector.liveness()
+            change = join_rules.admission_with_target(request, current, names, silent, target, liveness)
+        else:
+            change = join_rules.admission(request, current, names, silent)
         self._core.propose_change(change)
+        dead_voters.note_proposed(change.removes)
         self._driver.wake()
-        role = "".join(f"in place of {old:x}" for old in change.removes) or "as a learner"
+        role = " and ".join(f"in place of {old:x}" for old in sorted(change.removes)) or "as a learner"
         logger.info(
             "adding the empty member %r under the id %x, %s", request.name, change.details[0][0], role
         )
-
-    def _silent(self) -> set[NodeId]:
-        """Return the members that may be replaced. If one has never answered this leader, its silence counts
-        from the first request that found it so."""
-        config, status, now_s = self._node.config, self._core.status(), asyncio.get_running_loop().time()
-        unheard = [(status.term, peer.node_id) for peer in status.peers if peer.heard_ago_ticks is None]
-        self._unheard_since_s = {key: self._unheard_since_s.get(key, now_s) for key in unheard}
-        ticks: dict[NodeId, float] = {peer.node_id: peer.heard_ago_ticks or 0 for peer in status.peers}
-        for (_, node_id), since_s in self._unheard_since_s.items():
-            ticks[node_id] = (now_s - since_s) / config.tick_interval_s
-        limit = join_rules.SILENCE_ELECTION_TIMEOUTS * config.election_timeout_ticks
-        return {i for i in ticks if ticks[i] >= limit} - {status.node_id, *self._node.status().connected}
 
 
 async def finish_joining(node: Node, name: str) -> None:

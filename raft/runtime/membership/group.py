@@ -22,6 +22,7 @@ from raft.core.ready import MembershipView, Role, SoftState
 from raft.core.types import MembershipChange, NodeId
 from raft.runtime.config import NodeConfig
 from raft.runtime.membership.changes import MembershipChanges
+from raft.runtime.membership.dead_voters import DeadVoters
 from raft.runtime.membership.leader_changes import LeaderChange, LeaderChanges
 from raft.runtime.membership.members import Members, encode_details
 from raft.runtime.membership.role_changes import ROLE_CHANGES_MAX, RoleChange
@@ -63,6 +64,7 @@ class Group:
         self.state_bytes = 0
         """The size of the state on disk, if the application has reported it."""
         self.changes = MembershipChanges(core.propose_change, members.view)
+        self.dead_voters = DeadVoters(config, core, transport)
         self._transfers = TransferWaiters()
         self._soft_state = SoftState(core.role, core.leader, core.term)
         self.leader_changes = LeaderChanges(LeaderChange(core.term, core.leader))
@@ -155,6 +157,7 @@ class Group:
 
     def tick(self, now_s: float) -> None:
         self.changes.tick(now_s)
+        self.dead_voters.tick()
         self._log_speed()
         self._check_transfers()
         self._check_in_ticks -= 1

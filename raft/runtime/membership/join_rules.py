@@ -1,4 +1,4 @@
-"""What becomes of a member with an empty data directory: pure functions, which do no I/O (ADR 0042).
+"""What becomes of an empty member, and of a dead one: pure functions, which do no I/O (ADR 0042, 0046).
 
 The empty member asks its peers, and `decide` applies the first rule that fits:
 
@@ -18,17 +18,28 @@ A leader that is asked confirms its majority. Then `admission` applies the first
     a member has this name or one of these URLs                   change nothing
     a member of this name was removed                             change nothing
     otherwise                                                     add a learner, which promotes itself
+
+With a target number of voters, a dead voter makes way for a new one. `admission_with_target` differs thus:
+
+    a dead member has this name or one of these URLs              replace it, under a new id
+    a member of this name was removed, but a voter is needed      go on
+    the target is reached, and a voter may turn out to be dead    change nothing until that is known
+    a learner that joined by itself is dead                       remove it with the same change
+
+And `removal` takes out a dead voter whenever there are more voters than the target, provided that those that
+answer are a majority and can meet the ack policy.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final, NamedTuple, TypeAlias
 
-from raft.core.types import Membership, MembershipChange, NodeId
+from raft.core.changes import impossible
+from raft.core.types import Labels, Membership, MembershipChange, NodeId
 from raft.runtime.membership.joining import NotYet, Place, overlap, place_of, started_ids
 from raft.runtime.membership.members import MemberInfo, encode_details, infos_of
 from raft.storage.directory import InitialMember
@@ -59,6 +70,8 @@ class EmptyMember:
     """This member's key in `listed`, or NO_NODE."""
     may_found: bool
     auto_join: bool
+    labels: Labels | None = None
+    """Those that it will give itself; None if it keeps those that it gets."""
 
 
 class Step(Enum):
@@ -74,6 +87,17 @@ class Step(Enum):
 class Decision(NamedTuple):
     step: Step
     reason: str = ""
+
+
+class Liveness(NamedTuple):
+    """What the leader knows of the members. One that is connected, but never answers, is in no group."""
+
+    answering: frozenset[NodeId]
+    """Heard within an election timeout, the leader included."""
+    suspected: frozenset[NodeId] = frozenset()
+    """Silent, but not yet for the dead-voter timeout, as far as this leader knows."""
+    dead: tuple[NodeId, ...] = ()
+    """Silent for that long, the longest first."""
 
 
 # The empty member
@@ -115,6 +139,14 @@ def is_obsolete(identity: Identity, own: EmptyMember, answers: Answers) -> bool:
             and bool(others if own.auto_join else _added_place(own, others))
         )
     )
+
+
+def usable_incarnation(incarnation: int, name: str, answers: Answers) -> int:
+    """Return `incarnation`, or another one if the empty member was added with it, and removed as dead before
+    it learned of that. Its id follows from its incarnation, and a removed id is refused."""
+    ids = {_joined_id(name, incarnation, promotes=promotes) for promotes in (False, True)}
+    is_spent = any(not ids.isdisjoint(cluster.removed) for cluster in clusters_in(answers))
+    return (_hash(f"{incarnation:x}") or 1) if is_spent else incarnation
 
 
 def clusters_in(answers: Answers) -> list[ClusterDescription]:
@@ -247,15 +279,85 @@ def admission(
             f"member {old.node_id:x} is replaced once it has been silent for {SILENCE_ELECTION_TIMEOUTS} "
             "election timeouts"
         )
+    return _addition(request, old, old.labels if old else ())
+
+
+def admission_with_target(
+    request: JoinRequest,
+    current: Membership,
+    names: Mapping[NodeId, str],
+    silent: Collection[NodeId],
+    target_voters: int,
+    liveness: Liveness,
+) -> MembershipChange:
+    """Like `admission`, for a cluster that is to have `target_voters` voters."""
+    members, dead = infos_of(current), _dead(current, liveness)
+    named = {node_id for node_id in members if has_name(node_id, request.name, names)}
+    located = {node_id for node_id, each in members.items() if overlap(each.peer_urls, request.peer_urls)}
+    if len(named | located) > 1:
+        raise NotYet("its name and its peer URLs belong to different members: remove one of them")
+    for node_id in named | located:
+        old = members[node_id]
+        if named and addresses_of(old.peer_urls) == addresses_of(request.peer_urls):
+            return admission(request, current, names, silent)
+        if node_id not in dead:
+            shared = "name" if named else "peer URL"
+            raise NotYet(f"member {node_id:x} has the same {shared}, and is replaced only once it is dead")
+        # Another machine may be in another zone. Inherited labels could then fool the ack policy.
+        inherited = old.labels if named else ()
+        return _addition(request, old, inherited if request.labels is None else request.labels)
+    joining = {node_id for node_id, each in members.items() if _joined_by_itself(each)}
+    has_dead_voter = not current.voters.isdisjoint(dead)
+    is_needed = has_dead_voter or len(current.voters | joining.difference(dead)) < target_voters
+    change = admission(request, replace(current, removed=()) if is_needed else current, names, silent)
+    if not is_needed and (suspected := liveness.suspected & _started(current) & current.voters):
+        # Ready beside a voter that is about to be removed, it would invite the next replacement too early.
+        raise NotYet(f"member {min(suspected):x} does not answer: waiting until it returns, or is dead")
+    return replace(change, removes=frozenset(joining.intersection(dead)))
+
+
+def removal(current: Membership, target_voters: int, liveness: Liveness) -> MembershipChange | None:
+    """Return the change that removes a dead voter beyond `target_voters`, or None if there is no such voter.
+    Raises NotYet with the reason if it must stay."""
+    if not liveness.dead or current.is_joint or len(current.voters & _started(current)) <= target_voters:
+        return None
+    dead = next((node_id for node_id in _dead(current, liveness) if node_id in current.voters), None)
+    if dead is None:
+        return None
+    if not current.has_quorum(liveness.answering):
+        raise NotYet(f"the dead voter {dead:x} stays, since no majority answers")
+    answering = replace(
+        current, voters=current.voters & liveness.answering, learners=current.learners & liveness.answering
+    )
+    if unmet := impossible(current.ack.policy.requirement, answering):
+        raise NotYet(
+            f"the dead voter {dead:x} stays, since the members that answer cannot meet the ack policy: "
+            + "; ".join(unmet)
+        )
+    return MembershipChange(removes=frozenset({dead}), is_strict=True)
+
+
+def _started(current: Membership) -> set[NodeId]:
+    return {node_id for node_id, member in infos_of(current).items() if member.incarnation}
+
+
+def _dead(current: Membership, liveness: Liveness) -> list[NodeId]:
+    """A member that an operator has added is not dead before its first start, however long that takes."""
+    started = _started(current)
+    return [node_id for node_id in liveness.dead if node_id in started]
+
+
+def _addition(request: JoinRequest, old: MemberInfo | None, labels: Labels) -> MembershipChange:
+    """Return the change that adds the sender: with the role of `old` and in its place, or as a learner."""
     is_learner = old is None or old.is_learner
-    node_id = _joined_id(name, request.incarnation, promotes=old is None or promotes_itself(old, name))
+    node_id = _joined_id(request.name, request.incarnation, promotes=old is None or _joined_by_itself(old))
     ids = frozenset({node_id})
     return MembershipChange(
         voters=frozenset() if is_learner else ids,
         learners=ids if is_learner else frozenset(),
         removes=frozenset({old.node_id} if old else ()),
         details=((node_id, encode_details(request.peer_urls, request.incarnation)),),
-        labels=((node_id, old.labels),) if old and old.labels else (),
+        labels=((node_id, labels),) if labels else (),
         is_strict=True,
     )
 
@@ -263,6 +365,12 @@ def admission(
 def promotes_itself(member: MemberInfo, name: str) -> bool:
     """Whether this is a learner that joined by itself. One that an operator has added stays a learner."""
     return member.is_learner and member.node_id == _joined_id(name, member.incarnation, promotes=True)
+
+
+def _joined_by_itself(member: MemberInfo) -> bool:
+    """Like `promotes_itself`, whatever the member is called."""
+    joined_id = _joined_id("", member.incarnation, promotes=True)
+    return member.is_learner and member.node_id >> _NAME_BITS == joined_id >> _NAME_BITS
 
 
 # Names

@@ -18,6 +18,7 @@ from raft.runtime.membership.join_rules import (
     id_with_name,
     is_obsolete,
     promotes_itself,
+    usable_incarnation,
 )
 from raft.runtime.membership.joining import NotYet, Place
 from raft.runtime.membership.members import encode_details, infos_of, initial_membership
@@ -132,6 +133,12 @@ def test_a_learner_that_an_operator_added_stays_one_when_it_is_replaced(by_opera
     after = changed(before, admission(request("n4", incarnation=6), before, {4: "n4"}, before.learners), 1)
     [new_id] = after.learners - before.learners
     assert promotes_itself(infos_of(after)[new_id], "n4") != by_operator
+
+
+def test_a_member_that_was_removed_before_it_learned_its_id_asks_for_another() -> None:
+    [node_id] = admission(request("n4"), THREE, NAMES, ()).learners
+    assert usable_incarnation(5, "n4", from_peers([cluster(), DOWN])) == 5
+    assert usable_incarnation(5, "n4", from_peers([cluster(), cluster(removed=(node_id,))])) not in (0, 5)
 
 
 def test_the_hash_of_a_name_never_changes() -> None:
