@@ -11,6 +11,15 @@ policy, and may remove one host. These properties are checked:
 
 Most seeds lose only disks that the cluster can spare. The others lose any but that of the last listed member,
 and are exempt from the third property.
+
+In a `ReplacementSimulation` the cluster has a target number of voters. Hosts are terminated for good, and
+others are launched: under new names or old ones, at new addresses or old ones, and also beside hosts that are
+only cut off. Replaced hosts keep running. The first two properties are checked, and these:
+
+    only_dead_members_go    nobody is removed who has lately answered a leader
+    enough_voters           no configuration has fewer voters than the target
+    policy_stays            no configuration makes the ack policy impossible, or has a host in a wrong zone
+    dead_voters_make_way    after the faults, every voter runs and has every acknowledged write
 """
 
 from __future__ import annotations
@@ -18,13 +27,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from random import Random
 from typing import Final
 
 from raft.core.acks.types import AckPolicy, AckRequirement, LabelRule, WaitPoint
+from raft.core.changes import impossible
 from raft.core.errors import RaftError
-from raft.core.types import NodeId
+from raft.core.types import NO_NODE, Membership, NodeId
 from raft.runtime.node import Node
+from raft.storage.directory import InitialMember
 from raft.testing.checkers.invariants import Violation
 from raft.testing.nodes.host import Host, Process
 from raft.testing.nodes.runtime_node import initial_members
@@ -34,15 +46,22 @@ from raft.testing.world.event_loop import TICK_S, VirtualLoop
 SECOND: Final[Time] = int(TICK / TICK_S)
 FAULTS: Final = 60
 RECOVERY_S_MAX: Final = 200
+HOSTS_MAX: Final = 14
+ANSWERED_LATELY: Final[Time] = 5 * SECOND
+"""Half of the dead-voter timeout: a deposed leader may still get answers while its successor counts."""
 
 
 class JoinSimulation:
     """Runs one seed."""
 
+    SIZES: tuple[tuple[int, int], ...] = ((3, 3), (3, 5), (3, 5), (5, 5), (1, 3))
+    """The numbers of founders and of hosts."""
+    target_voters = 0
+
     def __init__(self, seed: int) -> None:
         self.random = random = Random(seed)
         self.clock = VirtualClock()
-        founders, size = random.choice(((3, 3), (3, 5), (3, 5), (5, 5), (1, 3)))
+        founders, size = random.choice(self.SIZES)
         self.listed = initial_members(frozenset(range(1, founders + 1)))
         self.hosts = {host.address: host for host in (Host(self, i) for i in range(1, size + 1))}
         self.loops: list[VirtualLoop] = []
@@ -98,6 +117,9 @@ class JoinSimulation:
         sets = (view.effective.voters, view.effective.voters_outgoing)
         self._quorums[view.effective_index] = tuple({*known, *filter(None, sets)})
 
+    def note_answer(self, receiver: Process, sender: NodeId) -> None:
+        """Record that a member has answered a heartbeat or an append."""
+
     # Faults
 
     def _advance(self, time: Time) -> None:
@@ -115,14 +137,17 @@ class JoinSimulation:
             case "lose" if self._may_lose(host):
                 host.lose_disk()
             case "cut":
-                for other in random.sample(sorted(self.hosts), random.randrange(len(self.hosts)) + 1):
-                    self._cut |= {(host.address, other), (other, host.address)}
+                self._cut_links(host)
             case "heal":
                 self._cut.clear()
             case _:
                 return
         self.counts[fault] += 1
         self.clock.call_later(random.randrange(3 * SECOND), host.start)
+
+    def _cut_links(self, host: Host) -> None:
+        for other in self.random.sample(sorted(self.hosts), self.random.randrange(len(self.hosts)) + 1):
+            self._cut |= {(host.address, other), (other, host.address)}
 
     def _may_lose(self, host: Host) -> bool:
         others = [each for each in self.hosts.values() if each is not host and each.node_id]
@@ -198,3 +223,156 @@ class JoinSimulation:
             and (host.name not in self._labelled or bool(node.members[node.node_id].labels))
             and self._policy in (None, node._core.membership.committed.ack.policy)
         )
+
+
+class ReplacementSimulation(JoinSimulation):
+    """Runs one seed of an autoscaling group with a host in each zone. The ack policy needs all zones."""
+
+    SIZES = ((3, 3), (3, 3), (5, 5))
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.target_voters = len(self.listed)
+        self._leaving = None
+        self._zones = [(("zone", f"z{number}"),) for number in self.listed]
+        for host, zone in zip(self.hosts.values(), self._zones, strict=True):
+            host.settings = replace(host.settings, labels=zone)
+        self._has_policy = self.random.random() < 0.6
+        self._launched = list(self.hosts.values())
+        self._terminated: set[Host] = set()
+        self._answered: dict[NodeId, Time] = {}
+        self._proposed: set[NodeId] = set()
+        """The members that some leader has begun to remove."""
+        self._removed: set[NodeId] = set()
+        self._checked: set[Membership] = set()
+
+    # Properties
+
+    def note_answer(self, receiver: Process, sender: NodeId) -> None:
+        if receiver.node is not None and receiver.node.leader == receiver.node.node_id:
+            self._answered[sender] = self.clock.now
+
+    def note_speaker(self, process: Process) -> None:
+        super().note_speaker(process)
+        if process.node is None:
+            return
+        view = process.node._core.membership
+        self._removed.update(view.committed.removed)
+        if view.effective not in self._checked and view.effective.voters:
+            self._checked.add(view.effective)
+            if violation := self._violation(view.effective):
+                process.loop.add_finding(violation)
+
+    def _violation(self, new: Membership) -> Violation | None:
+        """Check a configuration when it is first sent."""
+        for node_id in new.voters_outgoing - new.voters:
+            if self.clock.now - self._answered.get(node_id, -ANSWERED_LATELY) < ANSWERED_LATELY:
+                if node_id not in self._proposed:
+                    return Violation("only_dead_members_go", f"{node_id:x} has answered a leader lately")
+            self._proposed.add(node_id)
+            self.counts["succeeded" if new.voters - new.voters_outgoing else "removed"] += 1
+        if len(new.voters) < self.target_voters:
+            return Violation("enough_voters", f"{len(new.voters)} voters")
+        if unmet := impossible(new.ack.policy.requirement, new):
+            return Violation("policy_stays", unmet[0])
+        labels = dict(new.labels)
+        for host in self._launched:
+            if labels.get(host.node_id, host.settings.labels) != host.settings.labels:
+                return Violation("policy_stays", f"{host.name} has the labels of another zone")
+        return None
+
+    # Faults
+
+    def _inject_fault(self) -> None:
+        random = self.random
+        host = random.choice(self._running())
+        may_launch = len(self._launched) < HOSTS_MAX
+        match fault := random.choice(("crash", "terminate", "launch", "cut", "split", "heal", "heal", "")):
+            case "crash":
+                host.crash()
+                self.clock.call_later(random.randrange(random.choice((3, 20)) * SECOND), self._start, host)
+            case "terminate" if may_launch and self._may_terminate(host):
+                host.crash()
+                self._terminated.add(host)
+                self._launch(host)
+            case "launch" if may_launch and random.random() < 0.3:
+                self._launch(host)
+            case "cut":
+                self._cut_links(host)
+            case "split":
+                side = {address for address in self.hosts if random.random() < 0.5}
+                self._cut = {(a, b) for a in self.hosts for b in self.hosts if (a in side) != (b in side)}
+            case "heal":
+                self._cut.clear()
+            case _:
+                return
+        self.counts[fault] += 1
+
+    def _running(self) -> list[Host]:
+        """Return the hosts that are neither terminated nor replaced."""
+        return [h for h in self._launched if h not in self._terminated and h.node_id not in self._removed]
+
+    def _may_terminate(self, host: Host) -> bool:
+        """Whether the others are a majority in every configuration that may be in force, even if a promotion
+        of a terminated learner is still under way."""
+        others = [each for each in self._running() if each is not host]
+        oldest = min((h.node._core.membership.committed_index for h in others if h.node), default=0)
+        kept = {each.node_id for each in others} - self._proposed
+        lost = {each.node_id for each in (host, *self._terminated)} - self._removed - {NO_NODE}
+        in_force = [voters for index, sets in self._quorums.items() if index >= oldest for voters in sets]
+        return oldest > 0 and all(2 * len(voters & kept) > len(voters | lost) for voters in in_force)
+
+    def _launch(self, old: Host) -> None:
+        """Start a successor for `old`. It is mostly in the same zone, and may reuse its name or address."""
+        random, host = self.random, Host(self, len(self._launched) + 1)
+        labels = old.settings.labels
+        if old in self._terminated and self.hosts[old.address] is old and random.random() < 0.2:
+            host.address = old.address
+        elif random.random() < 0.2:
+            labels = random.choice(self._zones)
+        if labels == old.settings.labels and random.random() < 0.4:
+            host.name = old.name
+        listed = {i: InitialMember("", (f"http://{address}",)) for i, address in enumerate(self.hosts, 1)}
+        urls = (f"http://{host.address}",)
+        host.settings = replace(host.settings, name=host.name, peer_urls=urls, listed=listed, labels=labels)
+        self.hosts[host.address] = host
+        self._launched.append(host)
+        self.clock.call_later(random.randrange(6 * SECOND), self._start, host)
+
+    def _start(self, host: Host) -> None:
+        if host not in self._terminated:
+            host.start()
+
+    # The operator
+
+    async def _set_policy(self, node: Node) -> None:
+        if self._has_policy and self._policy is None:
+            policy = AckPolicy(AckRequirement(rules=(LabelRule("zone", "", len(self._zones)),)))
+            await node.set_ack_policy(policy, timeout_s=5)
+            self._policy = policy
+            self.counts["policies"] += 1
+
+    # The end
+
+    def _recover(self) -> None:
+        self._cut.clear()
+        for _ in range(RECOVERY_S_MAX // 10):
+            for zone in self._zones:
+                if all(host.settings.labels != zone for host in self._running()):
+                    self._launch(next(h for h in reversed(self._launched) if h.settings.labels == zone))
+            self._advance(10 * SECOND)
+            settled = {host.node_id: host.node for host in self._running() if self._has_all_writes(host)}
+            if any(
+                node and node._core.membership.effective.voters <= settled.keys() for node in settled.values()
+            ):
+                self.counts["recovered"] += 1
+                return
+        raise Violation(
+            "dead_voters_make_way", f"only {', '.join(f'{i:x}' for i in settled)} have all writes"
+        )
+
+    def _has_all_writes(self, host: Host) -> bool:
+        node, process = host.node, host.process
+        if node is None or process is None or node.leader == NO_NODE:
+            return False
+        return self._acknowledged <= set(process.machine.commands)

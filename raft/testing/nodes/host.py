@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from raft.core.errors import MemberRemoved, RaftError
-from raft.core.messages import Message
-from raft.core.types import NO_NODE, LogIndex, NodeId
+from raft.core.messages import AppendEntriesReply, HeartbeatReply, Message
+from raft.core.types import NO_NODE, Labels, LogIndex, NodeId
 from raft.pb import peer_pb2 as pb
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import NodeFactories
@@ -115,12 +116,20 @@ class Process:
             self.node = node = await self._start_node(directory)
             self.on_join = node.serve_joins(self)
             self.loop.create_task(finish_joining(node, self.host.name))
+            if labels := self.host.settings.labels:
+                self.loop.create_task(self._publish_labels(node, labels))
             self.transport.keep_dialling()
             await node.wait_stopped()
         except MemberRemoved:
             self.node = None
         except Exception as error:
             self.loop.add_finding(error)
+
+    async def _publish_labels(self, node: Node, labels: Labels) -> None:
+        while node.node_id not in node.members or node.members[node.node_id].labels != labels:
+            with suppress(RaftError):
+                await node.set_labels(node.node_id, dict(labels))
+            await asyncio.sleep(RETRY_S)
 
     async def _create_directory(self) -> DataDirectory:
         host, world = self.host, self.world
@@ -150,6 +159,7 @@ class Process:
         config = NodeConfig(
             data_dir=PATH,
             peer_urls=self.host.settings.peer_urls,
+            target_voters=world.target_voters,
             tick_interval_s=0.1,
             election_timeout_ticks=10,
             log_segment_bytes=1 << 16,
@@ -277,6 +287,8 @@ class _Transport:
 
     def _take(self, message: Message) -> None:
         if self.handler is not None and message.sender not in self._removed:
+            if isinstance(message, AppendEntriesReply | HeartbeatReply):
+                self._world.note_answer(self._process, message.sender)
             self.handler.on_messages([message])
 
 
