@@ -148,6 +148,12 @@ def _lost_help(config: ServeConfig) -> str:
 
 def _removed_help(config: ServeConfig) -> str:
     """Return the commands for a member that was removed, and maybe replaced by one of the same name."""
+    if config.auto_join and config.target_voters:
+        return (
+            "With --target-voters, the leader removes a member that has been silent for --dead-voter-timeout "
+            "once another has taken its place. If `quorumlog members` lists enough voters, retire this "
+            f"machine. If not, start it again once {config.data_dir} is moved away"
+        )
     return (
         f"That is {_as_new_member('add', config)}. If `quorumlog members` lists another {config.name}, use "
         f"`quorumlog member replace {config.name}` instead"

@@ -147,6 +147,7 @@ def _empty_member(config: ServeConfig) -> bootstrap.EmptyMember:
         node_id=config.node_id,
         may_found=config.node_id != NO_NODE and not config.is_joining,
         auto_join=config.auto_join,
+        labels=config.labels,
     )
 
 

@@ -132,10 +132,17 @@ class Addresses:
         return self._advertised("initial-advertise-peer-urls", "listen-peer-urls", listen, self._peer_urls)
 
     def members(
-        self, name: str, advertised: tuple[str, ...], *, is_first_start: bool, may_join: bool = False
+        self,
+        name: str,
+        advertised: tuple[str, ...],
+        *,
+        is_first_start: bool,
+        may_join: bool = False,
+        may_succeed: bool = False,
     ) -> dict[NodeId, InitialMember]:
         """Return the members of --initial-cluster by id. After the first start the list may be out of date,
-        and need not name this member. With `may_join`, it may also be a list of other members only."""
+        and need not name this member. With `may_join`, it may also be a list of other members only. With
+        `may_succeed` too, one of those may have this member's name."""
         token = self._values["initial-cluster-token"]
         text = self._values["initial-cluster"]
         urls_of: dict[str, list[str]] = {}
@@ -157,7 +164,7 @@ class Addresses:
             if urls:
                 members[member_id(tuple(urls), token)] = InitialMember(member, tuple(sorted(urls)))
         assert NO_NODE not in members
-        lists_others = bool(seen) and name not in urls_of and seen.isdisjoint(advertised)
+        lists_others = bool(seen) and (may_succeed or name not in urls_of) and seen.isdisjoint(advertised)
         if not is_first_start or (may_join and lists_others):
             return members
         if name not in urls_of:

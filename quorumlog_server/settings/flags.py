@@ -55,6 +55,10 @@ PROGRESS_INTERVAL_S_MIN: Final = 0.1
 NAME_CHARS_MAX: Final = 255
 LEARNERS_MAX: Final = 64
 """A learner costs the leader as much as a voter."""
+TARGET_VOTERS_MIN: Final = 3
+"""Fewer voters cannot commit the removal of a dead one."""
+TARGET_VOTERS_MAX: Final = 255
+DEAD_VOTER_TIMEOUT_S_MAX: Final = 30 * 86_400
 
 
 OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
@@ -163,6 +167,20 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "with an empty data directory, create the cluster with the members of --initial-cluster, join "
             "it, or replace the lost member of this name. Give it to all members",
             is_switch=True,
+        ),
+        Option(
+            "target-voters",
+            "0",
+            "number of voters wanted, at least 3. While there are more, the leader permanently removes dead "
+            "ones. Give it to all members (0: keep dead voters)",
+            "COUNT",
+        ),
+        Option(
+            "dead-voter-timeout",
+            "10",
+            "with --target-voters, a voter is dead after this many seconds of silence, but not before five "
+            "election timeouts",
+            "SECONDS",
         ),
         Option(
             "peer-cert-file",
@@ -450,6 +468,9 @@ class ServeConfig:
     """Whether this member was added to a running cluster. That cluster knows the members and their ids; only
     the URLs in `members` count."""
     auto_join: bool
+    target_voters: int
+    """0 if dead voters are kept."""
+    dead_voter_timeout_s: int
     allows_missing: bool
     """Whether a new cluster may begin before all of `members` have met."""
     advertise_peer_urls: tuple[str, ...]
@@ -577,7 +598,7 @@ class Check:
         advertise_peer = addresses.peer_advertised(listen_peer)
         data_dir = data_dir_of(values)
         is_first_start = self._is_first_start(name, data_dir, addresses.warnings)
-        members = addresses.members(name, advertise_peer, is_first_start=is_first_start, may_join=True)
+        members, node_id = self._members(addresses, name, advertise_peer, is_first_start=is_first_start)
         heartbeat_ms, election_ms = self._election_times()
         auto_compaction = self._auto_compaction()
         unreplicated_entries, unreplicated_bytes, unreplicated_ms = self._unreplicated()
@@ -592,12 +613,14 @@ class Check:
             ),
             listen_peer_urls=listen_peer,
             cluster_id=cluster_id(list(members)),
-            node_id=next((i for i, member in members.items() if member.name == name), NO_NODE),
+            node_id=node_id,
             members=members,
             cluster_token=values["initial-cluster-token"],
             is_cluster_given=bool(values["initial-cluster"]),
             is_joining=self._choice("initial-cluster-state", ("new", "existing")) == "existing",
             auto_join=self._auto_join(),
+            target_voters=self._target_voters(len(members), addresses.warnings),
+            dead_voter_timeout_s=self._time("dead-voter-timeout", 1, DEAD_VOTER_TIMEOUT_S_MAX, unit_s=1.0),
             allows_missing=self._switch("initial-cluster-allow-missing"),
             advertise_peer_urls=advertise_peer,
             peer_tls=addresses.peer_tls(listen_peer, asks_peers=self._switch("peer-client-cert-auth")),
@@ -652,6 +675,24 @@ class Check:
         node_id = next(i for i, member in members.items() if member.name == name)
         return NewMember(name, data_dir_of(values), node_id, members)
 
+    def _members(
+        self, addresses: Addresses, name: str, advertised: tuple[str, ...], *, is_first_start: bool
+    ) -> tuple[dict[NodeId, InitialMember], NodeId]:
+        """Return the members of --initial-cluster, and this one's id among them. That is NO_NODE if it is not
+        listed, or may be the successor of the member that is listed under its name."""
+        may_succeed = self._is_on("auto-join") and self._values["target-voters"] != "0"
+        members = addresses.members(
+            name, advertised, is_first_start=is_first_start, may_join=True, may_succeed=may_succeed
+        )
+        for node_id, member in members.items():
+            if member.name == name and not (may_succeed and set(member.peer_urls).isdisjoint(advertised)):
+                return members, node_id
+        return members, NO_NODE
+
+    def _is_on(self, name: str) -> bool:
+        """Like `_switch`, but record no error."""
+        return SWITCH_VALUES.get(self._values[name].lower()) == "true"
+
     def _name(self) -> str:
         name = self._values["name"]
         if not name or len(name) > NAME_CHARS_MAX or any(c in name for c in "=,/\0"):
@@ -668,9 +709,20 @@ class Check:
 
     def _auto_join(self) -> bool:
         is_on = self._switch("auto-join")
-        if is_on and SWITCH_VALUES.get(self._values["initial-cluster-allow-missing"].lower()) == "true":
+        if is_on and self._is_on("initial-cluster-allow-missing"):
             self._faults.append("--auto-join needs all founders: leave out --initial-cluster-allow-missing")
         return is_on
+
+    def _target_voters(self, listed: int, warnings: list[str]) -> int:
+        if self._values["target-voters"] == "0":
+            return 0
+        target = self._number("target-voters", TARGET_VOTERS_MIN, TARGET_VOTERS_MAX)
+        if 0 < target < listed:
+            warnings.append(
+                f"--target-voters is {target}, but --initial-cluster lists {listed} members: while the "
+                "cluster has more voters than that, one that stays down is removed permanently"
+            )
+        return target
 
     def _log_level(self) -> str:
         is_above_error = self._values["log-level"].lower() in ("panic", "fatal")  # as etcd has them

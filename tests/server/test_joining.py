@@ -156,6 +156,33 @@ async def test_members_found_join_and_replace_by_themselves(pods: Pods) -> None:
         assert await client.get("kept")
 
 
+async def test_machines_are_replaced_in_turn(pods: Pods) -> None:
+    flags = ["--auto-join", "--target-voters=3", "--dead-voter-timeout=1"]
+    for name in THREE:
+        pods.flags = [*flags, f"--labels=zone={name}"]
+        pods.start(name)
+    await pods.ready(*THREE)
+    async with pods.client("n1") as client:
+        await client.put("kept", "always")
+        await pods.stop("n3")
+        await pods.serve("n4")
+        await pods.logs("is removed: its data directory cannot be used again")
+        await pods.is_refused("n3", MemberRemoved, "removed")
+        assert pods.has_identity("n3")
+
+        await pods.lose("n2")
+        pods.flags = [*flags, "--labels=zone=elsewhere"]
+        url = f"http://127.0.0.1:{free_port()}"
+        pods.flags += [f"--listen-peer-urls={url}", f"--initial-advertise-peer-urls={url}"]
+        await pods.serve("n2")
+        members = (await client.member_list()).members
+        assert sorted(each.name for each in members) == ["n1", "n2", "n4"]
+        assert [each.name for each in members if url in each.peer_urls] == ["n2"]
+    await pods.stop("n1")
+    async with pods.client("n2") as client:
+        assert await client.get("kept")
+
+
 async def test_joining_is_no_way_around_authentication(pods: Pods) -> None:
     pods.listed = ("n1",)
     await pods.serve("n1")

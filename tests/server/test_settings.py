@@ -48,6 +48,23 @@ def test_the_limit_of_a_disk_that_hangs_is_in_seconds() -> None:
     assert faults("--log-stall-exit", "0") == ["--log-stall-exit '0': a whole number from 1 to 3600"]
 
 
+def test_the_target_number_of_voters() -> None:
+    assert (settings().target_voters, settings().dead_voter_timeout_s) == (0, 10)
+    config = settings(*THREE, "--target-voters=3", "--dead-voter-timeout=5m")
+    assert (config.target_voters, config.dead_voter_timeout_s, config.warnings) == (3, 300, ())
+    assert faults("--target-voters=2") == ["--target-voters '2': a whole number from 3 to 255"]
+    four = f"--initial-cluster=n1={N1},n2={N2},n3={N3},n4=http://localhost:4"
+    [warning] = settings(*THREE, four, "--target-voters=3").warnings
+    assert "lists 4 members" in warning
+
+
+def test_a_successor_may_be_listed_at_the_address_of_its_predecessor() -> None:
+    successor = [*THREE, "--listen-peer-urls=http://localhost:4", "--auto-join"]
+    assert "--initial-cluster gives n1 the URLs" in faults(*successor)[0]
+    assert not settings(*successor, "--target-voters=3").node_id
+    assert settings(*THREE, "--auto-join", "--target-voters=3").node_id == settings(*THREE).node_id
+
+
 def test_labels_are_told_in_the_order_of_their_names() -> None:
     assert settings().labels is None
     assert settings("--labels", "zone=dr, rack=7").labels == (("rack", "7"), ("zone", "dr"))
