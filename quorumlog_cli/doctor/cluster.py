@@ -15,6 +15,7 @@ from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.links import diagnose_links
 from quorumlog_cli.doctor.records import diagnose_records
 from quorumlog_cli.doctor.transactions import diagnose_transactions
+from quorumlog_cli.doctor.voters import diagnose_voters
 from quorumlog_server.compiled import CONSEQUENCE, MISSING_METRIC, REMEDY
 
 LAG_ENTRIES: int = 10_000
@@ -152,6 +153,7 @@ def diagnose(facts: Facts) -> list[Finding]:
         *_reported(facts),
         *_moved(facts),
         *_learners(facts),
+        *diagnose_voters(facts, _names(facts)),
         *_lagging(facts),
         *_descriptors(facts),
         *_uncompiled(facts),

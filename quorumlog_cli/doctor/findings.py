@@ -20,6 +20,7 @@ class Section(Enum):
     GROWING = "operations/members.md", "Add a member"
     SHRINKING = "operations/members.md", "Remove a member"
     MEMBER_LOST = "operations/members.md", "Replace a lost machine or disk"
+    DEAD_VOTERS = "operations/members.md", "Replace machines automatically"
     MAJORITY_LOST = "operations/backup.md", "The majority is lost for good"
     NOT_BEGUN = "operations/troubleshooting.md", "A new cluster does not start"
     DAMAGED = "operations/troubleshooting.md", "A log is damaged"

@@ -141,6 +141,10 @@ def _raft(node: Node, version: str) -> Iterator[Metric]:
         "Whether the member list has outdated peer URLs for this member.",
         own is not None and set(own.peer_urls) != set(node.config.own_peer_urls),
     )
+    yield gauge("quorumlog_target_voters", "--target-voters of this member.", node.config.target_voters)
+    total, last_unix_s = node.dead_member_removals
+    yield counter("quorumlog_dead_members_removed", "Dead members removed by this one as the leader.", total)
+    yield gauge("quorumlog_dead_member_removed_timestamp_seconds", "When it last removed one.", last_unix_s)
 
 
 def _disks(node: Node, store: Store) -> Iterator[Metric]:

@@ -1,0 +1,35 @@
+"""What `quorumlog doctor` says about a cluster that removes its dead voters."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+
+from quorumlog_cli.doctor.cluster import diagnose
+from quorumlog_cli.doctor.facts import Facts
+from quorumlog_cli.doctor.voters import LAST_REMOVAL, RECENT_S, TARGET
+from tests.cli.observations import MEMBERS, seen
+
+
+def said(*metrics, members=MEMBERS) -> list[str]:
+    found = diagnose(Facts([seen(i, metrics=each) for i, each in enumerate(metrics, 1)], members))
+    assert not any(finding.is_urgent for finding in found)
+    return [finding.what for finding in found]
+
+
+def test_a_removal_is_mentioned_for_an_hour() -> None:
+    three, now_s = {TARGET: 3}, time.time()
+    [what] = said(three, {**three, LAST_REMOVAL: now_s}, three)
+    assert what.startswith("n2 removed a dead member")
+    assert not said(three, {**three, LAST_REMOVAL: now_s - RECENT_S - 1}, three)
+
+
+def test_more_voters_than_the_target() -> None:
+    members = [*MEMBERS, replace(MEMBERS[0], member_id=4, name="n4")]
+    [what] = said(*[{TARGET: 3}] * 4, members=members)
+    assert "4 voters, but --target-voters is 3" in what
+    assert not said(*[{TARGET: 0}] * 4, members=members)
+
+
+def test_members_with_different_targets() -> None:
+    assert said({TARGET: 3}, {TARGET: 0}, {}) == ["members have different --target-voters: n1 3, n2 none"]
