@@ -518,20 +518,22 @@ class EmptyMember(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "name", "peer_urls", "incarnation", "labels")
+    __slots__ = ("protocol_version", "cluster_id", "name", "peer_urls", "incarnation", "labels", "token_digest")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     PEER_URLS_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     LABELS_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_DIGEST_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: int
     name: str
     peer_urls: _containers.RepeatedScalarFieldContainer[str]
     incarnation: int
     labels: bytes
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., incarnation: _Optional[int] = ..., labels: _Optional[bytes] = ...) -> None: ...
+    token_digest: int
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., incarnation: _Optional[int] = ..., labels: _Optional[bytes] = ..., token_digest: _Optional[int] = ...) -> None: ...
 
 class ClusterDescription(_message.Message):
     __slots__ = ("cluster_id", "members", "initial", "removed", "application", "is_founding", "leader", "applied_index", "state_bytes")

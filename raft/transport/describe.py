@@ -129,6 +129,7 @@ async def ask_to_join(
         peer_urls=request.peer_urls,
         incarnation=request.incarnation,
         labels=None if request.labels is None else encode_labels(request.labels),
+        token_digest=request.token_digest,
     )
     return await _call(address, JOIN_PATH, message.SerializeToString(), timeout_s, options)
 
@@ -213,7 +214,9 @@ def _decode_join_request(data: bytes) -> tuple[int, JoinRequest]:
         raise CodecError("not a request to join") from error
     if not body.incarnation or not 0 < len(body.name) <= NAME_CHARS_MAX:
         raise CodecError(f"joining needs an incarnation, and a name of 1 to {NAME_CHARS_MAX} characters")
-    request = JoinRequest(body.cluster_id, body.name, tuple(body.peer_urls), body.incarnation, labels)
+    request = JoinRequest(
+        body.cluster_id, body.name, tuple(body.peer_urls), body.incarnation, labels, body.token_digest
+    )
     return body.protocol_version, request
 
 

@@ -253,6 +253,8 @@ class JoinRequest:
     """That of the data directory which it will create."""
     labels: Labels | None = None
     """Those that it will give itself; None if it keeps those that it gets."""
+    token_digest: int = 0
+    """Stands for its cluster token; 0 if it names none."""
 
 
 def _check_members(members: Sequence[DescribedMember]) -> None:
