@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Iterable
 from typing import Final
 
-from raft import NodeId
+from raft import NodeId, bootstrap
 
 NO_TOKEN: Final = ""
 """The cluster token of a member that was made a cluster of its own: nobody knows the old one."""
@@ -27,5 +27,4 @@ def cluster_id(member_ids: Iterable[NodeId], base: bytes = b"") -> int:
 
 def member_id(peer_urls: Iterable[str], token: str) -> NodeId:
     """Return the id of the member with these peer URLs in the cluster with this token."""
-    text = ",".join(sorted(peer_urls)) + token
-    return int.from_bytes(hashlib.sha1(text.encode(), usedforsecurity=False).digest()[:8]) or 1
+    return bootstrap.founder_id(peer_urls, token)

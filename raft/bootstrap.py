@@ -5,7 +5,7 @@ Most programs need only `Node.admit` and `Node.join`.
 """
 
 from raft.runtime.membership.auto_join import Discovery, JoinPolicy, finish_joining
-from raft.runtime.membership.join_rules import Decision, EmptyMember, Step, has_name, id_with_name
+from raft.runtime.membership.join_rules import Decision, EmptyMember, Step, founder_id, has_name, id_with_name
 from raft.runtime.membership.joining import Place
 from raft.storage.blank import discard_blank, is_blank
 from raft.transport.empty_member import EmptyMemberTransport
@@ -20,6 +20,7 @@ __all__ = [
     "Step",
     "discard_blank",
     "finish_joining",
+    "founder_id",
     "has_name",
     "id_with_name",
     "is_blank",

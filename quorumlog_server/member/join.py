@@ -148,6 +148,7 @@ def _empty_member(config: ServeConfig) -> bootstrap.EmptyMember:
         may_found=config.node_id != NO_NODE and not config.is_joining,
         auto_join=config.auto_join,
         labels=config.labels,
+        cluster_token=config.chosen_token,
     )
 
 

@@ -762,6 +762,7 @@ def _node_config(config: ServeConfig, directory: DataDirectory) -> NodeConfig:
         detects_second_cluster=has_founded(directory),
         peer_urls=config.advertise_peer_urls,
         learners_max=config.learners_max,
+        cluster_token=config.chosen_token,
         target_voters=config.target_voters,
         dead_voter_timeout_s=config.dead_voter_timeout_s,
         listen_peer_urls=config.listen_peer_urls,

@@ -30,6 +30,7 @@ CLIENT_PORT: Final = 2379
 COORDINATOR_PORT: Final = 36789
 """The port that DTM uses."""
 COORDINATOR_URL: Final = f"http://localhost:{COORDINATOR_PORT}"
+DEFAULT_TOKEN: Final = "quorumlog-cluster"  # noqa: S105 - it tells clusters apart, and is no secret
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
 ELECTION_TIMEOUT_MS_MAX: Final = 50_000
 """etcd has the same limit. With more, a cluster without a leader looks like a dead one."""
@@ -150,8 +151,9 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         ),
         Option(
             "initial-cluster-token",
-            "quorumlog-cluster",
-            "text that makes the ids of this cluster and its members unique",
+            DEFAULT_TOKEN,
+            "text that makes the ids of this cluster and its members unique. With --auto-join, a cluster "
+            "does not admit a member that names another one",
             is_verbatim=True,
         ),
         Option(
@@ -517,6 +519,11 @@ class ServeConfig:
     warnings: tuple[str, ...] = ()
     """Settings that are probably mistakes, but do not prevent a start."""
 
+    @property
+    def chosen_token(self) -> str:
+        """The cluster token; empty if it is the default, which tells no clusters apart."""
+        return "" if self.cluster_token == DEFAULT_TOKEN else self.cluster_token
+
 
 class NewMember(NamedTuple):
     """What a new data directory says about its member."""
@@ -590,9 +597,7 @@ class Check:
         """Return the settings, or None if there is an error."""
         values, faults = self._values, self._faults
         name = self._name()
-        addresses = Addresses(
-            values, faults, *parse_restrictions(values, faults), is_insecure=self._switch("insecure")
-        )
+        addresses = self._addresses()
         listen_client, listen_metrics = addresses.client_listen(), addresses.metrics_listen()
         listen_peer = addresses.peer_listen()
         advertise_peer = addresses.peer_advertised(listen_peer)
@@ -674,6 +679,10 @@ class Check:
             return None
         node_id = next(i for i, member in members.items() if member.name == name)
         return NewMember(name, data_dir_of(values), node_id, members)
+
+    def _addresses(self) -> Addresses:
+        restrictions = parse_restrictions(self._values, self._faults)
+        return Addresses(self._values, self._faults, *restrictions, is_insecure=self._switch("insecure"))
 
     def _members(
         self, addresses: Addresses, name: str, advertised: tuple[str, ...], *, is_first_start: bool

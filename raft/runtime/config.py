@@ -40,6 +40,8 @@ class NodeConfig:
         cluster_id: The same at every member, and different from that of any other cluster on the network:
             members refuse peers with another one. By default it is derived from the ids and URLs of
             `members`.
+        cluster_token: For raft.bootstrap: as the leader, admit empty members that name this token. Those that
+            name the founders' token, or none, are admitted too. Others are refused.
         members: The cluster's initial members by id, with names and URLs (http://host:port); see
             `members_at`. Stored when the data directory is created; later the ids must be the same. This
             member is among them, unless it joined later. New URLs are tried besides the stored ones, so that
@@ -112,6 +114,7 @@ class NodeConfig:
     data_dir: str
     node_id: NodeId = NO_NODE
     cluster_id: int = 0
+    cluster_token: str = field(default="", repr=False)
     members: Mapping[NodeId, InitialMember] = field(default_factory=dict)
     founds_by_majority: bool = False
     detects_second_cluster: bool = False

@@ -183,6 +183,22 @@ async def test_machines_are_replaced_in_turn(pods: Pods) -> None:
         assert await client.get("kept")
 
 
+async def test_a_member_with_another_token_is_not_admitted(pods: Pods) -> None:
+    pods.listed, pods.flags = ("n1",), ["--auto-join", "--initial-cluster-token=production-7"]
+    await pods.serve("n1")
+    await pods.stop("n1")  # the new cluster's ids say nothing about the token
+    force = [sys.executable, "-m", "quorumlog", "force-new-cluster", "--yes"]
+    await asyncio.to_thread(subprocess.run, [*force, f"--data-dir={pods.path / 'n1'}"], check=True)
+    await pods.serve("n1", "n2")
+    pods.flags = ["--auto-join", "--initial-cluster-token=staging-7"]
+    pods.start("n3")
+    await pods.logs("has another cluster token")
+    pods.flags = ["--auto-join"]
+    await pods.serve("n4")
+    assert not pods.has_identity("n3")
+    assert "production-7" not in pods.caplog.text and "staging-7" not in pods.caplog.text
+
+
 async def test_joining_is_no_way_around_authentication(pods: Pods) -> None:
     pods.listed = ("n1",)
     await pods.serve("n1")

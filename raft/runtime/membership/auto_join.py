@@ -90,8 +90,9 @@ class Discovery:
     async def _ask_leader(self, described: Answers) -> Place | Decision:
         own = self._own
         self.incarnation = join_rules.usable_incarnation(self.incarnation, own.name, described)
-        cluster_id = next(each.cluster_id for each in clusters_in(described) if not each.is_founding)
-        request = JoinRequest(cluster_id, own.name, own.peer_urls, self.incarnation, own.labels)
+        begun = next(each for each in clusters_in(described) if not each.is_founding)
+        cluster_id, digest = begun.cluster_id, join_rules.token_digest(own.cluster_token, begun)
+        request = JoinRequest(cluster_id, own.name, own.peer_urls, self.incarnation, own.labels, digest)
         failed = [address for address, answer in described.items() if isinstance(answer, DescribeFailed)]
         answers = await self._ask_all(lambda address: self._peers.join(address, request), failed)
         for cluster in clusters_in(answers):
@@ -165,6 +166,10 @@ class JoinRequests:
         """Check and append without yielding, so that no other change can come between."""
         if refusal := self._policy.refusal():
             raise NotYet(refusal)
+        cluster = self._driver.describe_cluster()
+        if cluster is None:
+            raise NotYet("the leader is stopping")
+        join_rules.check_token(request, cluster, self._node.config.cluster_token)
         check_peer_urls(request.peer_urls)
         current = self._core.membership.effective
         if any(member.incarnation == request.incarnation for member in infos_of(current).values()):

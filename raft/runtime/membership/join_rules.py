@@ -12,7 +12,8 @@ The empty member asks its peers, and `decide` applies the first rule that fits:
         all listed members are empty, and it knows of no others   found the cluster
     otherwise                                                     wait
 
-A leader that is asked confirms its majority. Then `admission` applies the first rule that fits:
+A leader that is asked confirms its majority, and checks the cluster token. Then `admission` applies the
+first rule that fits:
 
     a member has this name and these URLs, and is silent          replace it, under a new id
     a member has this name or one of these URLs                   change nothing
@@ -34,7 +35,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Final, NamedTuple, TypeAlias
 
@@ -72,6 +73,8 @@ class EmptyMember:
     auto_join: bool
     labels: Labels | None = None
     """Those that it will give itself; None if it keeps those that it gets."""
+    cluster_token: str = field(default="", repr=False)
+    """Empty if it names none, and so joins a cluster with any token."""
 
 
 class Step(Enum):
@@ -371,6 +374,37 @@ def _joined_by_itself(member: MemberInfo) -> bool:
     """Like `promotes_itself`, whatever the member is called."""
     joined_id = _joined_id("", member.incarnation, promotes=True)
     return member.is_learner and member.node_id >> _NAME_BITS == joined_id >> _NAME_BITS
+
+
+# Cluster tokens
+
+
+def founder_id(peer_urls: Iterable[str], token: str) -> NodeId:
+    """Return the id of the founder with these peer URLs in the cluster with this token. Ids are stored, so
+    this formula can never change."""
+    text = ",".join(sorted(peer_urls)) + token
+    return int.from_bytes(hashlib.sha1(text.encode(), usedforsecurity=False).digest()[:8]) or 1
+
+
+def token_digest(token: str, cluster: ClusterDescription) -> int:
+    """Return the id that the first founder of `cluster` would have with `token`, or 0 for no token. It can be
+    compared with the real id, and reveals no more than that does."""
+    first = min(cluster.initial, key=lambda each: each.node_id, default=None)
+    return founder_id(first.peer_urls, token) if token and first else 0
+
+
+def check_token(request: JoinRequest, cluster: ClusterDescription, own_token: str) -> None:
+    """Raise NotYet if the sender names a token that is neither the founders' nor the leader's `own_token`.
+
+    A restore gives the founders new ids, and may not know the token. So there only the leader's can refuse.
+    """
+    accepted = {0, token_digest(own_token, cluster), *(each.node_id for each in cluster.initial)}
+    if request.token_digest not in accepted and (own_token or not cluster.application):
+        raise NotYet(
+            f"cluster {cluster.cluster_id:x} has another cluster token, and has not added this member. What "
+            "to do: to join it, start with its --initial-cluster-token. If this member belongs to another "
+            "cluster, correct --initial-cluster"
+        )
 
 
 # Names

@@ -14,10 +14,13 @@ from raft.runtime.membership.join_rules import (
     EmptyMember,
     Step,
     admission,
+    check_token,
     decide,
+    founder_id,
     id_with_name,
     is_obsolete,
     promotes_itself,
+    token_digest,
     usable_incarnation,
 )
 from raft.runtime.membership.joining import NotYet, Place
@@ -139,6 +142,34 @@ def test_a_member_that_was_removed_before_it_learned_its_id_asks_for_another() -
     [node_id] = admission(request("n4"), THREE, NAMES, ()).learners
     assert usable_incarnation(5, "n4", from_peers([cluster(), DOWN])) == 5
     assert usable_incarnation(5, "n4", from_peers([cluster(), cluster(removed=(node_id,))])) not in (0, 5)
+
+
+@pytest.mark.parametrize(
+    ("founders", "is_restored", "leader", "joiner", "is_admitted"),
+    [
+        ("production", False, "production", "production", True),
+        ("production", False, "production", "staging", False),
+        ("production", False, "production", "", True),
+        ("production", False, "", "production", True),
+        ("production", False, "", "staging", False),
+        ("production", False, "renamed", "renamed", True),
+        ("production", False, "renamed", "production", True),
+        ("default", False, "", "", True),
+        ("default", False, "", "staging", False),
+        ("", True, "production", "production", True),
+        ("", True, "production", "staging", False),
+        ("", True, "", "production", True),
+        ("default", True, "", "production", True),
+    ],
+)
+def test_which_cluster_token_is_admitted(founders, is_restored, leader, joiner, is_admitted) -> None:
+    initial = tuple(replace(each, node_id=founder_id(each.peer_urls, founders)) for each in cluster().initial)
+    described = cluster(initial=initial, application=b"x" * is_restored)
+    asked = replace(
+        request("n4"), token_digest=token_digest(joiner, replace(described, initial=initial[::-1]))
+    )
+    with nullcontext() if is_admitted else pytest.raises(NotYet, match="another cluster token"):
+        check_token(asked, described, leader)
 
 
 def test_the_hash_of_a_name_never_changes() -> None:
