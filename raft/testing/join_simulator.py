@@ -315,9 +315,9 @@ class ReplacementSimulation(JoinSimulation):
     def _may_terminate(self, host: Host) -> bool:
         """Whether the others are a majority in every configuration that may be in force, even if a promotion
         of a terminated learner is still under way."""
-        others = [each for each in self._running() if each is not host]
-        oldest = min((h.node._core.membership.committed_index for h in others if h.node), default=0)
-        kept = {each.node_id for each in others} - self._proposed
+        others = [each.node for each in self._running() if each is not host and each.node]
+        oldest = min((node._core.membership.committed_index for node in others), default=0)
+        kept = {node.node_id for node in others} - self._proposed
         lost = {each.node_id for each in (host, *self._terminated)} - self._removed - {NO_NODE}
         in_force = [voters for index, sets in self._quorums.items() if index >= oldest for voters in sets]
         return oldest > 0 and all(2 * len(voters & kept) > len(voters | lost) for voters in in_force)

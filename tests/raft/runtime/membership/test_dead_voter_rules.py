@@ -52,7 +52,7 @@ REMOVALS = {
     "fewer than the target": (cluster("abcd"), 5, (3,), None),
     "another has come": (cluster("abcd"), 3, (3,), 3),
     "the longest silent goes first": (cluster("abcdef"), 5, (4, 2), 4),
-    "it has not started yet": (cluster("abcd", unstarted={4}), 3, (4,), None),
+    "it has not started yet": (cluster("abcde", unstarted={5}), 3, (5,), None),
     "the other has not started yet": (cluster("abcde", unstarted={4, 5}), 3, (3,), None),
     "its zone has another member": (cluster("abcc", required=THREE_ZONES), 3, (3,), 3),
 }
