@@ -28,7 +28,7 @@ MIB = 1 << 20
 DISK_BYTES = 150 * MIB
 VOTERS, LEARNER = (0, 1, 2), 3
 FLAGS = (
-    *("--auto-join", "--max-learners=2"),
+    *("--auto-join", "--target-voters=3", "--dead-voter-timeout=3", "--max-learners=2"),
     *(f"--log-segment-bytes={MIB}", f"--state-flush-bytes={MIB}", f"--log-bytes-max={4 * MIB}"),
     *links.FAULT_INJECTION,
 )
@@ -73,6 +73,8 @@ class TroubledCluster(LocalCluster):
                 await self.wait_whole()
                 await client.storage_upgrade()
                 await client.ack_set(AckSettings(replicas=2, counts_learners=True, wait_timeout_ms=20_000))
+            for member in self.members:
+                member.joins = True  # so a later start lists the present addresses
             yield
 
     async def wait_whole(self) -> None:
@@ -141,4 +143,14 @@ async def cut_off(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
     await links.heal(cluster, index)
 
 
-TROUBLES = {each.__name__: each for each in (full_disk, no_free_byte, cut_off)}
+@asynccontextmanager
+async def lost_machine(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
+    """Its successor has the same name, at another address."""
+    cluster.kill(index)
+    cluster.wipe(index)
+    yield
+    cluster.members[index].peer_port = free_port()
+    cluster.start(index)
+
+
+TROUBLES = {each.__name__: each for each in (full_disk, no_free_byte, cut_off, lost_machine)}
