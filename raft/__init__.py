@@ -71,6 +71,7 @@ from raft.runtime.membership.members import (
 from raft.runtime.membership.role_changes import RoleChange
 from raft.runtime.node import Node, NodeStatus
 from raft.runtime.offline_log import LoggedCommand, ReplayedLog, logged_commands, replay_log
+from raft.runtime.snapshots.queries import QueriesUnsupported, QueryFailed
 from raft.runtime.state_machine import (
     SNAPSHOT_CHUNK_BYTES,
     SNAPSHOT_CHUNK_BYTES_MAX,
@@ -181,6 +182,8 @@ __all__ = [
     "PolicyUnmet",
     "ProposalDropped",
     "ProposalTooLarge",
+    "QueriesUnsupported",
+    "QueryFailed",
     "RaftError",
     "Refused",
     "ReplayedLog",

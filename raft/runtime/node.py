@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from threading import get_ident
 from typing import Final, Self
@@ -61,6 +61,7 @@ from raft.runtime.membership.members import (
 from raft.runtime.membership.role_changes import RoleChange
 from raft.runtime.parts import Closing, Parts, open_parts
 from raft.runtime.shared_rounds import PATIENCE_S_MAX
+from raft.runtime.snapshots import queries
 from raft.runtime.state_machine import Command, StateMachine, check_machine
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import ThreadWorker, Worker
@@ -423,6 +424,13 @@ class Node:
         if type(after) is not int or after < 0:
             raise ValueError(f"after must be a log index or 0, not {after!r}")
         return self._driver.committed.follow(after, self._serving)
+
+    async def query_member(
+        self, node_id: NodeId, asked: Sequence[bytes], *, timeout_s: float = TIMEOUT_S
+    ) -> list[bytes]:
+        """Return what `answer_query` of another member's SnapshotMachine replies to each of `asked`. This
+        bypasses the log, so that member's state may be older or newer. Raises QueryFailed."""
+        return await queries.ask(self._parts.transport, node_id, asked, timeout_s)
 
     async def wait_replayed(self) -> None:
         """Return once the state machine has applied everything that this node's own disk records as

@@ -186,6 +186,10 @@ class SnapshotMachine(StateMachine, Protocol):
     Optional attribute `is_lost: bool`: True at startup if the state does not match `applied_index`, for
     example because it was found corrupt. Then nothing is applied until a snapshot from another member is
     restored. The same holds if `applied_index` is older than the beginning of the log.
+
+    Optional method `answer_query(query: bytes) -> bytes`: replies to `Node.query_member` of another member.
+    Called on the event loop's thread. It must be quick, must not change the state, and returns 1 to
+    SNAPSHOT_CHUNK_BYTES_MAX bytes.
     """
 
     def open_snapshot(self) -> SnapshotSource:

@@ -22,11 +22,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from raft.core.types import NodeId
 from raft.runtime.config import NodeConfig
+from raft.runtime.snapshots import queries
 from raft.runtime.snapshots.installer import Installer
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSink
 from raft.runtime.stats import NodeStats
@@ -86,13 +87,15 @@ class SnapshotReceiver:
         installer: Installer,
         config: NodeConfig,
         stats: NodeStats,
+        others: Callable[[], Sequence[NodeId]],
     ) -> None:
-        """`worker` runs the sinks' calls."""
+        """`worker` runs the sinks' calls. `others` returns the other members."""
         self._machine = machine
         self._worker = worker
         self._installer = installer
         self._config = config
         self._stats = stats
+        self._others = others
         self._serving = False
         self._part: _Part | None = None
         self._stopped = False
@@ -106,10 +109,15 @@ class SnapshotReceiver:
         return self._part is not None and self._part.is_complete
 
     async def serve(self, node_id: NodeId, pipe: Pipe) -> None:
-        """Receive what `node_id` sends. Raises PipeBroken."""
+        """Receive what `node_id` sends, or answer its queries. Raises PipeBroken."""
+        async with asyncio.timeout(self._config.snapshot_stall_s):
+            first = await pipe.receive()
+        if first == queries.OPENING and (answer := getattr(self._machine, "answer_query", None)):
+            if node_id not in self._others():
+                raise PipeBroken("only members get replies")
+            return await queries.serve(pipe, answer, self._config.snapshot_stall_s)
         try:
-            async with asyncio.timeout(self._config.snapshot_stall_s):
-                header = await _receive(pipe)
+            header = _decode(first)
         except CodecError as error:
             # The other side's fault, not an error of this node. It is told so.
             raise PipeBroken(str(error)) from None
@@ -303,7 +311,10 @@ def _refusal(error: BaseException) -> _Refused:
 
 
 async def _receive(pipe: Pipe) -> object:
-    data = await pipe.receive()
+    return _decode(await pipe.receive())
+
+
+def _decode(data: bytes | None) -> object:
     if data is None:
         raise PipeBroken("the sender ended before the snapshot did")
     return decode(data)

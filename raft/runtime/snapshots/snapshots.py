@@ -78,7 +78,7 @@ class Snapshots:
             failed=failed,
         )
         self._receiver = SnapshotReceiver(
-            machine, worker=worker, installer=self.installer, config=config, stats=stats
+            machine, worker=worker, installer=self.installer, config=config, stats=stats, others=others
         )
         self._sender = SnapshotSender(
             machine,

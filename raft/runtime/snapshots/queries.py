@@ -1,0 +1,74 @@
+"""Queries to the state machine of another member, for a machine that repairs parts of its state.
+
+Queries bypass the log, and their content is the machine's business. They travel through a pipe, so they pass
+the same handshake as a snapshot, and only members get replies. The first frame is `OPENING`, and then each
+query has one reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from raft.core.errors import RaftError
+from raft.core.types import NodeId
+from raft.transport.interface import Pipe, PipeBroken, Transport
+
+OPENING: Final = b"\x00queries"
+"""No protobuf message begins with a zero, so this is no frame of a snapshot."""
+
+_NOT_UNDERSTOOD: Final = "not a frame of a snapshot"
+"""With this text, a member that answers no queries breaks the pipe. So do releases up to 0.6.0."""
+
+
+class QueryFailed(RaftError):
+    """A member has not replied to all queries."""
+
+    retryable = True
+
+
+class QueriesUnsupported(QueryFailed):
+    """A member runs, but its release or its state machine answers no queries."""
+
+    retryable = False
+
+
+async def ask(
+    transport: Transport, node_id: NodeId, queries: Sequence[bytes], timeout_s: float
+) -> list[bytes]:
+    """Return a member's replies to `queries`. Raises QueryFailed."""
+    replies = []
+    try:
+        async with asyncio.timeout(timeout_s), transport.open_pipe(node_id) as pipe:
+            await pipe.send(OPENING)
+            await _receive(pipe)
+            for query in queries:
+                await pipe.send(query)
+                replies.append(await _receive(pipe))
+    except TimeoutError:
+        raise QueryFailed(f"member {node_id:x} has not replied within {timeout_s:.3g} s") from None
+    except PipeBroken as error:
+        if _NOT_UNDERSTOOD in str(error):
+            raise QueriesUnsupported(f"member {node_id:x} answers no queries") from error
+        raise QueryFailed(f"member {node_id:x} has not replied: {error}") from error
+    return replies
+
+
+async def _receive(pipe: Pipe) -> bytes:
+    reply = await pipe.receive()
+    if reply is None:
+        raise PipeBroken("it has closed the pipe")
+    return reply
+
+
+async def serve(pipe: Pipe, answer: Callable[[bytes], bytes], stall_s: float) -> None:
+    """Confirm the `OPENING`, and answer queries until the pipe ends. Raises PipeBroken, TimeoutError."""
+    reply = OPENING
+    while True:
+        async with asyncio.timeout(stall_s):
+            await pipe.send(reply)
+            query = await pipe.receive()
+        if query is None:
+            return
+        reply = answer(query)
