@@ -2,7 +2,8 @@
 """Requests that change single keys and read few, compiled. They do to an Overlay what kvstore.mvcc.txn does.
 
 A request is taken only if it is understood to its last byte, is small, and succeeds. Any other changes nothing,
-and is one for kvstore.mvcc.txn. kvstore.mvcc.keys describes the records.
+and is one for kvstore.mvcc.txn. Nor does a command that raises ValueDamaged change anything. kvstore.mvcc.keys
+describes the records.
 """
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.dict cimport PyDict_GetItem
@@ -11,7 +12,9 @@ from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeASCII
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy, memset
 
-VERSION = 12  # raise it when a function here takes or does something else (kvstore.extensions)
+from kvstore.storage.damage import ValueDamaged
+
+VERSION = 13  # raise it when a function here takes or does something else (kvstore.extensions)
 
 cdef enum:
     REVISION_BYTES = 16
@@ -171,7 +174,17 @@ cdef class Group:
         """Like `get`, but the value after the header may be missing."""
         if self.has_index and self._changed(record) is NULL:
             return self.known_keys.head(record)
-        return self.get(record)
+        return self.get_or_head(record)
+
+    cdef bytes get_or_head(self, bytes record):
+        """Like `get`, but a command gets only the header of a damaged value, and `previous` is dropped."""
+        try:
+            return self.get(record)
+        except ValueDamaged:
+            if self.overlay is None:
+                raise
+            self.previous = None  # watches then look for the previous versions in the history
+            return self.overlay.head(record)
 
     cdef bint charge(self, Py_ssize_t size) noexcept:
         """Count a part of the response. Return whether that is still small."""
@@ -229,7 +242,11 @@ cdef Group _group_of(overlay):
 cdef bytes _change_key(Group group, Op* op):
     """Apply a put or delete. Return at least the header of the version before it, or None."""
     cdef bytes key, stored = None, latest = _latest(op.key)
-    cdef bytes old = group.get(latest) if op.wants_previous or group.previous is not None else group.head(latest)
+    cdef bytes old
+    if op.wants_previous:
+        old = group.get(latest)
+    else:
+        old = group.head(latest) if group.previous is None else group.get_or_head(latest)
     if op.kind == DELETE and old is None:
         return None
     cdef int64_t old_lease = _header_number(old, LEASE_AT)
@@ -450,10 +467,16 @@ def txns(overlay, bytes command not None, type outcome):
     cdef Text body = _text(command, 1), rest = body
     cdef Field field
     cdef Txn txn
+    cdef bint needs_values = False
+    cdef int i
     while rest.size > 0:
         if not _next_request(&rest, &field) or not _read_txn(field.text, &txn) or not _is_plain(&txn):
             return None
+        for i in range(txn.compare_count):
+            needs_values |= txn.compares[i].target == 3
     cdef Group group = _group_of(overlay)
+    if needs_values:  # one of them may be damaged
+        group.stage()
     cdef list outcomes = []
     while _next_request(&body, &field):
         _read_txn(field.text, &txn)

@@ -17,7 +17,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, realloc
 from libc.string cimport memcmp, memcpy, memmove
 
-VERSION = 2  # raise it when a method here takes or does something else (kvstore.extensions)
+VERSION = 3  # raise it when a method here takes or does something else (kvstore.extensions)
 
 cdef enum:
     HEAD_BYTES_MAX = 32  # kvstore.mvcc.keys.HEADER_BYTES
@@ -116,7 +116,7 @@ cdef class KnownKeys:
             return <object>cached
         cdef bytes head = self._head_or_stub(record)
         if head is not None and PyBytes_GET_SIZE(head) == STUB_BYTES:
-            return db.files.read(head)
+            return db.files.read(record, head)
         if self.is_complete and (head is None or PyBytes_GET_SIZE(head) < HEAD_BYTES_MAX):
             return head
         stored = db.get(record, verify_checksums=True)

@@ -5,7 +5,11 @@ Reads
     view, in slices between which the event loop runs. A read finishes on the database on which it started,
     even if a snapshot replaces the state meanwhile.
 
-When LevelDB's files or the value files turn out to be corrupt
+When a value in a value file is damaged
+    It is listed in `damage`, and only the reads that need it are affected. Those that can wait do so briefly
+    for its repair (kvstore.tasks.state_repair). The others raise ValueUnavailable.
+
+When LevelDB's files turn out to be corrupt
     At open: StateCorrupt. While running: the store leaves a marker, raises the failure at every later call,
     and calls `on_failure` so that the process exits: it must not answer from a state that it cannot read. The
     next start sets the state aside and rebuilds it (`kvstore.store.open_or_rebuild`).
@@ -16,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TypeVar
@@ -30,6 +34,7 @@ from kvstore.errors import (
     STATE_LOST,
     STATE_REPLACED,
     ApiError,
+    Code,
     Fault,
     applied_fault,
 )
@@ -39,12 +44,13 @@ from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.compaction import events_begin, swept_end
 from kvstore.mvcc.deletes import DeferredDelete, count_deleted
 from kvstore.mvcc.hashing import hash_all, hash_revisions
-from kvstore.mvcc.history import events_after, lookup
+from kvstore.mvcc.history import Record, events_after, lookup
 from kvstore.mvcc.keys import (
     FORMAT,
     FORMAT_WITH_AUTH,
     FORMAT_WITH_LEASES,
     FORMAT_WITH_VALUE_FILES,
+    HEADER_BYTES,
     INDEXED,
     LATEST,
     META_MEMBER,
@@ -55,15 +61,17 @@ from kvstore.mvcc.known_keys import learn_slice
 from kvstore.mvcc.pages import PageCache
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted
 from kvstore.mvcc.ranges import RangeResult, check_revision, range_over
-from kvstore.mvcc.stubs import STUB_MIN
+from kvstore.mvcc.stubs import STUB_MIN, head_of, is_stub
 from kvstore.mvcc.view import KnownKeys, Overlay, SnapshotView
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background, run_sliced
+from kvstore.snapshots import queries
 from kvstore.snapshots.backup import SnapshotHeader, backup_records, snapshot_pieces
 from kvstore.snapshots.shared_values import share_values
 from kvstore.snapshots.source import StateSource
 from kvstore.storage import leveldb, plyvel
+from kvstore.storage.damage import Damage, ValueDamaged, ValueId, is_damaged, read_value
 from kvstore.storage.database import Database
 from kvstore.storage.errors import StateCorrupt, StateError, state_failed
 from raft import SnapshotSource
@@ -76,8 +84,20 @@ KEY_LOADING_SHARE = 0.2
 SMALL_RANGE_KEYS = 128
 """The most keys that the compiled code returns for a range."""
 
+REPAIR_WAIT_S = 2.0
+"""How long a read waits for damaged values, and a backup for each. A repair takes a few round trips."""
+
 T = TypeVar("T")
 Part = TypeVar("Part")
+
+
+class ValueUnavailable(ApiError):
+    """A request needs a value that is damaged on this member. Nothing was changed."""
+
+    def __init__(self, value: ValueId) -> None:
+        text = f"the value of revision {value.revision} is damaged on this member, use another one or retry"
+        super().__init__(Code.UNAVAILABLE, f"etcdserver: {text}", retryable=True)
+        self.value = value
 
 
 class State(ABC):
@@ -96,6 +116,7 @@ class State(ABC):
 
     def __init__(self, path: str, database: Database) -> None:
         self._path = path
+        self.damage = Damage()
         self._use(database)
         self.is_lost = False
         """Whether the state is missing and the log cannot rebuild it. It may be neither read nor changed
@@ -112,6 +133,7 @@ class State(ABC):
         """Make `database` the current state."""
         self._database = database
         self._db = database.level_db
+        self.damage.clear()
         facts = database.facts
         self.applied_index = facts.applied_index
         self._applied_term = facts.applied_term
@@ -222,6 +244,8 @@ class State(ABC):
         pending = {} if self._delayed is None else self._delayed.pending
         try:
             response: bytes | None = txn.compiled.read(self._db, self._database.known_keys, pending, request)
+        except ValueDamaged:
+            return None  # `range` waits for the repair
         except plyvel.Error as error:
             raise self._failed(error, self._database) from error
         return response
@@ -272,9 +296,12 @@ class State(ABC):
         satisfy `is_wanted`, and the revision up to which the list is complete. Raises ApiError (COMPACTED if
         some of the events are no longer retained), RevisionSkipped or RevisionTooLarge."""
 
-        if after + 1 < self.events_begin:
-            raise COMPACTED.error()
-        return await self.read(lambda view: events_after(view, after, is_wanted))
+        def work(view: SnapshotView) -> Sliced[tuple[list[Record], int]]:
+            if after + 1 < self.events_begin:
+                raise COMPACTED.error()
+            return events_after(view, after, is_wanted)
+
+        return await self.read(work)
 
     def stored_before(self, key: bytes, revision: int) -> bytes | None:
         """Return header and value of `key` just before `revision`, or None if the key did not exist or that
@@ -394,12 +421,14 @@ class State(ABC):
 
         `old_format`: write what release 0.5.0 reads, whatever the state's format. `has_footer`: add etcd's.
         """
+        awaited: list[ValueId] = []
+        scan = partial(self._backup_records, awaited=awaited)
         with _Reading(self) as view:
             if self.format == FORMAT_WITH_VALUE_FILES and not old_format:
-                form, records = self.format, share_values(view, backup_records)
+                form, records = self.format, share_values(view, scan)
             else:
                 form = FORMAT_WITH_AUTH if self.auth.record else FORMAT_WITH_LEASES if self.leases else FORMAT
-                records = backup_records(view)
+                records = scan(view)
             header = SnapshotHeader(
                 form,
                 cluster_id,
@@ -413,6 +442,26 @@ class State(ABC):
             pieces = snapshot_pieces(header, records, has_footer=has_footer)
             for piece in self._full_scan(view, pieces, BACKUP_ENDED):
                 yield piece
+                if awaited:
+                    await self.wait_repaired(awaited.pop())
+
+    def _backup_records(self, view: SnapshotView, awaited: list[ValueId]) -> Iterator[Record | None]:
+        """Like `backup_records`, but pause at a damaged value, which is added to `awaited`. Then take it from
+        the current state, since `view` keeps pointing to the damaged copy."""
+        for item in backup_records(view.keeping_stubs(is_stub)):
+            if item is not None and item[1] >= STUB_MIN:
+                record, stub = item
+                try:
+                    item = record, view.expand(record, stub)
+                except ValueDamaged as error:
+                    if self.is_damaged(error.value):
+                        self.damage.add(error)
+                        awaited.append(error.value)
+                        yield None
+                    if (stored := self._read_value(error.value)) is None:
+                        raise ValueUnavailable(error.value) from error
+                    item = record, head_of(record, stub)[:-HEADER_BYTES] + stored
+            yield item
 
     def open_snapshot(self) -> SnapshotSource:
         """Open a snapshot of the current state to send to another member. Raises ApiError, StateError."""
@@ -442,9 +491,18 @@ class State(ABC):
     # -- views of the current state -----------------------------------------------------------------------
 
     async def read(self, work: Callable[[SnapshotView], Sliced[T]]) -> T:
-        """Run `work` on a view of the current state, in slices. Raises ApiError."""
-        with _Reading(self) as view:
-            return await run_sliced(work(view))
+        """Run `work` on a view of the current state, in slices. If it meets a damaged value that is then
+        repaired, run it again on a new view. Raises ApiError."""
+        auth, end_s = self.auth, 0.0
+        while True:
+            try:
+                with _Reading(self) as view:
+                    return await run_sliced(work(view))
+            except ValueUnavailable as error:
+                end_s = end_s or asyncio.get_running_loop().time() + REPAIR_WAIT_S
+                # The caller's permissions were checked for the first view.
+                if not await self.damage.wait_repaired(error.value, end_s) or self.auth is not auth:
+                    raise
 
     def _view(self) -> SnapshotView:
         self.finish_write()
@@ -455,6 +513,46 @@ class State(ABC):
             is_swept=self.is_swept,
             range_tombstones=tuple(self._range_tombstones),
         )
+
+    # -- damaged values -----------------------------------------------------------------------------------
+
+    async def wait_repaired(self, value: ValueId) -> bool:
+        """Wait briefly for the repair of a value, and return whether it is worth reading again."""
+        return await self.damage.wait_repaired(value, asyncio.get_running_loop().time() + REPAIR_WAIT_S)
+
+    async def check_values(self, request: object) -> None:
+        """Raise ValueUnavailable if applying `request` may need a damaged value. Once it is in the log, it
+        can no longer be refused, and all later commands would wait with it."""
+        for read in txn.value_reads(request):
+            try:
+                await self.range(read)
+            except ValueUnavailable:
+                raise
+            except ApiError:
+                continue  # applying decides about all other errors
+
+    def is_damaged(self, value: ValueId) -> bool:
+        """Whether the state still has a damaged copy of `value`. Raises ApiError, StateError."""
+        with _Reading(self):
+            return is_damaged(self._db, value)
+
+    def _read_value(self, value: ValueId) -> bytes | None:
+        with _Reading(self):
+            return read_value(self._db, value)
+
+    def answer_query(self, query: bytes) -> bytes:
+        """Reply to another member, whose state is damaged (kvstore.snapshots.queries)."""
+        with suppress(ApiError, StateError):
+            self._check_usable()
+            if (index := queries.queried_index(query)) is not None:
+                if self.applied_index >= index and not (self.damage.values or self.damage.in_tables):
+                    return queries.YES
+            if (value := queries.queried_value(query)) is not None:
+                if (stored := self._read_value(value)) is not None:
+                    return queries.YES + stored
+                if value.revision < self.compact_revision:
+                    return queries.COMPACTED
+        return queries.NO
 
     # -- failures -----------------------------------------------------------------------------------------
 
@@ -471,25 +569,29 @@ class State(ABC):
 
     def condemn(self, reason: str) -> None:
         """Mark the state as corrupt. The process must then exit, and the next start rebuilds the state."""
+        self._corrupt(reason)
+
+    def _corrupt(self, reason: str) -> StateError:
         slot = self._database.slot
         leveldb.mark_corrupt(slot, reason)
-        self._fail(StateCorrupt(slot, reason))
+        return self._fail(StateCorrupt(slot, reason))
 
     def _failed(self, error: Exception, database: Database) -> Exception:
         """Handle a LevelDB error in `database` and return the exception to raise. The store fails
-        permanently, unless `database` has already been replaced."""
+        permanently, unless only a value is damaged, or `database` has already been replaced."""
         if database is not self._database:
             # A snapshot has replaced it, and the client can retry on the new state.
             logger.warning("a state that was replaced could not be read: %s", error)
             return STATE_REPLACED.error()
-        slot = database.slot
+        if isinstance(error, ValueDamaged):
+            self.damage.add(error)
+            return ValueUnavailable(error.value)
         if isinstance(error, plyvel.CorruptionError):
-            leveldb.mark_corrupt(slot, str(error))
-            return self._fail(StateCorrupt(slot, str(error)))
+            return self._corrupt(str(error))
         # After an I/O error the contents of the disk are unknown. That is no proof of corruption, so no
         # marker is written: the next start discards LevelDB's WAL and replays the Raft log, which recovers
         # from a failed write.
-        return self._fail(state_failed(slot, error))
+        return self._fail(state_failed(database.slot, error))
 
     def _read_error(self, error: Exception, database: Database) -> Exception:
         """Return what to raise for an `error` in the middle of a read of `database`."""
@@ -510,8 +612,7 @@ class State(ABC):
 
 class _Reading:
     """A context manager that opens a view of the current state: `with _Reading(state) as view:`. A LevelDB
-    error inside the block fails the store, or becomes STATE_REPLACED if a snapshot has replaced the state.
-    Raises ApiError, StateError.
+    error inside the block is handled by `State._failed`. Raises ApiError, StateError.
 
     `contextmanager` would add a quarter to the time of a small read.
     """

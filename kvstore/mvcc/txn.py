@@ -2,7 +2,8 @@
 
 These functions run while a group of commands is applied, on every member, in log order. Their outcome depends
 on the command and the state, and on nothing else. A client's mistake is an ApiError, which is the result of
-the command and changes nothing: a txn checks the branch that it will run before it runs it.
+the command and changes nothing: a txn checks the branch that it will run before it runs it. Nor does a
+command change anything if reading a value raises, so it can be applied again once that value is repaired.
 
 If one command makes several changes, each has its own sub-revision: 0, 1, 2, ... in order.
 
@@ -233,12 +234,13 @@ def txns(state: Overlay, command: bytes) -> Sequence[PlainOutcome | ApiError]:
     if outcomes is not None:
         return outcomes
     found: list[PlainOutcome | ApiError] = []
-    for txn in TxnsRequest.FromString(command[KIND_BYTES:]).txns:
-        try:
-            found.append(plain_txn(state, TxnRequest.FromString(txn)) or INVALID_COMMAND.error())
-        except DecodeError:
-            found.append(INVALID_COMMAND.error())
-        state.end_command()
+    with state.atomically():
+        for txn in TxnsRequest.FromString(command[KIND_BYTES:]).txns:
+            try:
+                found.append(plain_txn(state, TxnRequest.FromString(txn)) or INVALID_COMMAND.error())
+            except DecodeError:
+                found.append(INVALID_COMMAND.error())
+            state.end_command()
     return found
 
 
@@ -252,7 +254,7 @@ def plain_txn(state: Overlay, request: TxnRequest) -> PlainOutcome | None:
     if not is_plain(request):
         return None
     before = state.base_revision
-    if not all(_holds_for(compare, state.get(LATEST + compare.key)) for compare in request.compare):
+    if not all(_holds_for_key(state, compare) for compare in request.compare):
         return PlainOutcome(before, bytes([False]))
     became = bytearray([True])
     for op in request.success:
@@ -344,6 +346,23 @@ def extra_bytes(view: View, request: TxnRequest) -> Sliced[int]:
     return max(branches)
 
 
+def value_reads(request: object) -> Iterator[RangeRequest]:
+    """Yield ranges that read all the values that applying a request may need, whichever branch it takes."""
+    if isinstance(request, RangeRequest):
+        yield request
+    elif isinstance(request, PutRequest) and (request.prev_kv or request.ignore_value):
+        yield RangeRequest(key=request.key)
+    elif isinstance(request, DeleteRangeRequest) and request.prev_kv:
+        yield RangeRequest(key=request.key, range_end=request.range_end)
+    elif isinstance(request, TxnRequest):
+        for compare in request.compare:
+            if compare.target == Compare.VALUE or compare.range_end:
+                yield RangeRequest(key=compare.key, range_end=compare.range_end)
+        for op in (*request.success, *request.failure):
+            if kind := op.WhichOneof("request"):
+                yield from value_reads(getattr(op, kind))
+
+
 def read_txn(view: View, request: TxnRequest, share: AnswerShare | None = None) -> Sliced[TxnResponse]:
     """Answer a txn that only reads (`validation.is_read_only`) from `view`. `share`: as in `range_over`.
     Raises ApiError."""
@@ -385,8 +404,7 @@ def _holds(view: View, compare: Compare) -> Sliced[bool]:
     empty value and no value look the same.
     """
     if not compare.range_end:
-        read = view.get if compare.target == Compare.VALUE else view.head
-        return _holds_for(compare, read(LATEST + compare.key))
+        return _holds_for_key(view, compare)
     found = yield from range_over(view, RangeRequest(key=compare.key, range_end=compare.range_end))
     if not found.items:
         return _holds_for(compare, None)
@@ -396,6 +414,11 @@ def _holds(view: View, compare: Compare) -> Sliced[bool]:
         if not position % COUNT_CHUNK:
             yield
     return True
+
+
+def _holds_for_key(view: View, compare: Compare) -> bool:
+    read = view.get if compare.target == Compare.VALUE else view.head
+    return _holds_for(compare, read(LATEST + compare.key))
 
 
 def _holds_for(compare: Compare, stored: bytes | None) -> bool:

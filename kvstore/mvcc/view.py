@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import contextmanager
 from copy import copy
 from itertools import islice
 from time import perf_counter
@@ -238,6 +239,10 @@ class SnapshotView:
         view._expand = lambda record, value: value if is_kept(record, value) else expand(record, value)
         view._pin = view._released = view._known_keys = None
         return view
+
+    def expand(self, record: bytes, value: bytes) -> bytes:
+        """Return a record from `keeping_stubs` as this view would."""
+        return self._expand(record, value)
 
     def get(self, record: bytes) -> bytes | None:
         value = self._get_raw(record)
@@ -658,6 +663,18 @@ class Overlay:
         if self.sub:
             self.base_revision += 1
             self.sub = 0
+
+    @contextmanager
+    def atomically(self) -> Iterator[None]:
+        """Undo the puts and deletes of single keys in the block, across revisions, if it raises."""
+        pending, revision = self.pending.copy(), self.base_revision
+        try:
+            yield
+        except Exception:
+            self.pending.clear()
+            self.pending.update(pending)
+            self.base_revision, self.sub, self._order = revision, 0, []
+            raise
 
     def rollback(self) -> None:
         """Undo every change since `begin`."""

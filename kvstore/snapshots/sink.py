@@ -87,21 +87,21 @@ class StateSink:
         newest: NewestPuts,
         diverged: Callable[[HistoriesDiverged], object],
         commit_failed: Callable[[Exception], None],
-        has_space: Callable[[], bool],
+        space_problem: Callable[[], str],
     ) -> None:
         """Create a new slot in the state directory `path`.
 
         `base`: the backup that the state must have been restored from. `newest`: the result of `newest_puts`
         for the current state. `diverged` is called if the received state lacks one of those puts, and
-        `commit_failed` if it is unknown which state a restart would find. `has_space`: whether the disk has
-        more space than the member itself needs. Raises OSError, StateError.
+        `commit_failed` if it is unknown which state a restart would find. `space_problem` returns "" if the
+        disk has more space than the member itself needs. Raises OSError, StateError.
         """
         self._path = path
         self._base = base
         self._newest = newest
         self._diverged = diverged
         self._commit_failed = commit_failed
-        self._has_space = has_space
+        self._space_problem = space_problem
         self._lock = threading.Lock()
         self._is_cancelled = threading.Event()
         self._stage = _Stage.WRITING
@@ -122,10 +122,8 @@ class StateSink:
     def write(self, data: bytes) -> None:
         """Write the next chunk. Raises ValueError, StateFailed."""
         with self._step(_Stage.WRITING):
-            if not self._has_space():
-                raise StateFailed(
-                    self.slot, "the disk has no space for a second state beside the present one"
-                )
+            if problem := self._space_problem():
+                raise StateFailed(self.slot, problem)
             checks = self._checks
             position, records = self._chunks.unpack(data)
             if position != (position_of(checks.last) if checks.count else b""):

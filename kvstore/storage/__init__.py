@@ -5,7 +5,8 @@ state, and lists what each crash leaves. In the background, sweeper.py removes w
 and reclaims the space. repair.py repairs records that release c576c7b may have damaged.
 
 engine.py joins LevelDB and the files of large values (value_files.py), whose garbage collector.py removes.
-backpressure.py slows down writers when all this cannot keep up.
+backpressure.py slows down writers when all this cannot keep up. scrub.py looks for damage, and damage.py
+lists and replaces damaged values.
 
 Two things are called compaction. A compaction of history is etcd's: it discards old revisions
 (kvstore.mvcc.compaction). A LevelDB compaction merges tables, and is what frees disk space.

@@ -11,6 +11,8 @@ Files without live values go first, since that takes no space. The others follow
 Scans run in slices on the loop, between batches, and each slice reads the current state. They miss nothing,
 because no write makes another record point into a sealed file. Nothing about a collection is stored: each
 start runs one, which finds whatever a crash has left.
+
+A damaged value is reported, and stays where it is. So does its file, until the value is repaired or removed.
 """
 
 from __future__ import annotations
@@ -33,8 +35,10 @@ from kvstore.mvcc.keys import (
 )
 from kvstore.mvcc.stubs import FAMILIES, POINTER_BYTES, STUB_MIN, header_offset, pointer_of
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background
+from kvstore.storage.damage import Damage, ValueDamaged
 from kvstore.storage.engine import Engine
 from kvstore.storage.errors import StateWorkStopped
+from kvstore.storage.value_files import damaged
 
 GARBAGE_BYTES_MIN = 4 * 1024 * 1024
 GARBAGE_SHARE = 1 / 8
@@ -74,13 +78,20 @@ class Collector:
     """Schedules the collections of one state. Use it on the loop's thread."""
 
     def __init__(
-        self, engine: Engine, threads: Executor, *, flush: Callable[[], None], is_swept: Callable[[], bool]
+        self,
+        engine: Engine,
+        threads: Executor,
+        damage: Damage,
+        *,
+        flush: Callable[[], None],
+        is_swept: Callable[[], bool],
     ) -> None:
         """`flush` is called in one of `threads`. `is_swept`: whether the sweeper has nothing left to do.
         Until then, values may look live that are about to be removed."""
         self._engine = engine
         self._files = engine.files
         self._threads = threads
+        self._damage = damage
         self._flush = flush
         self._is_swept = is_swept
         self.garbage_bytes = 0
@@ -125,7 +136,7 @@ class Collector:
         self.garbage_bytes = 0
         self._files.seal()
         sizes = dict(self._files.sizes)
-        live = await run_in_background(live_bytes(self._engine), LOOP_SHARE)
+        live = await run_in_background(live_bytes(self._engine, self._damage), LOOP_SHARE)
         await self._retire([number for number in sizes if not live[number]])
         chosen = worth_rewriting(
             {number: size for number, size in sizes.items() if live[number]}, live, share
@@ -135,10 +146,11 @@ class Collector:
                 self._is_interrupted = True
                 self._is_thorough |= is_thorough
                 return
-            moving = move_values(self._engine, numbers)
+            emptied = set(numbers)
+            moving = move_values(self._engine, emptied, self._damage)
             while not await run_in_background(self._until_sync_is_due(moving), LOOP_SHARE):
                 await self._in_thread(self._files.sync)
-            await self._retire(numbers)
+            await self._retire(emptied)
             chosen = [number for number in chosen if number not in numbers]
 
     def _next_round(self, chosen: list[int], live: Mapping[int, int]) -> set[int]:
@@ -206,34 +218,35 @@ def worth_rewriting(sizes: Mapping[int, int], live: Mapping[int, int], live_shar
     return sorted(chosen, key=lambda number: live[number] / sizes[number])
 
 
-def live_bytes(engine: Engine) -> Sliced[Counter[int]]:
-    """Return how many bytes of each file are live. That is 0 only if no record points to it. Raises
-    plyvel.Error, also if a file is missing or truncated."""
+def live_bytes(engine: Engine, damage: Damage) -> Sliced[Counter[int]]:
+    """Return how many bytes of each file are live. That is 0 only if no record points to it. The values of a
+    missing or truncated file go to `damage`. Raises plyvel.Error."""
     live: Counter[int] = Counter()
     for family in FAMILIES:
         found: Counter[int] = Counter()
         for some in _stubs(engine, family):
-            for _, stub in some:
+            for record, stub in some:
                 number, offset, length, _ = pointer_of(stub)
                 if offset + length > engine.files.sizes.get(number, 0):
-                    raise engine.files.damaged(number, "is missing or truncated")
+                    damage.add(damaged(record, stub, "is missing or truncated"))
                 found[number] += length
             yield
         live |= found  # the maximum: a `c` record shares its event's value, unless it awaits its removal
     return live
 
 
-def move_values(engine: Engine, numbers: Collection[int]) -> Sliced[None]:
-    """Move all live values out of some sealed files. Raises plyvel.Error."""
+def move_values(engine: Engine, numbers: set[int], damage: Damage) -> Sliced[None]:
+    """Move all live values out of some sealed files. A file with a damaged value cannot be emptied, and is
+    removed from `numbers`. Raises plyvel.Error."""
     for family in FAMILIES:
         for some in _stubs(engine, family, moved=numbers):
             records = [record for record, stub in some if pointer_of(stub)[0] in numbers]
-            while records and not _rewrite(engine, records, numbers):
+            while records and not _rewrite(engine, records, numbers, damage):
                 yield
             yield
 
 
-def _rewrite(engine: Engine, records: list[bytes], numbers: Collection[int]) -> bool:
+def _rewrite(engine: Engine, records: list[bytes], numbers: set[int], damage: Damage) -> bool:
     """Move the values of those `records` that still point into the files `numbers`, and update the `c`
     records that share them. Return False if a flush is in the way."""
     large: dict[bytes, bytes] = {}
@@ -241,7 +254,12 @@ def _rewrite(engine: Engine, records: list[bytes], numbers: Collection[int]) -> 
         stub = engine.raw.get(record, b"", verify_checksums=True)
         if stub < STUB_MIN or pointer_of(stub)[0] not in numbers:
             continue
-        whole = large[record] = engine.whole(record, stub)
+        try:
+            whole = large[record] = engine.whole(record, stub)
+        except ValueDamaged as error:
+            damage.add(error)
+            numbers.remove(pointer_of(stub)[0])
+            continue
         if record.startswith(EVENT):
             latest = LATEST + key_of_event(stub)
             other = engine.raw.get(latest, b"", verify_checksums=True)
@@ -250,7 +268,7 @@ def _rewrite(engine: Engine, records: list[bytes], numbers: Collection[int]) -> 
     return engine.write(engine.raw.write_batch(), large, may_inline=False)
 
 
-def _events_end(engine: Engine) -> bytes:
+def events_end(engine: Engine) -> bytes:
     """Return a bound above all puts so far, so that a scan does not chase the writers."""
     position = engine.get(META_POSITION)
     if position is None:
@@ -261,7 +279,7 @@ def _events_end(engine: Engine) -> bytes:
 
 def _stubs(engine: Engine, family: bytes, moved: Collection[int] = ()) -> Iterator[list[tuple[bytes, bytes]]]:
     """Yield the stubs of a family, a slice at a time. Values in the files `moved` count towards a slice."""
-    start, stop = family, LATEST_END if family == LATEST else _events_end(engine)
+    start, stop = family, LATEST_END if family == LATEST else events_end(engine)
     while start < stop:
         found, worked = [], 0
         # Raw iterators report a damaged block at each step. Stubs that were skipped would pass for garbage.

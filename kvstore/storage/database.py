@@ -86,7 +86,7 @@ class Database:
         self._when_unused: Callable[[], None] | None = None
         self.leases = LeaseTable()
         try:
-            self.facts = _read_facts(level_db, slot)
+            self.facts = read_facts(level_db, slot)
             self.known_keys = known_keys(is_empty=self.facts.is_empty)
             if self.known_keys is not None:
                 level_db.on_stub = self.known_keys.learn_stub
@@ -233,7 +233,8 @@ def _read_leases(db: Any, leases: LeaseTable) -> None:
             leases.take(record, value)
 
 
-def _read_facts(db: Any, slot: str) -> StateFacts:
+def read_facts(db: Any, slot: str) -> StateFacts:
+    """Read the metadata of the state in `slot`. Raises plyvel.Error, StateError."""
     form = db.get(META_FORMAT, verify_checksums=True)
     if form is None:
         # The format is the very first write, so no other record can be there without it.

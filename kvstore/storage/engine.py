@@ -72,8 +72,10 @@ class Engine:
             return value
         family = record[:1]
         if family == LATEST:
-            return self.files.read(value)
-        return head_of(record, value)[:-HEADER_BYTES] + self.files.read(value) if family == EVENT else value
+            return self.files.read(record, value)
+        if family == EVENT:
+            return head_of(record, value)[:-HEADER_BYTES] + self.files.read(record, value)
+        return value
 
     def get(
         self, record: bytes, default: bytes | None = None, *, verify_checksums: bool = True
@@ -139,7 +141,7 @@ class Engine:
                 stub, start = self.raw.get(latest, b"", verify_checksums=True), header_offset(record, value)
                 head = value[: start + HEADER_BYTES]
                 is_same_version = stub >= STUB_MIN and head_of(latest, stub) == head[start:]
-                if is_same_version and self.files.read(stub) == value[start:]:
+                if is_same_version and self.files.read(latest, stub) == value[start:]:
                     batch.raw.put(record, make_stub(head, stub[-POINTER_BYTES:]))
                     del large[record]
         for record, stub in self._separate(large) if large else ():

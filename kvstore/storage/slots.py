@@ -126,8 +126,12 @@ def copy_active(path: str, target: str, link: Callable[[str, str], None] = os.li
     StateCorrupt, StateFailed, OSError.
     """
     slot = active_slot(path)
-    if slot is None:
-        return
+    if slot is not None:
+        copy_slot(slot, target, link)
+
+
+def copy_slot(slot: str, target: str, link: Callable[[str, str], None] = os.link) -> str:
+    """Like `copy_active`, for any slot. Return the copy."""
     copy = make_slot(target)
     for name in os.listdir(slot):
         source, place = os.path.join(slot, name), os.path.join(copy, name)
@@ -141,6 +145,7 @@ def copy_active(path: str, target: str, link: Callable[[str, str], None] = os.li
                 pass
         shutil.copyfile(source, place)
     activate(copy)
+    return copy
 
 
 def deactivate(path: str) -> None:

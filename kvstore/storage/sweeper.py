@@ -17,7 +17,8 @@ Until it is compacted, a deleted record remains as a deletion marker, and long r
 (kvstore.storage.deletion_backlog). So after a certain number of records of one family, the sweeper waits
 until LevelDB has compacted their range.
 
-The sweeper also runs the garbage collector of the value files (kvstore.storage.collector).
+The sweeper also runs the garbage collector of the value files (kvstore.storage.collector), and the scrub
+(kvstore.storage.scrub).
 """
 
 from __future__ import annotations
@@ -36,9 +37,11 @@ from kvstore.errors import ApiError, applied_fault
 from kvstore.mvcc.compaction import SweptSlice, swept_end
 from kvstore.mvcc.keys import EVENT, INDEX, INDEX_END, LATEST, LATEST_END, pack_revision
 from kvstore.storage.collector import Collector
+from kvstore.storage.damage import Damage
 from kvstore.storage.deletion_backlog import DeletionBacklog, RemovedRange, touch
 from kvstore.storage.engine import Engine
 from kvstore.storage.leveldb import compact_range
+from kvstore.storage.scrub import Scrub
 
 logger = logging.getLogger(__name__)
 
@@ -82,6 +85,7 @@ class Sweeper:
     def __init__(
         self,
         db: Engine,
+        damage: Damage,
         *,
         state: Callable[[], tuple[bytes, int]],
         is_done: Callable[[], bool],
@@ -120,12 +124,18 @@ class Sweeper:
         self._pieces: deque[tuple[bytes, bytes]] = deque()
         """The key ranges that are still to be compacted."""
         self._is_suspended = False
-        self._collector = Collector(db, self._threads, flush=sync, is_swept=is_done)
+        self._collector = Collector(db, self._threads, damage, flush=sync, is_swept=is_done)
         self._collecting: asyncio.Task[None] | None = None
+        self.scrub = Scrub(db, self._threads, damage)
+        self._scrubbing: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
-        """Start on the running loop, and resume any work that an earlier run left unfinished."""
+    def start(self, scrub_pause_s: float = 0.0) -> None:
+        """Start on the running loop, and resume any work that an earlier run left unfinished.
+        `scrub_pause_s`: the shortest pause between two passes of the scrub; 0 for no scrub."""
         self._loop = asyncio.get_running_loop()
+        if scrub_pause_s:
+            self._scrubbing = self._loop.create_task(self.scrub.run(scrub_pause_s))
+            self._scrubbing.add_done_callback(self._check_result)
         self._maybe_collect()
         self.wake()
 
@@ -148,8 +158,9 @@ class Sweeper:
 
     def _end(self) -> None:
         self._stopped.set()
-        if self._collecting is not None and not self._collecting.get_loop().is_closed():
-            self._collecting.cancel()
+        for task in (self._collecting, self._scrubbing):
+            if task is not None and not task.get_loop().is_closed():
+                task.cancel()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -208,6 +219,11 @@ class Sweeper:
                 self._loop.run_in_executor(self._threads, self._discard).add_done_callback(self._check_result)
         if begins and self._is_done():
             self._maybe_reclaim()
+
+    def sync_soon(self) -> None:
+        """Start making all writes durable in the background."""
+        if self._loop is not None and not self._stopped.is_set():
+            self._loop.run_in_executor(self._threads, self._sync).add_done_callback(self._check_result)
 
     def collect_soon(self) -> None:
         """Start a thorough collection of the value files in the background."""

@@ -4,11 +4,13 @@ A file is a plain sequence of values: their lengths and checksums are in the poi
 Only the process that has created a file appends to it. So a torn tail needs no repair, and copies of a state
 can share its files.
 
-Errors are plyvel's, so that a damaged or unwritable file is treated like such a table.
+Errors are plyvel's, so that an unwritable file is treated like such a table. A value that cannot be read
+raises ValueDamaged (kvstore.storage.damage).
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import sys
@@ -20,8 +22,9 @@ from typing import Final
 from weakref import WeakSet
 from zlib import crc32
 
-from kvstore.mvcc.stubs import POINTER, POINTER_BYTES
+from kvstore.mvcc.stubs import POINTER, POINTER_BYTES, pointer_of
 from kvstore.storage import plyvel
+from kvstore.storage.damage import ValueDamaged, ValueId
 from raft import sync_file, sync_path
 
 SUFFIX: Final = ".values"
@@ -35,6 +38,17 @@ READ_FILES_MAX = 64
 WRITTEN_FILES_MAX = 32
 """Descriptors that stay open until their files are synced. Only a bulk load writes so many between
 flushes."""
+
+_UNREADABLE: Final = (errno.EIO, errno.EBADMSG)
+"""How a bad sector shows, or a wrong checksum in a file system that has its own."""
+
+
+def damaged(record: bytes, stub: bytes, how: str) -> ValueDamaged:
+    """Return the exception for a value whose file is damaged."""
+    number, offset, _, _ = pointer_of(stub)
+    return ValueDamaged(
+        ValueId.of(record, stub), f"the value file {number:06}{SUFFIX} {how} (offset {offset})"
+    )
 
 
 class Pin:
@@ -77,20 +91,37 @@ class ValueFiles:
         """The size of the files that are not retired."""
         return sum(self.sizes.values())
 
-    def read(self, stub: bytes) -> bytes:
-        """Return what `stub` points to. Raises plyvel.Error."""
+    def read(self, record: bytes, stub: bytes) -> bytes:
+        """Return what the `stub` of `record` points to. Raises plyvel.Error."""
         number, offset, length, checksum = POINTER.unpack_from(stub, -POINTER_BYTES)
         try:
             with self._lock:
                 descriptor = self._readers.get(number)
                 stored = os.pread(self._open(number) if descriptor is None else descriptor, length, offset)
-        except FileNotFoundError as error:
-            raise self.damaged(number, "is missing") from error
         except OSError as error:
-            raise plyvel.IOError(f"IO error: {self._path(number)}: {error.strerror}") from error
+            raise self._read_error(record, stub, error) from error
         if len(stored) != length or crc32(stored) != checksum:
-            raise self.damaged(number, f"has a checksum mismatch at offset {offset}")
+            raise damaged(record, stub, "has a checksum mismatch")
         return stored
+
+    def verify(self, record: bytes, stub: bytes) -> None:
+        """Raise what `read` would. This has its own descriptor, so no other reader waits for its disk."""
+        number, offset, length, checksum = POINTER.unpack_from(stub, -POINTER_BYTES)
+        try:
+            with open(self._path(number), "rb", buffering=0) as file:
+                stored = os.pread(file.fileno(), length, offset)
+        except OSError as error:
+            raise self._read_error(record, stub, error) from error
+        if len(stored) != length or crc32(stored) != checksum:
+            raise damaged(record, stub, "has a checksum mismatch")
+
+    def _read_error(self, record: bytes, stub: bytes, cause: OSError) -> Exception:
+        if cause.errno == errno.ENOENT:
+            return damaged(record, stub, "is missing")
+        if cause.errno in _UNREADABLE:
+            return damaged(record, stub, f"is unreadable ({cause.strerror})")
+        error: Exception = plyvel.IOError(f"IO error: {self._path(pointer_of(stub)[0])}: {cause.strerror}")
+        return error
 
     def prefetch(self, stub: bytes) -> None:
         """Let the kernel begin to read what `stub` points to, so that `read` need not wait for the disk."""
@@ -102,11 +133,6 @@ class ValueFiles:
                     os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_WILLNEED)
             except OSError:
                 return  # `read` reports what matters
-
-    def damaged(self, number: int, how: str) -> Exception:
-        """Return the exception to raise for a damaged file."""
-        error: Exception = plyvel.CorruptionError(f"the value file {number:06}{SUFFIX} {how}")
-        return error
 
     def _open(self, number: int) -> int:
         if self._is_closed:
@@ -150,6 +176,11 @@ class ValueFiles:
     def seal(self) -> None:
         """Append further values to a new file."""
         self._is_sealed = True
+
+    def avoid(self, number: int) -> None:
+        """Append nothing more to a file that is damaged."""
+        if number == self._newest:
+            self.seal()
 
     @property
     def unsynced_bytes(self) -> int:

@@ -190,8 +190,8 @@ def test_a_snapshot_has_one_format(store: Store, other: Store, monkeypatch: pyte
 async def test_each_value_is_read_once(upgraded: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     found, read = [], ValueFiles.read
 
-    def counted(files: ValueFiles, stub: bytes) -> bytes:
-        found.append(read(files, stub))
+    def counted(files: ValueFiles, record: bytes, stub: bytes) -> bytes:
+        found.append(read(files, record, stub))
         return found[-1]
 
     monkeypatch.setattr(ValueFiles, "read", counted)

@@ -26,6 +26,7 @@ from kvstore.mvcc.keys import (
 )
 from kvstore.mvcc.txn import encode_batch
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvstore.state import ValueUnavailable
 from kvstore.storage import collector, engine, leveldb, plyvel, slots
 from kvstore.storage import value_files as files_module
 from kvstore.storage.errors import StateCorrupt, StateFailed
@@ -343,16 +344,15 @@ DAMAGE = {
 
 @pytest.mark.parametrize("damage", DAMAGE)
 @pytest.mark.parametrize("is_scan", [False, True])
-async def test_a_damaged_file_is_never_served_and_the_state_is_rebuilt(store, damage, is_scan):
+async def test_a_damaged_file_is_never_served_and_the_state_is_kept(store, damage, is_scan):
     store.close()
     DAMAGE[damage](*value_files(store))
     again = Store(store._path)
-    with pytest.raises(StateCorrupt, match=r"000001\.values"):
+    with pytest.raises(ValueUnavailable):
         await again.range(everything()) if is_scan else again.get_nowait(large(0).key)
     again.close()
-    rebuilt = open_or_rebuild(store._path)
-    assert rebuilt.applied_index == 0
-    rebuilt.close()
+    with closing(open_or_rebuild(store._path)) as kept:
+        assert kept.applied_index == store.applied_index
 
 
 async def test_a_start_notices_a_truncated_file(store, crash):
@@ -360,7 +360,7 @@ async def test_a_start_notices_a_truncated_file(store, crash):
     DAMAGE["cut"](*value_files(store))
     again = crash()
     again.start()
-    await until(lambda: isinstance(again._failure, StateCorrupt))
+    await until(lambda: len(again.damage.values) == 10)
 
 
 async def test_values_behind_a_damaged_table_are_not_taken_for_garbage(store, crash):
@@ -386,7 +386,7 @@ def test_damage_in_the_last_block_does_not_look_like_the_end(store, crash, scan)
         if scan == "sweep":
             sweep_all(again)
         else:
-            list(view.everything() if scan == "view" else collector.live_bytes(again._db))
+            list(view.everything() if scan == "view" else collector.live_bytes(again._db, again.damage))
 
 
 # -- collection
@@ -446,7 +446,7 @@ async def test_a_deleted_record_keeps_its_value_until_it_is_removed(store, monke
 
 def test_a_move_that_waits_for_a_flush_undoes_no_write(store):
     store._db.files.seal()
-    moving = collector.move_values(store._db, {1})
+    moving = collector.move_values(store._db, {1}, store.damage)
     before_the_switch(store, lambda: next(moving))
     store.flush()
     fill(store, large(9, 1))

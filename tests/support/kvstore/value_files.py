@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from kvstore.store import Store
+from tests.support.kvstore.files import flip
 
 
 def with_value_files(store: Store) -> Store:
@@ -26,3 +28,17 @@ def value_bytes(store: Store) -> int:
 async def collect(store: Store) -> None:
     """Run one collection in a store that is not started."""
     await store._sweeper._collector.collect()
+
+
+def damage(directory: str | Path, value: bytes) -> None:
+    """Flip a bit of a random `value` in each file below `directory` that holds it."""
+    mark = value[100:132]
+    paths = [
+        path
+        for path in Path(directory).rglob("*")
+        if path.suffix in (".values", ".ldb") and mark in path.read_bytes()
+    ]
+    assert paths, "the value is in no file"
+    for path in paths:
+        for found in re.finditer(re.escape(mark), path.read_bytes()):
+            flip(str(path), found.start())

@@ -1,0 +1,221 @@
+"""Damaged values: how one is identified, which are known, and how one is replaced (ADR 0045).
+
+A stub has the length and the checksum of its value, and LevelDB's own checksums protect the stub. So damage
+in a value file says nothing about the rest of the state, and a copy from any source can be verified.
+
+    unnoticed   a read, the collector or the scrub finds it
+    listed      in `Damage`. Reads of it fail, and a command that needs it waits
+    repaired    a verified copy is appended to a value file, and the stubs point to that. Nothing is
+                overwritten: the damaged bytes are garbage for the collector
+
+A value also leaves the list when a compaction has removed its version. The list is only in memory. After a
+crash the old stubs may be back, and the damage is found again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+from kvstore.mvcc.keys import (
+    EVENT,
+    HEADER_BYTES,
+    LATEST,
+    SUB_MAX,
+    event_of_index,
+    index_prefix,
+    key_of_event,
+    pack_revision,
+    unpack_header,
+)
+from kvstore.mvcc.stubs import head_of, header_offset, is_stub, pointer_of
+from kvstore.storage import plyvel
+from kvstore.storage.errors import reason_of
+
+logger = logging.getLogger(__name__)
+
+LISTED_BYTES_MAX = 4 * 1024 * 1024
+"""Limits the list to about 16,000 values. Further ones are listed when they are found again."""
+ENTRY_BYTES: Final = 256
+"""The memory of an entry besides its key."""
+
+LOGGED_MAX: Final = 16
+"""With more values on the list, further ones are not logged: a lost file has thousands."""
+LOGGED_KEY_BYTES_MAX: Final = 200
+
+POLL_S: Final = 0.005
+"""How often a command checks whether the value that it waits for is repaired."""
+
+
+class ValueId(NamedTuple):
+    """Identifies the value of one version of a key, on every member and wherever it is stored."""
+
+    key: bytes
+    header: bytes
+    length: int
+    checksum: int
+    """The length and the CRC-32 cover header and value."""
+
+    @classmethod
+    def of(cls, record: bytes, stub: bytes) -> ValueId:
+        key = key_of_event(stub) if record.startswith(EVENT) else record[len(LATEST) :]
+        _, _, length, checksum = pointer_of(stub)
+        return cls(key, head_of(record, stub)[-HEADER_BYTES:], length, checksum)
+
+    @property
+    def revision(self) -> int:
+        return int(unpack_header(self.header)[1])
+
+    def matches(self, stored: bytes) -> bool:
+        """Whether `stored` is an intact copy of the header and the value."""
+        is_same_version = len(stored) == self.length and stored.startswith(self.header)
+        return is_same_version and crc32(stored) == self.checksum
+
+
+class ValueDamaged(plyvel.CorruptionError):  # type: ignore[misc]  # plyvel has no types
+    """A value cannot be read from its file. Code that does not expect this treats it as a corrupt state,
+    which is always safe. It must never become the result of a command."""
+
+    def __init__(self, value: ValueId, reason: str) -> None:
+        super().__init__(reason)
+        self.value = value
+
+
+class Damage:
+    """The known damage of a member's state. Use it on the loop's thread."""
+
+    def __init__(self) -> None:
+        self.values: OrderedDict[ValueId, bool] = OrderedDict()
+        """The damaged values, the most urgent first, each with whether an attempt to repair it has failed."""
+        self.awaited: ValueId | None = None
+        """The value that the next command needs. Nothing is applied meanwhile."""
+        self.in_tables = ""
+        """The corruption that the scrub has found in LevelDB's tables, and no request has met yet."""
+        self.is_in_the_way = False
+        """Whether a snapshot does not fit beside the corrupt state that was set aside. Set in a thread."""
+        self.wake_repair: Callable[[], object] | None = None
+        """Called, from any thread, when there is something to repair. None if nothing repairs this state."""
+        self.repaired = 0
+        """How many values were repaired since the process started."""
+        self.scrubbed_unix_s = 0.0
+        """When the scrub last finished a pass; 0 if it has not in this process."""
+        self._listed_bytes = 0
+        self._changed = asyncio.Event()
+
+    def add(self, error: ValueDamaged, *, is_awaited: bool = False) -> None:
+        """List a value, or move it to the front."""
+        value = error.value
+        is_new = value not in self.values
+        if is_new:
+            if self._listed_bytes >= LISTED_BYTES_MAX and not is_awaited:
+                return
+            self.values[value] = False
+            self._listed_bytes += len(value.key) + ENTRY_BYTES
+            if len(self.values) <= LOGGED_MAX:
+                key = value.key[:LOGGED_KEY_BYTES_MAX].decode(errors="backslashreplace")
+                logger.error("the value of %r at revision %d is damaged: %s", key, value.revision, error)
+        self.values.move_to_end(value, last=False)
+        if is_awaited:
+            self.awaited = value
+        if is_new or is_awaited:
+            self.wake()
+
+    def add_table(self, error: Exception) -> None:
+        if not self.in_tables:
+            self.in_tables = reason_of(error)
+            logger.error("the scrub has found a corrupt table in the state: %s", self.in_tables)
+            self.wake()
+
+    def wake(self) -> None:
+        """Start a round of repairs, if something repairs this state."""
+        if self.wake_repair is not None:
+            self.wake_repair()
+
+    def postpone(self, value: ValueId) -> None:
+        """Note that no copy of `value` was found, and move it to the end."""
+        if value in self.values:
+            self.values[value] = True
+            self.values.move_to_end(value)
+            self._changed.set()
+
+    def remove(self, value: ValueId) -> None:
+        if self.values.pop(value, None) is not None:
+            self._listed_bytes -= len(value.key) + ENTRY_BYTES
+            self._changed.set()
+
+    def clear(self) -> None:
+        """Forget the damage of a state that was replaced."""
+        self.values.clear()
+        self.in_tables, self.is_in_the_way, self._listed_bytes = "", False, 0
+        self._changed.set()
+
+    def status_lines(self) -> Iterator[str]:
+        """Yield what an operator should know. Anybody may ask for a status, so it names no keys."""
+        if self.awaited is not None and self.values.get(self.awaited):
+            revision = self.awaited.revision
+            yield f"damaged state: it applies no writes, for lack of the value of revision {revision}"
+        if self.values:
+            yield f"damaged state: values that cannot be read, and are not repaired yet: {len(self.values)}"
+        if self.in_tables:
+            yield "damaged state: a table is corrupt, and the member exits when a request needs it"
+
+    async def wait_repaired(self, value: ValueId, end_s: float) -> bool:
+        """Wait for the first attempt to repair `value`, at most until the loop's time is `end_s`. Return
+        whether it is worth reading again."""
+        if self.wake_repair is None or value not in self.values:
+            return False
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(end_s):
+                while self.values.get(value) is False:
+                    self._changed.clear()
+                    await self._changed.wait()
+                return value not in self.values
+        return False
+
+
+def records_of(db: Any, value: ValueId) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the `c` and `r` records of a version as LevelDB holds them. Raises plyvel.Error."""
+    prefix = index_prefix(value.key)
+    start, stop = (prefix + pack_revision(value.revision, sub) for sub in (0, SUB_MAX))
+    with db.raw.iterator(start=start, stop=stop, include_value=False, verify_checksums=True) as index:
+        events = [event_of_index(record) for record in index]
+    for record in (LATEST + value.key, *events):
+        raw = db.raw.get(record, verify_checksums=True)
+        if raw is not None and head_of(record, raw).startswith(value.header, header_offset(record, raw)):
+            yield record, raw
+
+
+def read_value(db: Any, value: ValueId) -> bytes | None:
+    """Return header and value of a version; None if the state lacks it. Raises plyvel.Error."""
+    for record, raw in records_of(db, value):
+        stored: bytes = db.whole(record, raw)[header_offset(record, raw) :]
+        if value.matches(stored):
+            return stored
+    return None
+
+
+def is_damaged(db: Any, value: ValueId) -> bool:
+    """Whether the state has a record of this version that cannot be read. Raises plyvel.Error."""
+    try:
+        for record, raw in records_of(db, value):
+            db.whole(record, raw)
+    except ValueDamaged:
+        return True
+    return False
+
+
+def replace_value(db: Any, value: ValueId, stored: bytes) -> bool:
+    """Point the stubs of a version to a new copy of `stored`. Return False if a flush is in the way. Call
+    this from the applying thread. Raises plyvel.Error."""
+    assert value.matches(stored), "the copy was not verified"
+    large = {}
+    for record, raw in records_of(db, value):
+        if is_stub(record, raw) and ValueId.of(record, raw) == value:
+            large[record] = head_of(record, raw)[:-HEADER_BYTES] + stored
+            db.files.avoid(pointer_of(raw)[0])
+    return bool(db.write(db.raw.write_batch(), large, may_inline=False))

@@ -1,0 +1,111 @@
+"""The scrub: it reads a whole state slowly, to find the damage that no request has met (ADR 0045).
+
+A pass scans all of LevelDB with checksums, and verifies the value of each event that is a stub. A `c` record
+shares the value of its event. Each slice runs in a thread, on the state of that moment, so a pass pins
+nothing and never makes the event loop wait for the disk. Nothing about a pass is stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from concurrent.futures import Executor
+from contextlib import suppress
+from typing import NamedTuple
+
+from kvstore.mvcc.keys import EVENT, INDEX, LATEST, META
+from kvstore.mvcc.stubs import file_bytes
+from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES
+from kvstore.storage import plyvel
+from kvstore.storage.collector import events_end
+from kvstore.storage.damage import Damage, ValueDamaged, is_damaged
+from kvstore.storage.engine import Engine
+from kvstore.storage.errors import reason_of
+
+logger = logging.getLogger(__name__)
+
+BYTES_PER_S = 2 * 1024 * 1024
+"""The rate of a pass: sixteen slices a second, or a gigabyte in nine minutes."""
+
+FIRST_PAUSE_S_MAX = 30.0
+"""The first pass begins this long after a start, so that a member that often restarts is scrubbed too."""
+
+PAUSE_PASSES = 9
+"""A pause lasts at least this many times as long as the pass before it, so a large state is not read all the
+time."""
+
+
+class Slice(NamedTuple):
+    following: bytes
+    """The record at which the next slice begins."""
+    read_bytes: int
+    damaged: list[ValueDamaged]
+
+
+class Scrub:
+    """Schedules the passes over one state. Use it on the loop's thread."""
+
+    def __init__(self, engine: Engine, threads: Executor, damage: Damage) -> None:
+        """Findings go to `damage`."""
+        self._engine = engine
+        self._threads = threads
+        self._damage = damage
+        self._is_requested = asyncio.Event()
+
+    def request(self) -> None:
+        """End the present pause, or skip the next."""
+        self._is_requested.set()
+
+    async def run(self, pause_s_min: float) -> None:
+        """Scrub until cancelled."""
+        pause_s = min(pause_s_min, FIRST_PAUSE_S_MAX)
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._is_requested.wait(), pause_s)
+            self._is_requested.clear()
+            began_s = time.monotonic()
+            await self.scrub()
+            pause_s = max(pause_s_min, PAUSE_PASSES * (time.monotonic() - began_s))
+
+    async def scrub(self) -> None:
+        """Run one pass."""
+        for family in (EVENT, LATEST, INDEX, META):
+            try:
+                await self._scrub_family(family)
+            except plyvel.CorruptionError as error:
+                self._damage.add_table(error)
+            except plyvel.IOError as error:  # such as a lack of descriptors, which must not end the member
+                logger.warning("the scrub is incomplete: %s", reason_of(error))
+                return
+        self._damage.scrubbed_unix_s = time.time()
+
+    async def _scrub_family(self, family: bytes) -> None:
+        loop, engine = asyncio.get_running_loop(), self._engine
+        start, stop = family, events_end(engine) if family == EVENT else bytes([family[0] + 1])
+        while start < stop:
+            done = await loop.run_in_executor(self._threads, scrub_slice, engine, start, stop)
+            for error in done.damaged:
+                # The collector may have moved the value since the slice read its stub.
+                if error.value not in self._damage.values and is_damaged(engine, error.value):
+                    self._damage.add(error)
+            start = done.following
+            await asyncio.sleep(done.read_bytes / BYTES_PER_S)
+
+
+def scrub_slice(engine: Engine, start: bytes, stop: bytes) -> Slice:
+    """Verify the first few records in [start, stop). Any thread may call this. Raises plyvel.Error."""
+    read_bytes, damaged = 0, []
+    with engine.raw.raw_iterator(verify_checksums=True, fill_cache=False) as cursor:
+        cursor.seek(start)
+        while (start := cursor.key() if cursor.valid() else stop) < stop and read_bytes < SLICE_BYTES:
+            raw = cursor.value()
+            read_bytes += len(start) + len(raw) + RECORD_COST_BYTES
+            if start.startswith(EVENT) and (size_bytes := file_bytes(start, raw)):
+                read_bytes += size_bytes
+                try:
+                    engine.files.verify(start, raw)
+                except ValueDamaged as error:
+                    damaged.append(error)
+            cursor.next()
+    return Slice(start, read_bytes, damaged)

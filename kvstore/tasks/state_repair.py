@@ -1,0 +1,189 @@
+"""Repairs a member's damaged state with the help of the others (ADR 0045).
+
+    a damaged value        is fetched from any member that has it, verified, and replaced
+    a command waits for    the state is rebuilt, if the others have moved on without the value, or the log
+    a value in vain        reaches back far enough. Otherwise the command waits: nothing would be gained
+    the scrub has found    the state is rebuilt, if the intact members are a majority. Otherwise this one
+    a corrupt table        serves on, until a request meets the corruption
+    a snapshot does not    the damaged state is removed, if the intact members are a majority
+    fit beside the
+    damaged state
+
+A rebuild is as after any corruption: the member exits, and its next start sets the state aside.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from kvstore.errors import ApiError
+from kvstore.snapshots import queries
+from kvstore.storage.damage import POLL_S, ValueId
+from kvstore.storage.errors import StateError
+from kvstore.store import Store
+from raft import Node, NodeId, QueriesUnsupported, QueryFailed
+
+logger = logging.getLogger(__name__)
+
+BATCH_VALUES_MAX: Final = 64
+BATCH_BYTES_MAX: Final = 1024 * 1024
+"""One round asks for no further value beyond these, so that an urgent one need not wait for long."""
+
+QUERY_TIMEOUT_S: Final = 1.5
+QUERY_BYTES_PER_S: Final = 128 * 1024
+"""A member has this long to reply, and the time that its values take at this rate."""
+
+RETRY_S = 0.5
+RETRY_S_MAX: Final = 10.0
+"""The backoff after a round that has achieved nothing."""
+
+REBUILD_AFTER_S = 5.0
+"""How long a command waits for a value before a rebuild is considered. A member that has the value may only
+have been slow."""
+
+
+class StateRepair:
+    """Create this as soon as the node has started: the replay of its log may already need a value."""
+
+    def __init__(self, store: Store, node: Node) -> None:
+        self._store = store
+        self._node = node
+        self._damage = store.damage
+        self._woken = asyncio.Event()
+        self._damage.wake_repair = partial(asyncio.get_running_loop().call_soon_threadsafe, self._woken.set)
+        self._awaited: ValueId | None = None
+        self._awaited_since_s = 0.0
+        self._last_problem = ""
+
+    async def run(self) -> None:
+        """Repair until cancelled."""
+        store, damage, retry_s = self._store, self._damage, RETRY_S
+        finished = damage.repaired
+        try:
+            while True:
+                self._woken.clear()
+                with suppress(ApiError, StateError):  # the store has failed or closed, and has reported that
+                    if await self._round():
+                        retry_s = RETRY_S
+                        await asyncio.sleep(POLL_S)
+                        continue
+                    if finished != damage.repaired:
+                        finished = damage.repaired
+                        store.finish_repairs()
+                has_work = damage.values or damage.in_tables or damage.is_in_the_way
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._woken.wait(), retry_s if has_work else None)
+                retry_s = min(2 * retry_s, RETRY_S_MAX) if has_work else RETRY_S
+        finally:
+            damage.wake_repair = None
+
+    async def _round(self) -> bool:
+        """Do what is due. Return whether another round should follow at once."""
+        store, damage = self._store, self._damage
+        if damage.in_tables and await self._is_majority_intact() and damage.in_tables:
+            store.condemn(damage.in_tables)
+        if damage.is_in_the_way and await self._is_majority_intact():
+            logger.warning("removing the damaged state to make room for a snapshot: a majority is intact")
+            await asyncio.to_thread(store.remove_damaged)
+        batch = self._next_batch()
+        missing = [value for value in batch if store.is_damaged(value)]
+        for value in set(batch).difference(missing):
+            damage.remove(value)
+        missing, left_behind = await self._fetch(missing)
+        for value in missing:
+            damage.postpone(value)
+        if damage.awaited is None:
+            self._awaited = None
+        elif damage.awaited in missing:
+            self._rebuild_if_stuck(has_others_ahead=damage.awaited in left_behind)
+        return len(missing) < len(batch) or False in damage.values.values()
+
+    def _next_batch(self) -> list[ValueId]:
+        batch: list[ValueId] = []
+        size_bytes = 0
+        for value in self._damage.values:
+            if len(batch) >= BATCH_VALUES_MAX or size_bytes >= BATCH_BYTES_MAX:
+                break
+            batch.append(value)
+            size_bytes += len(value.key) + value.length
+        return batch
+
+    async def _fetch(self, values: list[ValueId]) -> tuple[list[ValueId], set[ValueId]]:
+        """Repair `values` from the other members. Return those that remain damaged, and those for which a
+        member can offer only a snapshot: it has compacted them, or runs a release that sends no values."""
+        left_behind: set[ValueId] = set()
+        problems = []
+        for member in self._reachable():
+            if not values:
+                break
+            size_bytes = sum(len(value.key) + value.length for value in values)
+            try:
+                replies = await self._ask(member, [*map(queries.value_query, values)], size_bytes)
+            except QueryFailed as error:
+                problems.append(str(error))
+                left_behind.update(values if isinstance(error, QueriesUnsupported) else ())
+                continue
+            missing = []
+            for value, reply in zip(values, replies, strict=True):
+                if not await self._replace(value, reply):
+                    missing.append(value)
+                if reply == queries.COMPACTED:
+                    left_behind.add(value)
+            if repaired := len(values) - len(missing):
+                logger.warning("damaged values repaired with copies from member %x: %d", member, repaired)
+            problems.append(f"member {member:x} has no intact copy")
+            values = missing
+        self._report("; ".join(problems) or "no other member is connected", values)
+        return values, left_behind
+
+    async def _replace(self, value: ValueId, reply: bytes) -> bool:
+        stored = reply[len(queries.YES) :]
+        if not (reply.startswith(queries.YES) and value.matches(stored)):
+            return False
+        while not self._store.replace_value(value, stored):  # noqa: ASYNC110  # a thread is flushing
+            await asyncio.sleep(POLL_S)
+        return True
+
+    def _report(self, problem: str, values: list[ValueId]) -> None:
+        if not self._damage.values:
+            self._last_problem = ""
+        elif values and problem != self._last_problem:
+            self._last_problem = problem
+            logger.error("a damaged value cannot be repaired now: %s. See `quorumlog doctor`", problem)
+
+    def _rebuild_if_stuck(self, *, has_others_ahead: bool) -> None:
+        awaited, now_s = self._damage.awaited, asyncio.get_running_loop().time()
+        assert awaited is not None
+        if awaited != self._awaited:
+            self._awaited, self._awaited_since_s = awaited, now_s
+            logger.error(
+                "nothing is applied: the next write needs the value of revision %d", awaited.revision
+            )
+        has_whole_log = self._node.status().first_index == 1 and not self._store.base
+        can_rebuild = has_whole_log or (has_others_ahead and self._node.leader)
+        if can_rebuild and now_s - self._awaited_since_s >= REBUILD_AFTER_S:
+            self._store.condemn(f"a write needs the damaged value of revision {awaited.revision}")
+
+    async def _is_majority_intact(self) -> bool:
+        """Whether the other voters that report an intact state are a majority of all voters."""
+        voters = {node_id for node_id, member in self._node.members.items() if not member.is_learner}
+        # A member whose state is lost has an empty one. The local log must be able to continue theirs.
+        query, intact = queries.intact_query(max(self._node.status().first_index - 1, 1)), 0
+        for member in voters.intersection(self._reachable()):
+            with suppress(QueryFailed):
+                intact += await self._ask(member, [query]) == [queries.YES]
+        return intact > len(voters) // 2
+
+    def _reachable(self) -> list[NodeId]:
+        """Return the other members that are connected, the leader first: it is the least likely to lag."""
+        node = self._node
+        connected = node.status().connected.intersection(node.members)
+        return sorted(connected, key=lambda member: (member != node.leader, member))
+
+    async def _ask(self, member: NodeId, asked: list[bytes], size_bytes: int = 0) -> list[bytes]:
+        timeout_s = QUERY_TIMEOUT_S + size_bytes / QUERY_BYTES_PER_S
+        return await self._node.query_member(member, asked, timeout_s=timeout_s)
