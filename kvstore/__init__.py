@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from kvstore.tasks.space import SpaceLimits as SpaceLimits
     from kvstore.tasks.space import SpaceWatch as SpaceWatch
     from kvstore.tasks.state_comparison import StateComparison as StateComparison
+    from kvstore.tasks.state_repair import StateRepair as StateRepair
 else:
     _MODULES = {
         "kvstore.server": (
@@ -104,6 +105,7 @@ else:
         ),
         "kvstore.tasks.space": ("Space", "SpaceLimits", "SpaceWatch"),
         "kvstore.tasks.state_comparison": ("StateComparison",),
+        "kvstore.tasks.state_repair": ("StateRepair",),
         "kvstore.store": ("Store", "open_or_rebuild"),
     }
     _HOMES = {name: module for module, names in _MODULES.items() for name in names}

@@ -191,12 +191,12 @@ class ApiContext:
         return bool(self.replica.leader) and not self.replica.is_learner
 
     def admits_any_write(self, size_bytes: int) -> bool:
-        """Return whether no size limit, alarm or lack of space concerns a write of this size. Then both paths
-        skip these checks. Otherwise the general path decides."""
+        """Return whether no size limit, alarm, damage or lack of space concerns a write of this size. Then
+        both paths skip these checks. Otherwise the general path decides."""
         return (
             size_bytes <= self.settings.max_request_bytes
             and self.room.is_plenty
-            and not (self.store.alarms or self.differing)
+            and not (self.store.alarms or self.differing or self.store.damage.values)
         )
 
     def admit(self, call: Call, *, for_learners: bool = False) -> None:
@@ -296,6 +296,8 @@ class ApiContext:
             raise REQUEST_TOO_LARGE.error()
         if self.store.alarms or self.differing:
             await alarms.check_write(self, kind, proposed, call)
+        if self.store.damage.values:
+            await self.store.check_values(proposed)
         if self.room.is_plenty:
             return await self._propose(kind, call, asked, data, tag, timeout_s)
         needed_bytes = await self.room.needed_bytes(proposed, len(data))

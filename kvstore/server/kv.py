@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -35,6 +36,7 @@ from kvstore.server.calls import Call, Method, Reply
 from kvstore.server.context import ApiContext
 from kvstore.server.direct import DirectKv, get_now
 from kvstore.slices import Sliced, run_sliced
+from kvstore.state import ValueUnavailable
 from kvstore.validation import (
     check_delete_range,
     check_put,
@@ -99,7 +101,8 @@ class KvService:
         if hints := context.hints():
             call.set_trailers(hints)
         if is_plain_get(request):
-            return context.encoded_header(context.store.revision) + get_now(context, request.key)
+            with suppress(ValueUnavailable):  # `store.range` waits for its repair
+                return context.encoded_header(context.store.revision) + get_now(context, request.key)
         hidden = context.access.hidden_from(call)
         if not request_span(request.key, request.range_end).overlaps(hidden):
             if context.store.looks_small(request) and (reply := await run_sliced(self._small_range(request))):

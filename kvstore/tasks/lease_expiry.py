@@ -28,6 +28,7 @@ from kvstore.lock_leases import LOCK_LEASES
 from kvstore.mvcc.keys import split_stored
 from kvstore.mvcc.leases import ADVANCE_MS_MAX
 from kvstore.pb.command_pb2 import LeaseCommand, Leases, LeaseTime
+from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.replica import propose_own
 from kvstore.server.command_kinds import can_allow
 from raft import AcksMissing, RaftError
@@ -168,8 +169,9 @@ class LeaseExpiry:
     async def _revoke_if_older(self, lease_id: int, revision: int) -> None:
         """Revoke a lease if it had keys at `revision`."""
         store = self._context.store
-        found = [store.get_nowait(key) for key in await store.leased_keys(lease_id)]
-        if any(stored is not None and split_stored(stored)[0] <= revision for stored in found):
+        headers = [RangeRequest(key=key, keys_only=True) for key in await store.leased_keys(lease_id)]
+        found = [item for request in headers for item in (await store.range(request)).items]
+        if any(split_stored(stored)[0] <= revision for _, stored in found):
             with suppress(ApiError):  # its client is alive, and revoked it first
                 await self._propose(LeaseCommand(revoke=lease_id))
 

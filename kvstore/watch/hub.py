@@ -24,6 +24,7 @@ Failures
     a crash              nothing is stored here. The client resumes from its next revision at another member
     a snapshot install   all watches become unsynced, and read the new state's history
     a restore            a watch that needs a revision which the restore has skipped ends as compacted
+    a damaged value      a watch that needs it waits briefly for its repair, or else ends as compacted
     no leader            the member sends no progress notifications, since its state may be stale
 """
 
@@ -43,6 +44,7 @@ from kvstore.mvcc.history import RevisionSkipped, RevisionTooLarge
 from kvstore.mvcc.keys import key_of_event
 from kvstore.mvcc.range_tombstones import overlapping
 from kvstore.pb.rpc_pb2 import WatchResponse
+from kvstore.state import ValueUnavailable
 from kvstore.storage.errors import StateError
 from kvstore.store import Store
 from kvstore.watch.events import Event, Part, ReplySplitter
@@ -123,6 +125,8 @@ class _Batch(NamedTuple):
     """The revision of the first event."""
     resume_at: int
     """The first revision that is left for later; 0 if there is none."""
+    problem: str = ""
+    """Why there are no `parts`, if it is not their size."""
 
 
 class WatchHub:
@@ -378,6 +382,10 @@ class WatchHub:
         except RevisionTooLarge as large:
             await self._cancel_largest(large, budget)
             return
+        except ValueUnavailable as error:
+            matching = [each for group in self._unsynced.matching(error.value.key) for each in group.watchers]
+            await self._cancel_all(matching, error.value.revision + 1, error.message, budget)
+            return
         found = await self._match_events(self._unsynced, records, {}, budget)
         await self._send_all(self._unsynced, found, after, through, budget)
         for watcher in tuple(self._unsynced.all):
@@ -458,12 +466,23 @@ class WatchHub:
                     continue
                 form = max(watcher.next_revision, begin), watcher.form
                 if form not in shared:
-                    shared[form] = await self._encode_batch(watcher, events, budget)
+                    shared[form] = await self._encode_intact(watcher, events, budget)
                 batch = shared[form]
                 if batch is not None and watcher in index.all:
                     self._send(index, watcher, batch, through)
                 if budget.exhausts(WATCH_COST if batch is None else REPLY_COST):
                     await budget.pause()
+
+    async def _encode_intact(
+        self, watcher: Watcher, events: Sequence[Event], budget: _Budget
+    ) -> _Batch | None:
+        """Like `_encode_batch`, but expect a previous version to be damaged."""
+        while True:
+            try:
+                return await self._encode_batch(watcher, events, budget)
+            except ValueUnavailable as error:
+                if not await self._store.wait_repaired(error.value):
+                    return _Batch((), events[0].revision, events[-1].revision + 1, error.message)
 
     async def _encode_batch(
         self, watcher: Watcher, events: Sequence[Event], budget: _Budget
@@ -497,7 +516,7 @@ class WatchHub:
 
     def _send(self, index: WatcherIndex, watcher: Watcher, batch: _Batch, through: int) -> None:
         if not batch.parts:
-            self._cancel(watcher, batch.resume_at, _too_many(batch.resume_at - 1))
+            self._cancel(watcher, batch.resume_at, batch.problem or _too_many(batch.resume_at - 1))
         elif watcher.stream.has_room:
             watcher.stream.send_events(watcher, batch.parts)
             for part in batch.parts:

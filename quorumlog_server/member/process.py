@@ -51,6 +51,7 @@ from kvstore import (
     SpaceWatch,
     StateComparison,
     StateError,
+    StateRepair,
     StateWorkStopped,
     Store,
     adopt_newest_format,
@@ -386,10 +387,11 @@ class Member:
         )
         stack.push_async_callback(self._stop_node, node)
         self._run_in_background(stack, node.wait_stopped(), "node")
+        self._run_in_background(stack, StateRepair(store, node).run(), "repair")
         if not reserve.has_more():  # before anybody measures again
             store.note_space(is_short=True)
             node.keep_log(config.log_bytes_max // TIGHT_LOG_SHARE)
-        store.start()
+        store.start(scrub_pause_s=config.corrupt_check_s)
         if self._faults is not None:
             await self._start_fault_injection(stack, self._faults, node, store)
         return node, store

@@ -288,8 +288,8 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "corrupt-check-time",
             "10m",
-            "how often members compare hashes of their state to detect corruption, if anything was written; "
-            "0 for never",
+            "how often members compare hashes of their state to detect corruption, if anything was written. "
+            "Also the shortest pause between two scrubs, which verify a member's own files. 0 for neither",
             "DURATION",
         ),
     ),
