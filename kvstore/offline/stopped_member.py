@@ -14,9 +14,11 @@ from contextlib import nullcontext, suppress
 from typing import BinaryIO
 
 from kvstore.errors import ApiError
+from kvstore.offline.salvage import Losses, salvage
+from kvstore.state import ValueUnavailable
 from kvstore.storage import slots
 from kvstore.storage.errors import StateCorrupt
-from kvstore.store import open_or_rebuild
+from kvstore.store import Store, open_or_rebuild
 from raft import Inspection, LogIndex, ReplayedLog, StorageError, replay_log
 
 
@@ -33,16 +35,24 @@ class StoppedMember:
         has_log: bool = True,
         is_only_committed: bool = False,
         link: Callable[[str, str], None] = os.link,
+        salvages: bool = False,
     ) -> None:
         """`found`: its data directory, in which no member runs. `base`: the backup that its cluster was
         restored from. `work`: an empty scratch directory. `has_log`: False to ignore a damaged log, and use
         only the state as of the last flush. `is_only_committed`: leave out what the member did not know to be
-        committed. `link`: see `copy_active`.
+        committed. `link`: see `copy_active`. `salvages`: keep only what is intact, without the history
+        (kvstore.offline.salvage).
 
         Raises StateError, StorageError, OSError.
         """
         assert found.directory is not None, "the data directory is not initialized"
         self._identity = found.directory.identity
+        self.losses = Losses()
+        if salvages:
+            os.mkdir(target := os.path.join(work, "salvaged"), 0o700)
+            self.replayed, self.losses = salvage(found, base, work, target, has_log=has_log)
+            self.store = Store(target)
+            return
         with suppress(StateCorrupt) if has_log else nullcontext():  # the log may be able to rebuild it
             slots.copy_active(found.directory.state_path, work, link)
         self.store = open_or_rebuild(work, base=base)
@@ -66,6 +76,8 @@ class StoppedMember:
         """Write a backup. Raises StateError, StorageError, OSError."""
         try:
             asyncio.run(self._save(file, old_format))
+        except ValueUnavailable as error:
+            raise StorageError(f"the value of revision {error.value.revision} is damaged") from error
         except ApiError as error:
             raise StorageError(error.message.removeprefix("etcdserver: ")) from error
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import base64
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
@@ -19,6 +20,7 @@ from quorumlog_cli.console.runner import print_locally, run
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+    from kvstore.offline.salvage import Losses
     from kvstore.snapshots.backup import SnapshotSummary
     from quorumlog_server.files.part_file import PartFile
     from quorumlog_server.settings.flags import NewMember
@@ -33,6 +35,9 @@ the whole transfer.
 With --data-dir, save the store of a stopped member from its data directory, without asking the cluster.
 This includes the tail of its log, which the member did not know to be committed. The directory is
 not modified.
+
+If its state is damaged and no other member is left, add --salvage. That saves the current version of every
+key that is intact, with the leases, users and roles but without the history, and lists what is lost.
 """
 _STATUS_HELP = """\
 Read FILE to its end, verify every checksum, and print what it holds. This needs no cluster.
@@ -95,6 +100,12 @@ def add_arguments(subparsers: Any) -> None:
         "--without-log",
         action="store_true",
         help="with --data-dir, if the log is damaged: save only the state. The last writes may be missing",
+    )
+    save.add_argument(
+        "--salvage",
+        action="store_true",
+        help="with --data-dir, if the state is damaged: save the intact keys without their history, and list "
+        "the lost ones",
     )
     save.add_argument(
         "--old-format",
@@ -171,8 +182,8 @@ def run_save(args: argparse.Namespace) -> Exit:
     _check_target(path, replaces=args.force)
     if args.data_dir:
         return _save_stopped(args)
-    if args.without_log:
-        raise UsageError("--without-log needs --data-dir")
+    if args.without_log or args.salvage:
+        raise UsageError(f"{'--salvage' if args.salvage else '--without-log'} needs --data-dir")
 
     async def action(client: Client, output: Output) -> Exit:
         from kvstore.client import RequestRefused
@@ -220,27 +231,72 @@ def _save_stopped(args: argparse.Namespace) -> Exit:
     directory, name = os.path.split(os.path.abspath(path))
     with _part_file(path) as part:
         try:
-            held = stopped_member(args.data_dir, f"{name}.", directory, has_log=not args.without_log)
+            held = stopped_member(
+                args.data_dir, f"{name}.", directory, has_log=not args.without_log, salvages=args.salvage
+            )
             with held as stopped:
                 stopped.member.save(part.file, old_format=args.old_format)
             summary = _verify(part.file)
             part.commit(replaces=args.force)
         except (StorageError, StateError) as error:
-            complain(f"quorumlog {args.command}", f"nothing was saved: {error}")
+            complain(f"quorumlog {args.command}", f"nothing was saved: {error}{_salvage_hint(args, error)}")
             return Exit.REFUSED
         except OSError as error:
             complain(f"quorumlog {args.command}", f"{path} cannot be written: {error.strerror or error}")
             return Exit.AFTERWARDS
-    replayed = stopped.member.replayed
+    replayed, losses = stopped.member.replayed, stopped.member.losses
 
     def show(output: Output) -> None:
         if output.is_json:
-            output.json({"file": path, **_summary_json(summary, None), **replayed_json(replayed)})
+            lost = _losses_json(losses) if args.salvage else {}
+            output.json({"file": path, **_summary_json(summary, None), **replayed_json(replayed), **lost})
             return
         _print_saved(output, path, summary)
         output.line(replayed_text(replayed))
+        for line in _losses_text(losses) if args.salvage else ():
+            output.line(line)
 
     return print_locally(args, show, default_output="simple")
+
+
+def _salvage_hint(args: argparse.Namespace, error: Exception) -> str:
+    """Return advice if the member's state may be to blame for `error`."""
+    from kvstore.state import ValueUnavailable
+    from kvstore.storage.errors import StateCorrupt
+
+    is_damaged = isinstance(error, StateCorrupt) or isinstance(error.__cause__, ValueUnavailable)
+    if not args.salvage and (is_damaged or "the state is lost" in str(error)):
+        return ". If no other member is left, --salvage saves what is intact"
+    return ""
+
+
+def _losses_text(losses: Losses) -> Iterator[str]:
+    def shown(key: bytes) -> str:
+        return repr(key)[1:]
+
+    for key, revision in losses.keys:
+        yield f"lost: the key {shown(key)}, written at revision {revision}"
+    for start, end in losses.ranges:
+        yield f"lost: any keys from {shown(start)} {f'up to {shown(end)}' if end else 'on'}"
+    if losses.first_entry:
+        yield f"lost: the writes from entry {losses.first_entry} on, since applying it has met the damage"
+    is_complete = not (losses.keys or losses.ranges)
+    yield f"all {'' if is_complete else 'other '}keys are saved, without their history"
+
+
+def _losses_json(losses: Losses) -> dict[str, object]:
+    """Keys are in base64, as in all JSON output."""
+
+    def shown(key: bytes) -> str:
+        return base64.b64encode(key).decode()
+
+    return {
+        "lost_keys": [{"key": shown(key), "mod_revision": revision} for key, revision in losses.keys],
+        "lost_ranges": [
+            {"key": shown(start), "range_end": shown(end or b"\0")} for start, end in losses.ranges
+        ],
+        "first_lost_index": losses.first_entry,
+    }
 
 
 def replayed_text(replayed: ReplayedLog) -> str:

@@ -24,12 +24,19 @@ class Stopped(NamedTuple):
 
 @contextmanager
 def stopped_member(
-    data_dir: str, work_prefix: str, work_parent: str, *, has_log: bool = True, is_served: bool = False
+    data_dir: str,
+    work_prefix: str,
+    work_parent: str,
+    *,
+    has_log: bool = True,
+    is_served: bool = False,
+    salvages: bool = False,
 ) -> Iterator[Stopped]:
     """Lock the data directory, so that no member starts on it meanwhile, and yield its content.
 
     `is_served`: the state is served to clients, so it includes only entries known to be committed. It takes
-    no space on the disk of the data directory if `work_parent` is on another one.
+    no space on the disk of the data directory if `work_parent` is on another one. `salvages`: see
+    StoppedMember.
 
     Raises StorageError (also if no member ever used the directory, or one is running), StateError, OSError.
     """
@@ -54,6 +61,7 @@ def stopped_member(
                     has_log=has_log,
                     is_only_committed=is_served and not is_only_voter(found),
                     link=os.symlink if is_served else os.link,
+                    salvages=salvages,
                 )
             ) as member,
         ):

@@ -1,0 +1,289 @@
+"""Salvages what is intact in the damaged state of a stopped member (ADR 0045).
+
+    replay   the log onto a copy of the state, up to the first write that needs something damaged
+    copy     the current version of each key into a new state, with the leases, users and roles
+    save     that state, which is compacted at its revision: a history with holes would mislead watches
+
+A value in a file is lost if its checksum is wrong. A corrupt block of LevelDB hides a range of records, and
+nothing in that range is trusted: an older table may have outdated versions. Keys whose `c` records are hidden
+are taken from the history instead. If that is hidden too, their range is reported as lost.
+
+The data directory is only read.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from kvstore.mvcc.compaction import swept_end
+from kvstore.mvcc.history import Record, alive_at
+from kvstore.mvcc.keys import (
+    EVENT,
+    INDEX_PUT,
+    LATEST,
+    LATEST_END,
+    META,
+    META_AUTH,
+    META_END,
+    META_FORMAT,
+    META_LEASE,
+    META_LEASE_CLOCK,
+    META_NUMBER,
+    META_POSITION,
+    META_SWEPT,
+    POSITION,
+    REVISION_BYTES,
+    event_of_index,
+    index_key,
+    index_prefix,
+    leased_meta,
+    pack_revision,
+    put_event,
+    stored_of_event,
+    unpack_header,
+    unpack_revision,
+)
+from kvstore.mvcc.range_tombstones import is_deleted
+from kvstore.mvcc.view import SnapshotView
+from kvstore.storage import leveldb, plyvel, repair, slots
+from kvstore.storage.damage import ValueDamaged
+from kvstore.storage.database import StateFacts, read_facts
+from kvstore.storage.engine import Engine
+from kvstore.storage.errors import StateCorrupt, StateError, reason_of
+from kvstore.store import Store
+from raft import Command, Inspection, ReplayedLog, StorageError, Verdict, replay_log
+
+LOADED_BYTES: Final = 1024 * 1024
+"""The size of a batch of the new state."""
+
+SEARCHED_BYTES: Final = 64
+"""The end of a corrupt block is searched among records of up to this many more bytes than the last one."""
+
+_NO_METADATA: Final = (
+    "the corruption is in what describes the state: its list of tables, its position in the log, its leases "
+    "or its users. What to do: use the data directory of another member, or a backup"
+)
+
+
+class LostKey(NamedTuple):
+    key: bytes
+    revision: int
+    """When its value was written."""
+
+
+class LostRange(NamedTuple):
+    """It is unknown which keys existed in [start, end)."""
+
+    start: bytes
+    end: bytes
+    """Empty if the range has no upper bound."""
+
+
+@dataclass
+class Losses:
+    """What a salvage has left out, besides the history."""
+
+    keys: list[LostKey] = field(default_factory=list)
+    ranges: list[LostRange] = field(default_factory=list)
+    first_entry: int = 0
+    """The first entry of the log that could not be applied; 0 if all were."""
+
+
+class _DamagedStore(Store):
+    """A temporary copy of a damaged state."""
+
+    def apply(self, commands: Sequence[Command], applied_index: int) -> Sequence[object]:
+        """Write each command on its own, so that one which meets damage takes no earlier ones with it."""
+        for command in commands:
+            super().apply([command], command.index)
+        return super().apply([], applied_index)
+
+    def flush(self) -> int:
+        """Do nothing: a new table could make LevelDB merge a corrupt one, and then refuse all writes."""
+        return self.applied_index
+
+    @property
+    def engine(self) -> Engine:
+        """Remains readable after the store has failed."""
+        return self._db
+
+
+def salvage(
+    found: Inspection, base: bytes, work: str, target: str, *, has_log: bool
+) -> tuple[ReplayedLog, Losses]:
+    """Build a state in the empty directory `target` from what is intact in a data directory. The other
+    arguments are as for StoppedMember. Raises StorageError, OSError."""
+    problem = f"there is no state in {found.path} that could be salvaged"
+    for number, slot in enumerate(_sources(found, has_log=has_log)):
+        path = os.path.join(work, f"source-{number}")
+        try:
+            with closing(_open_copy(slot, path, base)) as store:
+                if has_log or store.applied_index or store.base:
+                    return _salvage(found if has_log else None, store, target)
+        except (StateCorrupt, plyvel.CorruptionError):
+            problem = _NO_METADATA
+        except (StorageError, StateError, plyvel.Error) as error:
+            problem = reason_of(error)
+        leveldb.wipe(target)
+    raise StorageError(problem)
+
+
+def _sources(found: Inspection, *, has_log: bool) -> Iterator[str]:
+    """Yield the slots to start from, the best first. "" is the empty state, for a log that is complete."""
+    assert found.directory is not None, "the data directory is not initialized"
+    path = found.directory.state_path
+    if has_log and found.verdict is not Verdict.RECOVERING:  # else a state may have more than the log
+        yield ""
+    with suppress(StateError):
+        if active := slots.active_slot(path):
+            yield active
+    if os.path.isdir(set_aside := os.path.join(path, slots.DAMAGED_NAME)):
+        yield set_aside
+
+
+def _open_copy(slot: str, path: str, base: bytes) -> _DamagedStore:
+    os.mkdir(path, 0o700)
+    if slot:
+        with suppress(FileNotFoundError):
+            os.unlink(os.path.join(slots.copy_slot(slot, path), leveldb.CORRUPT_MARKER))
+    return _DamagedStore(path, base=base)
+
+
+def _salvage(found: Inspection | None, store: _DamagedStore, target: str) -> tuple[ReplayedLog, Losses]:
+    losses, replayed = Losses(), None
+    if found is not None:
+        with suppress(StateError):
+            replayed = replay_log(found, store)
+    facts = read_facts(store.engine, target)
+    if replayed is None:
+        replayed = ReplayedLog(facts.applied_index, 0, facts.applied_index, has_lost_data=True)
+        losses.first_entry = 0 if found is None else facts.applied_index + 1
+    _write_state(target, facts, _records(store.engine, facts, losses))
+    losses.keys.sort()
+    return replayed, losses
+
+
+def _write_state(path: str, facts: StateFacts, groups: Iterator[list[Record]]) -> None:
+    slot = slots.make_slot(path)
+    with closing(leveldb.open_level_db(slot, create=True, memtable_bytes_max=8 * LOADED_BYTES)) as db:
+        position = POSITION.pack(facts.applied_index, facts.applied_term, facts.revision, facts.revision)
+        batch = [
+            (META_FORMAT, META_NUMBER.pack(facts.format)),
+            (META_POSITION, position),
+            (META_SWEPT, swept_end(facts.revision)),
+        ]
+        size_bytes = 0
+        for records in groups:
+            batch += records
+            size_bytes += sum(len(name) + len(value) for name, value in records)
+            if size_bytes >= LOADED_BYTES:
+                leveldb.bulk_load(db, batch, facts.format)
+                batch, size_bytes = [], 0
+        leveldb.bulk_load(db, batch, facts.format)
+        leveldb.sync_level_db(db)
+        repair.note_repaired(slot)
+    slots.activate(slot)
+
+
+def _records(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[list[Record]]:
+    """Yield the records of the new state, those of one key together."""
+    for item in _readable(db, META, META_END):
+        if isinstance(item, _Hidden):  # without its users, say, a backup would be open to everybody
+            raise StorageError(_NO_METADATA)
+        if item[0] in (META_AUTH, META_LEASE_CLOCK) or item[0].startswith(META_LEASE):
+            yield [item]
+    for sub, (key, stored) in enumerate(_current(db, facts, losses)):
+        _, revision, _, lease_id = unpack_header(stored)
+        at = pack_revision(revision, sub)
+        yield [
+            (LATEST + key, stored),
+            (index_prefix(key) + at, INDEX_PUT),
+            (EVENT + at, put_event(key, stored)),
+            *([(leased_meta(lease_id, key), b"")] if lease_id else []),
+        ]
+
+
+def _current(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[tuple[bytes, bytes]]:
+    """Yield each live key whose header and value are intact."""
+    for item in _readable(db, LATEST, LATEST_END):
+        if isinstance(item, _Hidden):
+            yield from _from_history(db, facts, item, losses)
+        elif not is_deleted(facts.range_tombstones, *item):
+            try:
+                yield item[0][len(LATEST) :], db.whole(*item)
+            except ValueDamaged as error:
+                losses.keys.append(LostKey(error.value.key, error.value.revision))
+
+
+class _Hidden(NamedTuple):
+    """The records in [start, stop) cannot be read."""
+
+    start: bytes
+    stop: bytes
+
+
+def _from_history(
+    db: Engine, facts: StateFacts, hidden: _Hidden, losses: Losses
+) -> Iterator[tuple[bytes, bytes]]:
+    """Like `_current`, for keys whose `c` records are hidden."""
+    start = hidden.start
+    view = SnapshotView(
+        db, facts.revision, facts.compact_revision, is_swept=False, range_tombstones=facts.range_tombstones
+    )
+    with closing(view):
+        try:
+            for version in filter(None, alive_at(view.without_values(), *hidden, facts.revision)):
+                key, event = index_key(version[:-REVISION_BYTES]), None
+                with suppress(plyvel.CorruptionError):
+                    event = db.get(event_of_index(version))
+                if event is None:
+                    losses.keys.append(LostKey(key, unpack_revision(version[-REVISION_BYTES:])[0]))
+                else:
+                    yield key, stored_of_event(event, key)
+                start = LATEST + key + b"\x00"
+        except plyvel.CorruptionError:
+            losses.ranges.append(LostRange(start[len(LATEST) :], hidden.stop[len(LATEST) :]))
+
+
+def _readable(db: Engine, start: bytes, stop: bytes) -> Iterator[Record | _Hidden]:
+    """Yield what LevelDB holds in [start, stop), and the ranges that corrupt blocks hide."""
+    while start < stop:
+        try:
+            with db.raw.raw_iterator(verify_checksums=True, fill_cache=False) as cursor:
+                cursor.seek(start)
+                while cursor.valid() and (record := cursor.key()) < stop:
+                    yield record, cursor.value()
+                    start = record + b"\x00"
+                    cursor.next()
+            return
+        except plyvel.CorruptionError:
+            end = _next_readable(db, start, stop)
+            yield _Hidden(start, end)
+            start = end
+
+
+def _next_readable(db: Engine, start: bytes, stop: bytes) -> bytes:
+    """Return a bound above `start` at which a scan can resume, or `stop`.
+
+    A seek fails if it lands in a corrupt block. So this is an exponential search, with records as numbers.
+    """
+    width = len(start) + SEARCHED_BYTES
+    low, end = (int.from_bytes(bound.ljust(width, b"\x00")) for bound in (start, stop))
+
+    def is_readable(number: int) -> bool:
+        with suppress(plyvel.CorruptionError), db.raw.raw_iterator(verify_checksums=True) as cursor:
+            cursor.seek(number.to_bytes(width))
+            return True
+        return False
+
+    step = 1
+    while (high := min(low + step, end)) < end and not is_readable(high):
+        low, step = high, 2 * step
+    while high - low > 1:
+        middle = (low + high) // 2
+        low, high = (low, middle) if is_readable(middle) else (middle, high)
+    return stop if high == end else high.to_bytes(width)
