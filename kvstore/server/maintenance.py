@@ -97,7 +97,7 @@ class MaintenanceService:
         )
         for member, why in status.unreached.items():
             response.unreached.add(ID=member, reason=why)
-        response.errors.extend([*_status_errors(status), *lost])
+        response.errors.extend([*_status_errors(status), *lost, *context.store.damage.status_lines()])
         published = {} if context.store.is_lost else context.store.published_members()
         response.errors.extend(_delays(status, {i: member.name for i, member in published.items()}))
         for member, shortage in context.shortages.items():

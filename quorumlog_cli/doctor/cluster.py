@@ -83,6 +83,11 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
         "This is an alarm of etcd. If it is full, make room, and disarm the alarm.",
         Section.ETCD_FAILURES,
     ),
+    "damaged state": (
+        "Check its disk. It repairs itself once it reaches members with intact copies. If there are none, "
+        "overwrite the keys that its log names, and run `quorumlog compact`.",
+        Section.DAMAGED_STATE,
+    ),
     "its state differs": ("Restart it: it then rebuilds its state.", Section.DIFFERS),
     "the members' states differ": (
         "Find out which state is right: read a key that you know from each member.",
@@ -156,6 +161,7 @@ def diagnose(facts: Facts) -> list[Finding]:
         *diagnose_voters(facts, _names(facts)),
         *_lagging(facts),
         *_descriptors(facts),
+        *_repaired(facts),
         *_uncompiled(facts),
         *_certificates(facts),
         *_clocks_and_versions(facts),
@@ -492,6 +498,18 @@ def _descriptors(facts: Facts) -> Iterator[Finding]:
                 f"has {used:,.0f} of {most:,.0f} files and connections open",
                 "Find out who holds so many connections (ss -tnp), or raise the hard limit of open files.",
                 Section.CONNECTIONS,
+            )
+
+
+def _repaired(facts: Facts) -> Iterator[Finding]:
+    for seen, _ in _answered(facts):
+        if repaired := seen.metrics.get("quorumlog_state_repaired_values_total"):
+            yield Finding(
+                _name(facts, seen),
+                f"damaged values that it has repaired since its start: {repaired:,.0f}",
+                "Nothing is lost, but check its disk.",
+                Section.DAMAGED_VALUE,
+                is_urgent=False,
             )
 
 

@@ -24,6 +24,8 @@ class Section(Enum):
     MAJORITY_LOST = "operations/backup.md", "The majority is lost for good"
     NOT_BEGUN = "operations/troubleshooting.md", "A new cluster does not start"
     DAMAGED = "operations/troubleshooting.md", "A log is damaged"
+    DAMAGED_STATE = "operations/troubleshooting.md", "A state is damaged"
+    DAMAGED_VALUE = "reference/failures.md", "A value is damaged"
     RECOVERING = "reference/failures.md", "A member lost the end of its log"
     DIFFERS = "reference/failures.md", "A member's state differs"
     NO_SPACE = "operations/troubleshooting.md", "No space for new writes"

@@ -170,6 +170,19 @@ def _disks(node: Node, store: Store) -> Iterator[Metric]:
     yield gauge(
         "etcd_debugging_mvcc_compact_revision", "Revision of the last compaction.", store.compact_revision
     )
+    damage = store.damage
+    yield gauge(
+        "quorumlog_state_damaged_values", "Damaged values that are not repaired yet.", len(damage.values)
+    )
+    yield gauge(
+        "quorumlog_state_corrupt", "1 if the scrub has found a corrupt table.", bool(damage.in_tables)
+    )
+    yield counter("quorumlog_state_repaired_values", "Values repaired from other members.", damage.repaired)
+    yield gauge(
+        "quorumlog_state_last_scrub_timestamp_seconds",
+        "When the scrub last finished reading the whole state; 0 if it has not since the start.",
+        damage.scrubbed_unix_s,
+    )
 
 
 def _watches(context: ApiContext) -> Iterator[Metric]:
