@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from kvstore.mvcc.keys import pack_header
 from kvstore.pb.rpc_pb2 import RangeRequest
+from kvstore.state import ValueUnavailable
 from kvstore.storage import plyvel
 from kvstore.storage.errors import StateCorrupt, StateError
 from kvstore.store import Store, open_or_rebuild
@@ -95,7 +96,7 @@ class Judge:
         """Open and check the state in `path`. This changes the state. Raises Finding."""
         try:
             return self._judge(path, known)
-        except StateError as error:
+        except (StateError, ValueUnavailable) as error:
             raise Finding(f"{type(error).__name__}: {error}") from error
         except plyvel.Error as error:
             raise Finding(f"LevelDB: {error}") from error

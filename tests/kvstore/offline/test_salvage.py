@@ -18,7 +18,7 @@ from kvstore.offline.salvage import Losses
 from kvstore.offline.stopped_member import StoppedMember
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.snapshots.restore import restore_state
 from raft import Command, DataDirectory, InitialMember, StorageError, inspect_directory
@@ -128,7 +128,7 @@ async def test_a_whole_log_loses_nothing(tmp_path):
 
 async def test_the_replay_ends_before_a_write_that_needs_a_lost_value(tmp_path):
     before = PutRequest(key=b"before")
-    needing = DeleteRangeRequest(key=b"large", range_end=b"m", prev_kv=True)
+    needing = TxnRequest(success=[{"request_put": {"key": b"large2", "ignore_value": True}}])
     member = Member(tmp_path, before, needing, PutRequest(key=b"after"))
     damage(member.state, LARGE[b"large2"])
     keys, losses = await member.salvage()

@@ -263,7 +263,8 @@ async def test_a_command_waits_for_the_value_and_has_the_same_result_everywhere(
         pass
     assert [next(applying) for _ in range(3)] == [POLL_S] * 3
     assert store.damage.awaited.key == BAD and store.applied_index <= first + 1
-    assert not (await ask(store, RangeRequest(key=b"n", range_end=b"o"))).kvs, "a part of it is visible"
+    visible = (await ask(store, everything(keys_only=True))).kvs
+    assert all(each.mod_revision <= store.revision and not each.key.startswith(b"n") for each in visible)
     repair(store, other)
     with pytest.raises(StopIteration) as stop:
         while True:
