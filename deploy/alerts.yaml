@@ -15,6 +15,10 @@ groups:
         expr: quorumlog_stepped_aside == 1
         for: 1m
         annotations: {summary: "{{ $labels.instance }} has stepped aside: {{ $labels.cause }}. See quorumlog doctor"}
+      - alert: StateDamaged
+        expr: quorumlog_state_damaged_values > 0 or quorumlog_state_corrupt == 1
+        for: 1m
+        annotations: {summary: "{{ $labels.instance }} has damage that it cannot repair now. See quorumlog doctor"}
       - alert: NoSpace
         expr: max by (job) (quorumlog_no_space) > 0
         annotations: {summary: "New writes are refused: a disk is full, or the quota is reached. See quorumlog doctor"}

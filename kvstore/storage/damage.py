@@ -94,6 +94,8 @@ class Damage:
         """The damaged values, the most urgent first, each with whether an attempt to repair it has failed."""
         self.awaited: ValueId | None = None
         """The value that the next command needs. Nothing is applied meanwhile."""
+        self.requested: ValueId | None = None
+        """The latest damaged value that a request has needed."""
         self.in_tables = ""
         """The corruption that the scrub has found in LevelDB's tables, and no request has met yet."""
         self.is_in_the_way = False
@@ -169,6 +171,9 @@ class Damage:
         whether it is worth reading again."""
         if self.wake_repair is None or value not in self.values:
             return False
+        if value != self.requested:
+            self.requested = value
+            self.wake()
         with suppress(TimeoutError):
             async with asyncio.timeout_at(end_s):
                 while self.values.get(value) is False:

@@ -3,6 +3,8 @@
     a damaged value        is fetched from any member that has it, verified, and replaced
     a command waits for    the state is rebuilt, if the others have moved on without the value, or the log
     a value in vain        reaches back far enough. Otherwise the command waits: nothing would be gained
+    a read needs a value   the state is rebuilt, if the log reaches back far enough
+    in a cluster of one
     the scrub has found    the state is rebuilt, if the intact members are a majority. Otherwise this one
     a corrupt table        serves on, until a request meets the corruption
     a snapshot does not    the damaged state is removed, if the intact members are a majority
@@ -96,6 +98,8 @@ class StateRepair:
         missing, left_behind = await self._fetch(missing)
         for value in missing:
             damage.postpone(value)
+        if damage.requested in missing and len(self._node.members) == 1 and self._has_whole_log():
+            store.condemn("a request needs a damaged value, of which only the log has a copy")
         if damage.awaited is None:
             self._awaited = None
         elif damage.awaited in missing:
@@ -163,10 +167,12 @@ class StateRepair:
             logger.error(
                 "nothing is applied: the next write needs the value of revision %d", awaited.revision
             )
-        has_whole_log = self._node.status().first_index == 1 and not self._store.base
-        can_rebuild = has_whole_log or (has_others_ahead and self._node.leader)
+        can_rebuild = self._has_whole_log() or (has_others_ahead and self._node.leader)
         if can_rebuild and now_s - self._awaited_since_s >= REBUILD_AFTER_S:
             self._store.condemn(f"a write needs the damaged value of revision {awaited.revision}")
+
+    def _has_whole_log(self) -> bool:
+        return self._node.status().first_index == 1 and not self._store.base
 
     async def _is_majority_intact(self) -> bool:
         """Whether the other voters that report an intact state are a majority of all voters."""

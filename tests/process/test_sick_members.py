@@ -37,7 +37,7 @@ class Caller:
             await self._client.put(f"lease/{self._prefix}", "held", lease=lease.id)
             while True:
                 begin_s = time.monotonic()
-                key, value = f"{self._prefix}{len(self.written):06}".encode(), os.urandom(100)
+                key, value = f"{self._prefix}{len(self.written):06}".encode(), os.urandom(2000)
                 await self._client.put(key, value)
                 self.written[key] = value
                 assert (await self._client.get(key)).value == value

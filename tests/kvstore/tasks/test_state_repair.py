@@ -168,6 +168,7 @@ async def test_nobody_discards_a_state_if_all_copies_of_a_value_are_damaged(clus
 @pytest.mark.parametrize("cluster", [1], indirect=True)
 async def test_a_single_member_refuses_what_would_wait_and_is_cured_by_an_overwrite(cluster):
     store = cluster.stores[1]
+    await cluster.forget_log()
     cluster.damage(1)
     with pytest.raises(ValueUnavailable):
         await ask(store, RangeRequest(key=b"k1"))
@@ -181,12 +182,13 @@ async def test_a_single_member_refuses_what_would_wait_and_is_cured_by_an_overwr
 
 
 @pytest.mark.parametrize("cluster", [1], indirect=True)
-async def test_a_single_member_with_its_whole_log_rebuilds_what_a_write_needs(cluster):
+@pytest.mark.parametrize("is_read", [False, True])
+async def test_a_single_member_with_its_whole_log_rebuilds_what_a_request_needs(cluster, is_read):
     cluster.damage(1)
-    write = asyncio.create_task(cluster.write(1, NEEDS_K1))
+    request = asyncio.create_task(content(cluster.stores[1]) if is_read else cluster.write(1, NEEDS_K1))
     await until(lambda: cluster.stores[1]._failure)
     await cluster.stop(1)
-    await asyncio.gather(write, return_exceptions=True)
+    await asyncio.gather(request, return_exceptions=True)
     await cluster.start(1)
     await cluster.settle()
     assert await content(cluster.stores[1]) == VALUES

@@ -144,6 +144,29 @@ async def cut_off(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
+async def damaged_values(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
+    """A byte is overwritten in each kilobyte of the files of values, and a client reads everything."""
+    member = cluster.members[index]
+    said = Output(member)
+
+    def overwrite() -> None:
+        for path in member.data_dir.glob("state/slot-*/*.values"):
+            with suppress(FileNotFoundError), path.open("r+b", buffering=0) as file:
+                for offset in range(100, path.stat().st_size, 1024):
+                    os.pwrite(file.fileno(), b"\xff", offset)
+
+    async def is_noticed() -> bool:
+        await asyncio.to_thread(overwrite)
+        with suppress(ClientError):
+            async with cluster.client(index) as client:
+                await client.get_prefix("", serializable=True)
+        return bool(said.count("is damaged"))
+
+    await wait_until(is_noticed, f"{member.name} finds damage", poll_s=0.5)
+    yield
+
+
+@asynccontextmanager
 async def lost_machine(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
     """Its successor has the same name, at another address."""
     cluster.kill(index)
@@ -153,4 +176,4 @@ async def lost_machine(cluster: TroubledCluster, index: int) -> AsyncIterator[No
     cluster.start(index)
 
 
-TROUBLES = {each.__name__: each for each in (full_disk, no_free_byte, cut_off, lost_machine)}
+TROUBLES = {each.__name__: each for each in (full_disk, no_free_byte, cut_off, damaged_values, lost_machine)}
