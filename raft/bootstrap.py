@@ -7,21 +7,29 @@ Most programs need only `Node.admit` and `Node.join`.
 from raft.runtime.membership.auto_join import Discovery, JoinPolicy, finish_joining
 from raft.runtime.membership.join_rules import Decision, EmptyMember, Step, founder_id, has_name, id_with_name
 from raft.runtime.membership.joining import Place
+from raft.runtime.membership.rejoining import Rejoining
 from raft.storage.blank import discard_blank, is_blank
+from raft.storage.unusable import DAMAGE_ERRORS, MEMBER_FILES, Owner, find_owner, locked
 from raft.transport.empty_member import EmptyMemberTransport
 
 __all__ = [
+    "DAMAGE_ERRORS",
+    "MEMBER_FILES",
     "Decision",
     "Discovery",
     "EmptyMember",
     "EmptyMemberTransport",
     "JoinPolicy",
+    "Owner",
     "Place",
+    "Rejoining",
     "Step",
     "discard_blank",
+    "find_owner",
     "finish_joining",
     "founder_id",
     "has_name",
     "id_with_name",
     "is_blank",
+    "locked",
 ]

@@ -17,6 +17,11 @@ _MAKE_ROOM = (
 ADVICE: Mapping[Cause, tuple[str, Section]] = {
     Cause.FULL_DISK: _MAKE_ROOM,
     Cause.NO_ROOM_FOR_SNAPSHOT: _MAKE_ROOM,
+    Cause.UNUSABLE_DIRECTORY: (
+        "It does so by itself within seconds, if the others have a majority. Otherwise its log and /readyz "
+        "say what it waits for. Keep the directory until then.",
+        Section.REJOINING,
+    ),
 }
 
 

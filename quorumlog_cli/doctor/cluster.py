@@ -14,6 +14,7 @@ from quorumlog_cli.doctor.facts import Facts, Observation
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.links import diagnose_links
 from quorumlog_cli.doctor.records import diagnose_records
+from quorumlog_cli.doctor.rejoining import diagnose_set_aside
 from quorumlog_cli.doctor.transactions import diagnose_transactions
 from quorumlog_cli.doctor.voters import diagnose_voters
 from quorumlog_server.compiled import CONSEQUENCE, MISSING_METRIC, REMEDY
@@ -157,6 +158,7 @@ def diagnose(facts: Facts) -> list[Finding]:
         *_cut_off(facts),
         *_reported(facts),
         *_moved(facts),
+        *diagnose_set_aside({_name(facts, seen): seen.metrics for seen, _ in _answered(facts)}),
         *_learners(facts),
         *diagnose_voters(facts, _names(facts)),
         *_lagging(facts),

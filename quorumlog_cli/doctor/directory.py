@@ -9,6 +9,8 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from quorumlog_cli.doctor.findings import Finding, Section
+from quorumlog_cli.doctor.rejoining import diagnose_kept
+from quorumlog_server.files import set_aside
 from quorumlog_server.files.disk_reserve import free_bytes
 from quorumlog_server.files.interrupted import unfinished
 from raft import Inspection
@@ -56,7 +58,9 @@ def diagnose(found: Inspection) -> list[Finding]:
             Section.MAJORITY_LOST,
         )
         return [interrupted, *_space(found.path)]
-    return [*_log(found), *_membership(found), *_space(found.path)]
+    if set_aside.is_unfinished(found.path):  # likewise
+        return [*diagnose_kept(found.path), *_space(found.path)]
+    return [*_log(found), *_membership(found), *diagnose_kept(found.path), *_space(found.path)]
 
 
 def _log(found: Inspection) -> Iterator[Finding]:

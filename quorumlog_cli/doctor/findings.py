@@ -26,6 +26,7 @@ class Section(Enum):
     DAMAGED = "operations/troubleshooting.md", "A log is damaged"
     DAMAGED_STATE = "operations/troubleshooting.md", "A state is damaged"
     DAMAGED_VALUE = "reference/failures.md", "A value is damaged"
+    REJOINING = "reference/deployment.md", "Unusable data directories"
     RECOVERING = "reference/failures.md", "A member lost the end of its log"
     DIFFERS = "reference/failures.md", "A member's state differs"
     NO_SPACE = "operations/troubleshooting.md", "No space for new writes"

@@ -11,6 +11,7 @@ import os
 from pathlib import Path
 from typing import Final
 
+from quorumlog_server.files import set_aside
 from quorumlog_server.files.interrupted import unfinished
 from raft import DataDirectory, sync_path
 
@@ -24,7 +25,8 @@ def mark(data_dir: str) -> None:
 
 
 def has_member(data_dir: str) -> bool:
-    return DataDirectory.is_used(data_dir) or unfinished(data_dir) is not None
+    is_between_members = unfinished(data_dir) is not None or bool(set_aside.directories(data_dir))
+    return DataDirectory.is_used(data_dir) or is_between_members
 
 
 def ignores_variables(data_dir: str) -> bool:

@@ -18,6 +18,10 @@ T = TypeVar("T")
 RESTORED_NAME: Final = "restored.json"
 
 
+class DamagedNote(StorageError):
+    """The file can be read, but not understood."""
+
+
 def read_base(data_dir: str) -> bytes:
     """Return the base from which this member's cluster was restored, packed; empty if it was not restored.
 
@@ -45,8 +49,8 @@ def _read(data_dir: str, parse: Callable[[Any], T]) -> T | None:
     except OSError as error:
         raise StorageError(f"{path} cannot be read: {error.strerror or error}") from error
     except (ValueError, KeyError, TypeError, OverflowError) as error:
-        raise StorageError(
-            f"{path} is damaged ({type(error).__name__}): restore this member again"
+        raise DamagedNote(
+            f"{path} is damaged ({type(error).__name__}). What to do: restore this member again"
         ) from error
 
 

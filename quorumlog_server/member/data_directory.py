@@ -3,6 +3,7 @@
 A directory that was used before says who the members are, as in etcd, whatever --initial-cluster says: since
 the first start members may have joined, left and moved. Only a blank one, whose member has never voted or
 stored an entry, is discarded if the peers contradict it: a refused start must not block the next one.
+rejoin.py deals with a directory that turns out to be unusable.
 """
 
 from __future__ import annotations
@@ -10,13 +11,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from collections.abc import Callable
 from contextlib import ExitStack
 
-from quorumlog_server.files import second_cluster
+from quorumlog_server.files import second_cluster, set_aside
 from quorumlog_server.files.interrupted import IDENTITY, interruption
 from quorumlog_server.files.restored_note import read_base
 from quorumlog_server.ids import NO_TOKEN, member_id
 from quorumlog_server.member.join import create_directory, is_obsolete, open_as_founder
+from quorumlog_server.member.waiting import Waiting
 from quorumlog_server.settings.addresses import urls_of_members
 from quorumlog_server.settings.flags import ServeConfig
 from raft import DataDirectory, StorageError, WrongIdentity, bootstrap
@@ -24,12 +27,25 @@ from raft import DataDirectory, StorageError, WrongIdentity, bootstrap
 logger = logging.getLogger("quorumlog.serve")
 
 
-async def open_directory(config: ServeConfig, ended: asyncio.Event) -> DataDirectory | None:
-    """Return the open data directory; None if `ended` is set before there is one.
+async def open_directory(
+    config: ServeConfig, ended: asyncio.Event, on_wait: Callable[[str], None] = lambda reason: None
+) -> DataDirectory | None:
+    """Return the open data directory; None if `ended` is set before there is one. `on_wait` is told why an
+    empty member waits.
 
     Raises what `create_directory` raises, SecondCluster, and WrongIdentity if the directory belongs to
     another member.
     """
+    waiting = Waiting(ended, on_wait)
+    while (directory := await _open_or_create(config, waiting)) is None and not ended.is_set():
+        logger.info("another directory has appeared at %s, as when a volume is mounted late", config.data_dir)
+    return directory
+
+
+async def _open_or_create(config: ServeConfig, waiting: Waiting) -> DataDirectory | None:
+    if set_aside.is_unfinished(config.data_dir):
+        with bootstrap.locked(config.data_dir):
+            logger.warning("has finished setting its old data aside, in %s", set_aside.move(config.data_dir))
     directory = _used_directory(config)
     if directory is not None:
         with ExitStack() as stack:
@@ -39,7 +55,7 @@ async def open_directory(config: ServeConfig, ended: asyncio.Event) -> DataDirec
                 return directory
     elif DataDirectory.is_used(config.data_dir):
         return open_as_founder(config)
-    return await create_directory(config, ended)
+    return await create_directory(config, waiting)
 
 
 def has_founded(directory: DataDirectory) -> bool:

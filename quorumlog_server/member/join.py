@@ -7,6 +7,9 @@ A member that joins a running cluster writes what it is told:
     identity.json    the cluster's id, this member's id, and the configuration at index 0, which is in no log
 
 If it crashes before identity.json is written, it asks again. After that it is that member.
+
+It may be empty only because its volume is not mounted yet. So it looks at the directory after each round of
+questions, before it acts on the answers.
 """
 
 from __future__ import annotations
@@ -16,15 +19,18 @@ import logging
 import math
 import shlex
 from collections.abc import Mapping
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Final
 
 from kvstore import Store, shown_with_tls
-from quorumlog_server.files.etcd_marker import mark
+from quorumlog_server.files import set_aside
+from quorumlog_server.files.etcd_marker import has_member, mark
 from quorumlog_server.files.restored_note import forget_base, read_base, write_base
+from quorumlog_server.files.volume import Volume
 from quorumlog_server.ids import cluster_id
 from quorumlog_server.member.certificates import transport_options
+from quorumlog_server.member.waiting import Waiting
 from quorumlog_server.settings.flags import ServeConfig
 from raft import (
     NO_NODE,
@@ -40,9 +46,6 @@ from raft import (
 
 logger = logging.getLogger("quorumlog.serve")
 
-RETRY_INTERVAL_S: Final = 0.5
-LOG_INTERVAL_S: Final = 10.0
-"""The same reason for waiting is logged again after this time."""
 UNLISTED_S: Final = 5.0
 """How long a member that was added keeps asking after a refusal: the answering member may lag."""
 
@@ -79,13 +82,14 @@ class StoreJoinPolicy:
 async def is_obsolete(config: ServeConfig, blank: DataDirectory) -> bool:
     """Return whether the peers contradict the identity in a blank directory."""
     discovery = bootstrap.Discovery(
-        _empty_member(config), bootstrap.EmptyMemberTransport(transport_options(config))
+        empty_member(config), bootstrap.EmptyMemberTransport(transport_options(config))
     )
     return await discovery.is_obsolete(blank.identity)
 
 
-async def create_directory(config: ServeConfig, ended: asyncio.Event) -> DataDirectory | None:
-    """Found or join a cluster, and return the new data directory; None if `ended` is set first.
+async def create_directory(config: ServeConfig, waiting: Waiting) -> DataDirectory | None:
+    """Found or join a cluster, and return the new data directory; None if the wait is ended first, or another
+    directory appears in its place.
 
     Raises ConfigError, IdentityRefused, ListenError and StorageError.
     """
@@ -93,8 +97,9 @@ async def create_directory(config: ServeConfig, ended: asyncio.Event) -> DataDir
         raise ConfigError(
             ["--initial-cluster-state existing: --initial-cluster must name the other members too"]
         )
-    own, transport = _empty_member(config), bootstrap.EmptyMemberTransport(transport_options(config))
+    own, transport = empty_member(config), bootstrap.EmptyMemberTransport(transport_options(config))
     discovery = bootstrap.Discovery(own, transport)
+    volume = Volume(config.data_dir)
     async with AsyncExitStack() as stack:
         if config.auto_join:
             listening = transport.listening(
@@ -105,14 +110,13 @@ async def create_directory(config: ServeConfig, ended: asyncio.Event) -> DataDir
                 on_dialled=discovery.learn,
             )
             await stack.enter_async_context(listening)
-        outcome = await _discover(config, discovery, ended)
-    if outcome is None:
+        outcome = await _discover(config, discovery, volume, waiting)
+    if outcome is None or _has_appeared(config, volume):
         return None
-    if DataDirectory.is_used(config.data_dir):
-        raise StorageError(f"{config.data_dir} was initialized by another process meanwhile: start again")
-    mark(config.data_dir)
+    if not has_member(config.data_dir):
+        mark(config.data_dir)
     if isinstance(outcome, bootstrap.Place):
-        return _take_place(config, outcome, discovery.incarnation)
+        return take_place(config, outcome, discovery.incarnation)
     logger.info(
         "no data in %s: this member begins a new, empty cluster with the others. If they have lost data, "
         "stop them all, and restore a backup (`quorumlog manual backup`)",
@@ -138,14 +142,21 @@ def _forget_earlier_join(data_dir: str) -> None:
         forget_base(data_dir)
 
 
-def _empty_member(config: ServeConfig) -> bootstrap.EmptyMember:
+def _has_appeared(config: ServeConfig, volume: Volume) -> bool:
+    """Return whether the data directory is no longer the empty one that this member has found."""
+    return volume.has_changed() or DataDirectory.is_used(config.data_dir)
+
+
+def empty_member(config: ServeConfig) -> bootstrap.EmptyMember:
+    """Describe this member. One that has set data aside has a cluster already, and founds none."""
+    is_new = not config.is_joining and not set_aside.directories(config.data_dir)
     return bootstrap.EmptyMember(
         name=config.name,
         peer_urls=tuple(sorted(config.advertise_peer_urls)),
         listed=config.members,
         cluster_id=config.cluster_id,
         node_id=config.node_id,
-        may_found=config.node_id != NO_NODE and not config.is_joining,
+        may_found=config.node_id != NO_NODE and is_new,
         auto_join=config.auto_join,
         labels=config.labels,
         cluster_token=config.chosen_token,
@@ -153,25 +164,25 @@ def _empty_member(config: ServeConfig) -> bootstrap.EmptyMember:
 
 
 async def _discover(
-    config: ServeConfig, discovery: bootstrap.Discovery, ended: asyncio.Event
+    config: ServeConfig, discovery: bootstrap.Discovery, volume: Volume, waiting: Waiting
 ) -> bootstrap.Place | bootstrap.Decision | None:
     """Ask until this member has a place, or may found the cluster."""
     now_s = asyncio.get_running_loop().time
-    gives_up_s, logged, logged_s = math.inf, "", 0.0
-    while not ended.is_set():
+    gives_up_s = math.inf
+    while not waiting.ended.is_set():
         outcome = await discovery.step()
+        if _has_appeared(config, volume):
+            return None
         if isinstance(outcome, bootstrap.Place) or outcome.step is bootstrap.Step.FOUND:
             return outcome
         if error := _refusal(config, outcome):
             gives_up_s = min(gives_up_s, now_s() + UNLISTED_S)
             if not config.is_joining or now_s() > gives_up_s:
                 raise error
-        if outcome.reason and (outcome.reason != logged or now_s() >= logged_s + LOG_INTERVAL_S):
-            logged, logged_s = outcome.reason, now_s()
-            advice = _NO_MAJORITY if config.auto_join and outcome.step is bootstrap.Step.WAIT else ""
-            logger.info("cannot join the cluster yet, and keeps trying: %s%s", logged, advice)
-        with suppress(TimeoutError):
-            await asyncio.wait_for(ended.wait(), RETRY_INTERVAL_S)
+        advice = _NO_MAJORITY if config.auto_join and outcome.step is bootstrap.Step.WAIT else ""
+        await waiting.pause(
+            outcome.reason and f"cannot join the cluster yet, and keeps trying: {outcome.reason}{advice}"
+        )
     return None
 
 
@@ -198,7 +209,8 @@ def _refusal(config: ServeConfig, decision: bootstrap.Decision) -> ConfigError |
     return None
 
 
-def _take_place(config: ServeConfig, place: bootstrap.Place, incarnation: int) -> DataDirectory:
+def take_place(config: ServeConfig, place: bootstrap.Place, incarnation: int) -> DataDirectory:
+    """Store the identity that the cluster has given this member, and return the open directory."""
     cluster, node_id = place
     if cluster.application:
         try:

@@ -16,7 +16,8 @@ The start, in this order, because each step protects the next:
 Shutdown goes in reverse: the gRPC server refuses new requests, the node finishes those in flight and hands
 over leadership, the gRPC server closes when all clients have their answers, and then the rest follows.
 
-A member that lacks space stops in the same way, and starts again in the same process (aside.py).
+A member *steps aside* by stopping in the same way. It starts again in the same process, once it has room
+(aside.py) or a new data directory (rejoin.py).
 
 A second signal ends the process at once, which is no worse than a crash. Shutdown does not wait for a disk
 that hangs: clients get their answers where possible, the reason is reported, and the process ends.
@@ -32,7 +33,7 @@ import os
 import random
 import signal
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -75,12 +76,15 @@ from quorumlog_server.faults.observation import observe
 from quorumlog_server.files import second_cluster
 from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.files.restored_note import read_base, read_recovery
+from quorumlog_server.files.volume import Volume
 from quorumlog_server.member import full_disk
 from quorumlog_server.member.aside import Step, SteppedAside, report_state_size, wait_aside
 from quorumlog_server.member.certificates import check_certificates, transport_options
 from quorumlog_server.member.data_directory import has_founded, open_directory, warn_of_outdated_beginning
 from quorumlog_server.member.join import StoreJoinPolicy
 from quorumlog_server.member.loop_watchdog import LoopWatchdog
+from quorumlog_server.member.rejoin import may_rejoin, rejoin
+from quorumlog_server.member.waiting import Waiting
 from quorumlog_server.monitoring.aside import AsideStatus, Cause
 from quorumlog_server.monitoring.monitor import Monitor, listening
 from quorumlog_server.monitoring.unready import answer_unready
@@ -187,27 +191,36 @@ class Member:
         self._reserve = DiskReserve(config.data_dir, config.disk_reserve_bytes)
 
     async def run(self) -> None:
-        """Serve until a signal. Raises the error if a fatal one ends it, except for a full disk: then this
-        member steps aside."""
+        """Serve until a signal. Raises the error if a fatal one ends it. For a full disk this member steps
+        aside instead, and with --auto-join also for an unusable data directory."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_signal, number)
-        while True:
+        while not self._ended.is_set():
             try:
                 return await self._run_member()
-            except SteppedAside as stepped:
-                cause = stepped.cause
-            except (RaftError, StateError, OSError) as error:
-                if not full_disk.is_disk_full(error, self._config.data_dir, self._reserve):
-                    raise
-                logger.error("%s", error)
-                cause = Cause.FULL_DISK
-            await self._forget_run()
-            await self._stay_aside(cause)
-            if not self._ended.is_set() and not self._reserve.has_room_for_start():
-                await self._serve_reads()
-            if self._ended.is_set():
-                return
+            except (SteppedAside, RaftError, StateError, OSError) as error:
+                await self._recover(error)
+
+    async def _recover(self, error: Exception) -> None:
+        """Return when this member can start again, or the process should end. Raises `error` if that is for
+        an operator to cure."""
+        config = self._config
+        if isinstance(error, SteppedAside):
+            cause = error.cause
+        elif full_disk.is_disk_full(error, config.data_dir, self._reserve):
+            logger.error("%s", error)
+            cause = Cause.FULL_DISK
+        elif may_rejoin(config, error) and not self._is_signalled:
+            cause = Cause.UNUSABLE_DIRECTORY
+        else:
+            raise error
+        await self._forget_run()
+        if cause is Cause.UNUSABLE_DIRECTORY:
+            with self._staying_aside(cause):
+                await rejoin(config, error, Waiting(self._ended, self._aside.explain))
+        else:
+            await self._wait_for_room(cause)
 
     def stop(self) -> None:
         """Make `run` return soon, as a signal does."""
@@ -226,26 +239,42 @@ class Member:
     def _step_aside(self, cause: Cause) -> None:
         self._fail(SteppedAside(cause))
 
-    async def _stay_aside(self, cause: Cause) -> None:
-        """Answer only probes, until this member should return or the process should end."""
-        config, aside = self._config, self._aside
-        aside.cause = cause
-        aside.steps += 1
+    @contextmanager
+    def _staying_aside(self, cause: Cause) -> Iterator[None]:
+        """Answer only probes during the block."""
+        config = self._config
+        tls = None if config.client_tls is None else server_credentials(*config.client_tls)
+        urls = (*config.listen_client_urls, *config.listen_metrics_urls)
+        with self._aside.lasting(cause), listening(StoreHttpServer(self._aside.answer), urls, tls):
+            yield
+
+    async def _wait_for_room(self, cause: Cause) -> None:
         logger.warning(
             "this member has stepped aside: %s. It returns by itself when it has room, or when the others "
             "need it. What to do: remove other files from the disk of %s, or enlarge it",
             cause.text,
-            config.data_dir,
+            self._config.data_dir,
         )
         notify(f"STATUS=stepped aside: {cause.text}")
-        tls = None if config.client_tls is None else server_credentials(*config.client_tls)
-        urls = (*config.listen_client_urls, *config.listen_metrics_urls)
-        with listening(StoreHttpServer(aside.answer), urls, tls):
-            if await wait_aside(config, self._reserve, cause, self._ended) is Step.REPLACE_STATE:
+        with self._staying_aside(cause):
+            if await wait_aside(self._config, self._reserve, cause, self._ended) is Step.REPLACE_STATE:
                 self._is_state_discarded = True
-                aside.states_discarded += 1
-        aside.cause = None
+                self._aside.states_discarded += 1
         self._reserve.open()
+        if not self._ended.is_set() and not self._reserve.has_room_for_start():
+            await self._serve_reads()
+
+    def _explain_to_probes(self, stack: AsyncExitStack) -> Callable[[str], None]:
+        """Answer probes, and return a function that sets why this member is not ready."""
+        try:
+            probes = self._listen_for_probes(stack)
+        except ListenError:  # a port that is taken is reported later, after the lock
+            return lambda reason: None
+
+        def explain(reason: str) -> None:
+            probes.answer = partial(answer_unready, reason=reason)
+
+        return explain
 
     async def _serve_reads(self) -> None:
         """Serve what is in the data directory until there is space for a start, or the process should end."""
@@ -341,10 +370,7 @@ class Member:
         check_certificates(config)
         self._reserve.open()
         async with AsyncExitStack() as waiting:
-            # An empty member may wait for long. A port that is taken is reported below, after the lock.
-            with suppress(ListenError):
-                self._listen_for_probes(waiting)
-            directory = await open_directory(config, self._ended)
+            directory = await open_directory(config, self._ended, self._explain_to_probes(waiting))
         if directory is None:
             raise _EndedEarly
 
@@ -354,10 +380,17 @@ class Member:
                 directory.close()
 
         stack.callback(close_directory)
+        self._reserve.open()  # again, for a volume that has come late
+        self._run_in_background(stack, self._end_if_hidden(Volume(config.data_dir)), "volume")
         full_disk.remove_left_over(config.data_dir)
         for url in (*config.listen_client_urls, *config.listen_peer_urls, *config.listen_metrics_urls):
             check_can_listen(address_of(url, may_be_https=True))
         return directory
+
+    async def _end_if_hidden(self, volume: Volume) -> None:
+        self._fail(await volume.wait_hidden())
+        if self._owns_process:
+            self._exit()  # a clean stop would write into the other directory
 
     async def _start_node(self, stack: AsyncExitStack, directory: DataDirectory) -> tuple[Node, Store]:
         """Open the state, and start the node that changes it."""

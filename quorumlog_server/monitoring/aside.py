@@ -1,4 +1,4 @@
-"""What a member says while it has stepped aside (quorumlog_server.member.aside), and afterwards.
+"""What a member says while it has stepped aside (quorumlog_server.member.process), and afterwards.
 
 Its client ports then speak only HTTP/1.1. So gRPC clients find it down, and send it nothing: etcd's would not
 retry a write that it refused. Probes, monitors and `quorumlog doctor` still learn why.
@@ -6,6 +6,8 @@ retry a write that it refused. Probes, monitors and `quorumlog doctor` still lea
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
 from http import HTTPStatus
@@ -27,12 +29,15 @@ class Cause(Enum):
 
     FULL_DISK = "full_disk"
     NO_ROOM_FOR_SNAPSHOT = "no_room_for_snapshot"
+    UNUSABLE_DIRECTORY = "unusable_directory"
 
     @property
     def text(self) -> str:
-        if self is Cause.FULL_DISK:
-            return "its disk is nearly full"
-        return "it needs a snapshot, for which its disk has no room"
+        return {
+            Cause.FULL_DISK: "its disk is nearly full",
+            Cause.NO_ROOM_FOR_SNAPSHOT: "it needs a snapshot, for which its disk has no room",
+            Cause.UNUSABLE_DIRECTORY: "it cannot use its data directory, and waits to rejoin",
+        }[self]
 
 
 @dataclass(slots=True)
@@ -41,9 +46,24 @@ class AsideStatus:
 
     cause: Cause | None = None
     """None unless the member has stepped aside now."""
+    reason: str = ""
+    """What probes are told."""
     steps: int = 0
     """How often it has stepped aside."""
     states_discarded: int = 0
+
+    @contextmanager
+    def lasting(self, cause: Cause) -> Iterator[None]:
+        """Count the member as having stepped aside during the block."""
+        self.cause, self.reason = cause, f"this member has stepped aside: {cause.text}"
+        self.steps += 1
+        try:
+            yield
+        finally:
+            self.cause = None
+
+    def explain(self, reason: str) -> None:
+        self.reason = reason
 
     def metrics(self) -> list[Metric]:
         # Imported late: it takes 2 MB of memory.
@@ -66,9 +86,8 @@ class AsideStatus:
 
     async def answer(self, request: Request) -> Response:
         """Answer any request to a member that has stepped aside."""
-        assert self.cause is not None
         if request.path != "/metrics":
-            return await answer_unready(request, f"this member has stepped aside: {self.cause.text}")
+            return await answer_unready(request, self.reason)
         from quorumlog_server.monitoring.metrics import as_text
 
         return text_response(HTTPStatus.OK, as_text(self.metrics()), METRICS)

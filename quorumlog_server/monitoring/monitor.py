@@ -20,6 +20,7 @@ from ngrpc.addresses import listening_sockets
 from ngrpc.http_messages import JSON, Request, Response, text_response
 from ngrpc.listener import Listener
 from quorumlog_server.descriptors import reserved_descriptors
+from quorumlog_server.files import set_aside
 from quorumlog_server.monitoring import METRICS
 from quorumlog_server.monitoring.aside import AsideStatus
 from quorumlog_server.monitoring.health import CheckId, Health
@@ -107,6 +108,7 @@ class Monitor:
         from quorumlog_server.monitoring.metrics import (  # imported late: it takes 2 MB of memory
             Metrics,
             as_text,
+            gauge,
             peer_certificate,
             server_certificate,
         )
@@ -114,6 +116,8 @@ class Monitor:
         self._metrics = self._metrics or Metrics(self._node, self.context, self.health, self.servers)
         read = [*self._metrics.read(await self.health.results()), *ack_metrics(self.context)]
         read += self.aside.metrics()
+        kept = await in_thread(set_aside.directories, self._node.config.data_dir)
+        read.append(gauge(set_aside.METRIC, "Unusable data directories that were set aside.", len(kept)))
         if (tls := self._node.config.transport.tls) is not None:
             read.append(await in_thread(peer_certificate, tls))
         if self.credentials is not None:

@@ -177,7 +177,7 @@ class DataDirectory:
                 lock,
                 identity,
                 known_members,
-                _read_peers(disk, path),
+                read_peers(disk, path),
                 is_joined=is_joined,
                 is_removed=_read_removed(disk, path, identity),
             )
@@ -200,7 +200,7 @@ class DataDirectory:
         content = read_json(disk, path, IDENTITY_NAME)
         identity, members, is_joined = _decode_identity(content, f"{path}/{IDENTITY_NAME}")
         is_removed = _read_removed(disk, path, identity)
-        incarnations = _read_peers(disk, path)
+        incarnations = read_peers(disk, path)
         return cls(
             path, disk, None, identity, members, incarnations, is_joined=is_joined, is_removed=is_removed
         )
@@ -535,7 +535,7 @@ def _inodes(path: str) -> tuple[int, ...]:
     return tuple(os.stat(f"{path}/{name}").st_ino for name in ("", IDENTITY_NAME, f"log/{HIGH_WATER_NAME}"))
 
 
-def _read_peers(disk: Disk, path: str) -> dict[NodeId, int]:
+def read_peers(disk: Disk, path: str) -> dict[NodeId, int]:
     try:
         content = read_json(disk, path, PEERS_NAME)
     except FileNotFoundError:

@@ -50,13 +50,14 @@ class EmptyMemberTransport:
         cluster_id: int,
         node_id: NodeId,
         on_dialled: Callable[[Iterable[str]], None],
+        text: str = _EMPTY,
     ) -> AsyncIterator[None]:
         """Tell all who ask that this member is empty, and under which ids it would found a cluster.
         `on_dialled` gets the addresses of members that expect a peer here. Raises ListenError."""
 
         async def describe(request: bytes, context: Context) -> bytes:
             empty = pb.EmptyMember(cluster_id=cluster_id, node_id=node_id)
-            return pb.DescribeReply(refusal=pb.REFUSAL_EMPTY, text=_EMPTY, empty=empty).SerializeToString()
+            return pb.DescribeReply(refusal=pb.REFUSAL_EMPTY, text=text, empty=empty).SerializeToString()
 
         async def refuse_stream(_: Any, context: Context) -> None:
             with suppress(codec.CodecError, TimeoutError):
@@ -64,7 +65,7 @@ class EmptyMemberTransport:
                 # A stale DNS record may lead a member of an unrelated cluster here.
                 if hello.cluster_id == cluster_id or hello.to_address in advertised:
                     on_dialled(filter(is_address, hello.addresses))
-            await context.write(codec.encode_handshake_reply(codec.HandshakeReply(pb.REFUSAL_EMPTY, _EMPTY)))
+            await context.write(codec.encode_handshake_reply(codec.HandshakeReply(pb.REFUSAL_EMPTY, text)))
 
         handlers = {
             DESCRIBE_PATH: ngrpc.unary_unary_rpc_method_handler(describe),

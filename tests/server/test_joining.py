@@ -9,11 +9,13 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from kvstore.client import Client
 from quorumlog_cli.commands.members import find_member
 from quorumlog_server.backup.restore import check_is_new
+from quorumlog_server.files import set_aside
 from quorumlog_server.member.process import Member
 from raft import (
     ConfigError,
@@ -22,11 +24,13 @@ from raft import (
     IdentityRefused,
     MemberRemoved,
     SecondCluster,
+    StorageError,
     TransportOptions,
     address_of,
 )
 from raft.bootstrap import EmptyMemberTransport
 from raft.transport.interface import JoinRequest
+from tests.support.cluster.cluster import wait_until
 from tests.support.members import config_for, served
 from tests.support.ports import free_port
 from tests.support.raft.cluster import until
@@ -292,6 +296,145 @@ async def test_a_directory_with_data_is_never_discarded(pods: Pods) -> None:
     await pods.replace("n3", at="n1")
     await pods.is_refused("n3", MemberRemoved, "removed")
     assert pods.has_identity("n3")
+
+
+def damage_log(data_dir: Path) -> None:
+    segment = min(data_dir.glob("log/*.segment"))
+    segment.write_bytes(segment.read_bytes().replace(b"a value to damage", b"A value to damage"))
+
+
+async def serve_with_data(pods: Pods) -> None:
+    await pods.serve(*THREE)
+    async with pods.client("n3") as client:
+        for key in ("kept", "later", "last"):  # damage at the end of a log needs no new directory
+            await client.put(key, "a value to damage" if key == "kept" else "")
+
+
+async def assert_has_data(pods: Pods, name: str) -> None:
+    async with pods.client(name) as client:
+        assert (await client.get("kept")).value == b"a value to damage"
+
+
+async def test_a_damaged_member_rejoins_once_the_others_have_a_majority(pods: Pods) -> None:
+    await serve_with_data(pods)
+    await pods.stop("n2", "n3")
+    damage_log(data_dir := pods.path / "n3")
+    (data_dir / "notes").touch()
+    log = {path.name: path.read_bytes() for path in data_dir.glob("log/*.segment")}
+    probes = f"http://127.0.0.1:{free_port()}"
+    pods.flags = ["--auto-join", f"--listen-metrics-urls={probes}"]
+    pods.start("n3")
+    await pods.logs("waits to rejoin: no leader")
+    async with aiohttp.request("GET", f"{probes}/livez") as live:
+        assert live.ok
+    async with aiohttp.request("GET", f"{probes}/readyz") as ready:
+        assert ready.status == 503 and "is corrupt at byte" in await ready.text()
+    async with pods.client("n1") as client:
+
+        async def knows_why() -> bool:
+            return set_aside.WAITS_TO_REJOIN in str((await client.status(client.endpoints[0])).unreached)
+
+        await wait_until(knows_why, "n1 reports why n3 waits")
+    assert not set_aside.directories(str(data_dir))
+
+    pods.flags = ["--auto-join"]
+    await pods.serve("n2")
+    await pods.ready("n3")
+    await assert_has_data(pods, "n3")
+    assert {path.name: path.read_bytes() for path in data_dir.glob("set-aside-1/log/*.segment")} == log
+    assert (data_dir / "notes").exists()
+    async with aiohttp.request("GET", f"{probes}/metrics") as metrics:
+        assert f"{set_aside.METRIC} 1" in await metrics.text()
+
+
+async def test_a_disk_that_keeps_damaging_files_is_left_to_an_operator(pods: Pods) -> None:
+    await serve_with_data(pods)
+    data_dir = pods.path / "n3"
+    for number, name in enumerate(("identity.json", "peers.json", "log/high-water", "starts.json")):
+        await pods.stop("n3")
+        (data_dir / name).write_text("damaged")
+        pods.start("n3")
+        if number == 3:
+            await pods.logs("it has done so 3 times")
+            shutil.rmtree(data_dir / "set-aside-2")
+        await pods.ready("n3")
+        await assert_has_data(pods, "n3")
+    assert len(set_aside.directories(str(data_dir))) == 3
+
+
+async def test_a_volume_that_returns_after_its_member_was_replaced_rejoins(pods: Pods) -> None:
+    await serve_with_data(pods)
+    await pods.stop("n3")
+    volume = (pods.path / "n3").rename(pods.path / "volume")
+    await pods.serve("n3")
+    await pods.lose("n3")
+    volume.rename(pods.path / "n3")
+    await pods.serve("n3")
+    await assert_has_data(pods, "n3")
+    assert "the cluster has replaced that member since" in pods.caplog.text
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_a_member_that_was_removed_does_not_rejoin(pods: Pods, is_damaged: bool) -> None:
+    await serve_with_data(pods)
+    await pods.stop("n3")
+    async with pods.client("n1") as client:
+        await client.member_remove(await find_member(client, "n3"))
+    if is_damaged:
+        damage_log(pods.path / "n3")
+    await pods.is_refused("n3", *((StorageError, "corrupt") if is_damaged else (MemberRemoved, "removed")))
+    assert not set_aside.directories(str(pods.path / "n3"))
+
+
+async def test_a_damaged_directory_is_kept_from_a_cluster_that_was_founded_again(pods: Pods) -> None:
+    await serve_with_data(pods)
+    await pods.stop("n3")
+    damage_log(volume := (pods.path / "n3").rename(pods.path / "volume"))
+    await pods.lose("n1", "n2")
+    await pods.serve(*THREE)
+    await pods.lose("n3")
+    volume.rename(pods.path / "n3")
+    pods.start("n3")
+    await pods.logs("seems to belong to another cluster")
+
+    await pods.lose("n1", "n2")
+    pods.start("n1", "n2")
+    await pods.logs("is not the founder that is listed there")
+    assert not set_aside.directories(str(pods.path / "n3"))
+
+
+@pytest.mark.parametrize("case", ["without the flag", "alone", "log on another disk"])
+async def test_a_damaged_member_that_cannot_rejoin_exits(pods: Pods, case: str) -> None:
+    pods.flags = [] if case == "without the flag" else pods.flags
+    pods.listed = ("n1",) if case == "alone" else ("n1", "n2")
+    await pods.serve(*pods.listed)
+    await pods.stop("n1")
+    if case == "log on another disk":
+        (pods.path / "n1/log").symlink_to((pods.path / "n1/log").rename(pods.path / "disk"))
+    (pods.path / "n1/starts.json").write_text("damaged")
+    await pods.is_refused("n1", StorageError, "starts.json")
+
+
+async def test_members_that_wait_notice_their_volumes(pods: Pods) -> None:
+    await serve_with_data(pods)
+    await pods.stop(*THREE)
+    volumes = {name: (pods.path / name).rename(pods.path / f"{name}.volume") for name in ("n2", "n3")}
+    pods.caplog.clear()
+    pods.start(*THREE)
+    await until(lambda: pods.caplog.text.count("quorumlog manual backup") >= 4, "both wait", 40)
+    for name, volume in volumes.items():
+        (pods.path / name).rename(pods.path / f"{name}.hidden")
+        volume.rename(pods.path / name)
+    await pods.ready(*THREE)
+    await assert_has_data(pods, "n2")
+
+
+async def test_a_running_member_stops_when_a_volume_hides_its_directory(pods: Pods) -> None:
+    pods.listed = ("n1",)
+    await pods.serve("n1")
+    shutil.copytree((pods.path / "n1").rename(pods.path / "hidden"), pods.path / "n1")
+    with pytest.raises(StorageError, match="another data directory has appeared"):
+        await pods.exits("n1")
 
 
 async def test_members_that_never_started_are_found_by_name(pods: Pods) -> None:

@@ -1,0 +1,67 @@
+"""Moves a member's files out of the way, into a subdirectory of its data directory. Nothing is deleted.
+
+    DIR/setting-aside/    once this exists, the move is decided. The files move here one by one
+    DIR/set-aside-N/      its name when all have moved: a data directory like any other
+
+DIR itself stays, since it is often a mount point. So do files that are not the member's, such as its keys.
+After a crash, the next start finishes the move, and goes on as an empty member.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from glob import escape, glob
+from itertools import count
+from typing import Final
+
+from quorumlog_server.files.restored_note import RESTORED_NAME
+from raft import bootstrap, sync_file, sync_path
+
+PREFIX: Final = "set-aside-"
+UNFINISHED: Final = "setting-aside"
+METRIC: Final = "quorumlog_set_aside_directories"
+WAITS_TO_REJOIN: Final = "the member there cannot use its data directory, and waits to rejoin"
+"""What its peers are told before the move. They report it in their status."""
+
+_NAMES: Final = (*bootstrap.MEMBER_FILES[:-1], RESTORED_NAME, bootstrap.MEMBER_FILES[-1])
+
+
+def directories(data_dir: str) -> list[str]:
+    """Return the paths of all that was set aside in `data_dir`, even in part."""
+    return sorted(path for name in (f"{PREFIX}*", UNFINISHED) for path in glob(f"{escape(data_dir)}/{name}"))
+
+
+def is_unfinished(data_dir: str) -> bool:
+    return os.path.isdir(os.path.join(data_dir, UNFINISHED))
+
+
+def can_move(data_dir: str) -> bool:
+    """Return whether all of the member's files are in `data_dir` itself, and none on a disk of its own."""
+    paths = [os.path.join(data_dir, name) for name in _NAMES]
+    return not any(os.path.islink(path) or os.path.ismount(path) for path in paths)
+
+
+def check_writable(data_dir: str) -> None:
+    """Raise OSError unless the disk takes a durable write. Leaves nothing behind."""
+    with tempfile.TemporaryFile(dir=data_dir, buffering=0) as file:
+        file.write(b"\0")
+        sync_file(file.fileno())
+
+
+def move(data_dir: str) -> str:
+    """Set the member's files aside, or finish doing so, and return where they are. The caller must hold the
+    lock of `data_dir`. Raises OSError."""
+    work = os.path.join(data_dir, UNFINISHED)
+    os.makedirs(work, 0o700, exist_ok=True)
+    sync_path(data_dir)
+    for name in _NAMES:
+        if os.path.lexists(source := os.path.join(data_dir, name)):
+            os.rename(source, os.path.join(work, name))
+            sync_path(work)
+            sync_path(data_dir)
+    paths = (os.path.join(data_dir, f"{PREFIX}{number}") for number in count(1))
+    target = next(path for path in paths if not os.path.lexists(path))
+    os.rename(work, target)
+    sync_path(data_dir)
+    return target

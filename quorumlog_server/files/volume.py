@@ -1,0 +1,46 @@
+"""Notices that a path has come to lead to another directory, as when a volume is mounted late."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import Final
+
+from raft import DataDirectory, StorageError
+
+POLL_INTERVAL_S: Final = 0.5
+
+
+class Volume:
+    """The directory that is at `path` now."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._inode = _inode(path)
+
+    def has_changed(self) -> bool:
+        """Return whether the path leads elsewhere by now, or nowhere."""
+        return _inode(self._path) != self._inode
+
+    async def wait_hidden(self) -> StorageError:
+        """Return the reason to stop once another data directory is at the path. A running member creates and
+        removes files by their paths, and so would damage that one."""
+        is_hidden = False
+        while not is_hidden:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            is_hidden = await asyncio.to_thread(
+                lambda: self.has_changed() and DataDirectory.is_used(self._path)
+            )
+        return StorageError(
+            f"another data directory has appeared at {self._path} while this member ran, as when a volume is "
+            "mounted late. What to do: start the member again, which then uses that one. What it has stored "
+            "until now stays in the former directory, beneath the mount"
+        )
+
+
+def _inode(path: str) -> tuple[int, int] | None:
+    try:
+        found = os.stat(path)
+    except OSError:
+        return None
+    return found.st_dev, found.st_ino

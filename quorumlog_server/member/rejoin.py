@@ -1,0 +1,149 @@
+"""With --auto-join, replaces a member whose data directory is unusable, and sets that aside (ADR 0047).
+
+A directory is unusable if it is damaged, or if its member was replaced while the volume was missing.
+
+    waiting     the directory is locked and unchanged. raft/runtime/membership/rejoining.py asks the peers
+    replaced    the leader has committed a new member in the place of the old one
+    set aside   the old files have moved into a subdirectory (files/set_aside.py)
+    joined      the directory has the new identity (join.py), and the member starts as usual
+
+After a crash in any of these states, the next start asks again, and replaces whichever member has the place.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from quorumlog_server.files import second_cluster, set_aside
+from quorumlog_server.files.disk_reserve import free_bytes
+from quorumlog_server.files.restored_note import DamagedNote
+from quorumlog_server.files.volume import Volume
+from quorumlog_server.member.certificates import transport_options
+from quorumlog_server.member.join import empty_member, take_place
+from quorumlog_server.member.waiting import Waiting
+from quorumlog_server.settings.flags import ServeConfig
+from raft import NO_NODE, MemberRemoved, address_of, bootstrap
+
+logger = logging.getLogger("quorumlog.serve")
+
+SET_ASIDE_MAX: Final = 3
+"""With this many directories set aside, a member waits for an operator. Otherwise a disk that keeps damaging
+files would fill up, and the cluster would send it snapshots forever."""
+
+
+def may_rejoin(config: ServeConfig, error: BaseException | None) -> bool:
+    """Return whether a new data directory may be the remedy for the error that has ended a member."""
+    return config.auto_join and isinstance(error, (*bootstrap.DAMAGE_ERRORS, DamagedNote, MemberRemoved))
+
+
+async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> None:
+    """Give the data directory a new member. Also returns if the wait is ended, or another directory appears.
+
+    Raises `error` if that is for an operator to do. Raises ListenError, StorageError and OSError.
+    """
+    data_dir = config.data_dir
+    volumes = [Volume(os.path.join(data_dir, name)) for name in ("", "log", "state")]
+    with bootstrap.locked(data_dir):
+        owner = await asyncio.to_thread(_owner_to_replace, data_dir, error)
+        if owner is None:
+            raise error
+        needed_bytes = (
+            await asyncio.to_thread(_size_bytes, Path(data_dir, "state")) + config.disk_reserve_bytes
+        )
+        transport = bootstrap.EmptyMemberTransport(transport_options(config))
+        rejoining = bootstrap.Rejoining(
+            empty_member(config),
+            transport,
+            owner,
+            is_removed=isinstance(error, MemberRemoved),
+            obstacle=partial(_obstacle, data_dir, needed_bytes),
+        )
+        async with transport.listening(
+            [address_of(url) for url in config.listen_peer_urls],
+            [address_of(url) for url in config.advertise_peer_urls],
+            cluster_id=owner.identity.cluster_id,
+            node_id=NO_NODE,  # no founder may count it as empty
+            on_dialled=rejoining.learn,
+            text=set_aside.WAITS_TO_REJOIN,
+        ):
+            place = await _wait_for_place(rejoining, error, volumes, waiting)
+        if place is None:
+            return
+        kept = set_aside.move(data_dir)
+    logger.warning(
+        "member %x is replaced, and its data is set aside in %s, because %s. The cluster has all "
+        "acknowledged writes. What to do: check this disk, and delete that directory",
+        owner.identity.node_id,
+        kept,
+        _cause(error),
+    )
+    take_place(config, place, rejoining.incarnation).close()
+
+
+def _owner_to_replace(data_dir: str, error: Exception) -> bootstrap.Owner | None:
+    """Return the directory's member, unless it must stay as it is whatever the peers say."""
+    if not set_aside.can_move(data_dir) or Path(data_dir, second_cluster.NAME).exists():
+        return None
+    owner = bootstrap.find_owner(data_dir)
+    # Damage that a second reading does not find was not on the disk.
+    if owner is not None and isinstance(error, bootstrap.DAMAGE_ERRORS) and not owner.is_damaged:
+        return None
+    return owner
+
+
+async def _wait_for_place(
+    rejoining: bootstrap.Rejoining, error: Exception, volumes: Sequence[Volume], waiting: Waiting
+) -> bootstrap.Place | None:
+    while not waiting.ended.is_set():
+        outcome = await rejoining.step()
+        if any(volume.has_changed() for volume in volumes):
+            return None
+        if isinstance(outcome, bootstrap.Place):
+            return outcome
+        if outcome.step is bootstrap.Step.REFUSE_NOT_ADDED:
+            raise error
+        await waiting.pause(
+            f"cannot use its data directory, because {_cause(error)}. It keeps the directory as it is, and "
+            f"waits to rejoin: {outcome.reason}",
+            logging.WARNING,
+        )
+    return None
+
+
+def _cause(error: Exception) -> str:
+    """Describe the error without its advice, which is for members that do not rejoin."""
+    if isinstance(error, MemberRemoved):
+        return "the cluster has replaced that member since"
+    return str(error).partition(". What to do: ")[0]
+
+
+def _obstacle(data_dir: str, needed_bytes: int) -> str:
+    """Return why the disk cannot take a new member now, or "". No member is replaced in vain for that."""
+    if len(kept := set_aside.directories(data_dir)) >= SET_ASIDE_MAX:
+        return (
+            f"it has done so {len(kept)} times, so its disk may be failing. What to do: replace the disk, or "
+            f"delete one of {', '.join(kept)}"
+        )
+    try:
+        if free_bytes(data_dir) < needed_bytes:
+            return f"a second copy of the data needs {needed_bytes >> 20} MiB of free space in {data_dir}"
+        set_aside.check_writable(data_dir)
+    except OSError as failure:
+        return f"{data_dir} cannot be written: {failure.strerror or failure}"
+    return ""
+
+
+def _size_bytes(directory: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with suppress(OSError):  # an estimate will do
+                total += os.lstat(os.path.join(parent, name)).st_size
+    return total

@@ -1,0 +1,118 @@
+"""How a member whose data directory is unusable gets a new place in its cluster (ADR 0047).
+
+It leaves the directory as it is, and asks like an empty member (join_rules.py), but it never founds a cluster
+and asks only its own. It applies the first rule that fits:
+
+    no peer answers for the directory's cluster          wait; refuse if it knows that it was removed
+    it was removed, and no successor has started         refuse: an operator has decided
+    the cluster lists it at other peer URLs              wait
+    no member has dialled it yet                         wait: its URL may lead to another process
+    otherwise                                            ask the leader to replace the member at its URLs
+
+The leader answers with a place only once the replacement is committed, which takes a majority without the old
+member. From then on the cluster does not need the directory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from raft.core.types import NodeId
+from raft.runtime.membership.auto_join import Discovery, Peers
+from raft.runtime.membership.join_rules import Decision, EmptyMember, Step, addresses_of, clusters_in
+from raft.runtime.membership.joining import Place, overlap, started_ids
+from raft.storage.unusable import Owner
+from raft.transport.interface import ClusterDescription, DescribeFailed
+
+
+class Rejoining(Discovery):
+    """Call `step` until it returns a place, or REFUSE_NOT_ADDED."""
+
+    def __init__(
+        self,
+        own: EmptyMember,
+        peers: Peers,
+        old: Owner,
+        *,
+        is_removed: bool = False,
+        obstacle: Callable[[], str] = lambda: "",
+        incarnation: int = 0,
+    ) -> None:
+        """`is_removed`: the old member was told so. `obstacle` returns why this member could not take a place
+        now, or "". It is called before each request to the leader."""
+        super().__init__(own, peers, incarnation)
+        self._old = old.identity
+        self._is_removed = is_removed
+        self._obstacle = obstacle
+        self._incarnations = {**old.incarnations, old.identity.node_id: old.identity.incarnation}
+        self._has_met_cluster = False
+        self._is_dialled = False
+        super().learn(addresses_of(old.founder_urls))
+
+    def learn(self, addresses: Iterable[str]) -> None:
+        """Note that the member at `addresses` has dialled this process, and ask it too from now on."""
+        self._is_dialled = True
+        super().learn(addresses)
+
+    async def step(self) -> Place | Decision:
+        described = await self._ask_all(self._peers.describe)
+        answers = {address: self._checked(address, answer) for address, answer in described.items()}
+        clusters = clusters_in(answers)
+        for member in (member for cluster in clusters for member in cluster.members):
+            super().learn(sorted(addresses_of(member.peer_urls)))
+            if (
+                member.incarnation
+            ):  # once the old member is replaced, only the others show whose cluster it is
+                self._incarnations.setdefault(member.node_id, member.incarnation)
+        self._has_met_cluster |= bool(clusters)
+        if self._is_removed and not self._has_met_cluster:
+            return Decision(Step.REFUSE_NOT_ADDED)
+        if not clusters:
+            reasons = "; ".join(map(str, answers.values())) or "it knows no address"
+            return Decision(Step.WAIT, f"no member of its cluster answers ({reasons})")
+        if decision := _without_place(self._old.node_id, self._own.peer_urls, clusters, self._is_removed):
+            return decision
+        if not self._is_dialled:
+            return Decision(Step.WAIT, "no member has reached it at its peer URL yet")
+        if obstacle := self._obstacle():
+            return Decision(Step.WAIT, obstacle)
+        outcome = await self._ask_leader(answers)
+        if isinstance(outcome, Place) and not self._is_own(outcome.cluster):
+            return Decision(Step.WAIT, "its peers belong to different clusters")
+        return outcome
+
+    def _checked(
+        self, address: str, answer: ClusterDescription | DescribeFailed
+    ) -> ClusterDescription | DescribeFailed:
+        if isinstance(answer, DescribeFailed) or self._is_own(answer):
+            return answer
+        return DescribeFailed(
+            f"{address} seems to belong to another cluster, so this directory may have the only real data"
+        )
+
+    def _is_own(self, cluster: ClusterDescription) -> bool:
+        return cluster.cluster_id == self._old.cluster_id and _has_met(cluster, self._incarnations)
+
+
+def _has_met(cluster: ClusterDescription, incarnations: Mapping[NodeId, int]) -> bool:
+    """Whether a cluster that has begun lists one of these data directories, and contradicts none. Ids prove
+    nothing: a cluster that is founded again with the same settings has the same ones."""
+    both = [each for each in cluster.members if each.incarnation and each.node_id in incarnations]
+    return {each.incarnation == incarnations[each.node_id] for each in both} == {
+        True
+    } and not cluster.is_founding
+
+
+def _without_place(
+    old_id: NodeId, peer_urls: Sequence[str], clusters: Sequence[ClusterDescription], is_removed: bool
+) -> Decision | None:
+    """Return what to do unless the old member, or a successor that has started, is listed at `peer_urls`.
+    Some of the descriptions may be stale."""
+    removed = {node_id for cluster in clusters for node_id in cluster.removed}
+    here = {m.node_id for cluster in clusters for m in cluster.members if overlap(m.peer_urls, peer_urls)}
+    if is_removed or old_id in removed:
+        successors = (here & started_ids(clusters)) - removed - {old_id}
+        return None if successors else Decision(Step.REFUSE_NOT_ADDED)
+    if old_id not in here:
+        return Decision(Step.WAIT, f"the directory is that of member {old_id:x}, which has other peer URLs")
+    return None

@@ -1,0 +1,21 @@
+"""What `quorumlog doctor` says about members with unusable data directories."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from quorumlog_cli.doctor.cluster import diagnose
+from quorumlog_cli.doctor.facts import Facts
+from quorumlog_cli.doctor.findings import Section
+from quorumlog_server.files import set_aside
+from quorumlog_server.monitoring.aside import Cause
+from tests.cli.observations import MEMBERS, seen
+
+
+def test_doctor_reports_a_member_that_waits_and_one_that_has_rejoined() -> None:
+    waiting = replace(seen(3), status=None, aside=Cause.UNUSABLE_DIRECTORY)
+    found = diagnose(Facts([seen(1), seen(2, metrics={set_aside.METRIC: 1}), waiting], MEMBERS))
+    assert [(each.where, each.section, each.is_urgent) for each in found] == [
+        ("n3", Section.REJOINING, True),
+        ("n2", Section.REJOINING, False),
+    ]
