@@ -11,8 +11,7 @@
 name: quorumlog
 
 x-member: &member
-  image: quorumlog
-  build:
+  build: # without `image`, so that the services do not all write one tag
     context: ..
     dockerfile: deploy/Dockerfile
   restart: unless-stopped

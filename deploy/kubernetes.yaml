@@ -42,9 +42,12 @@ kind: StatefulSet
 metadata:
   name: quorumlog
 spec:
-  replicas: 3
+  replicas: 3 # change it here: the next `kubectl apply` would undo a `kubectl scale`
   serviceName: quorumlog-members
   podManagementPolicy: Parallel # no member becomes ready alone
+  # A rolling update ignores the disruption budget, and would stop a second member while one is not ready.
+  # Run kubernetes-rollout.sh after a change instead.
+  updateStrategy: {type: OnDelete, rollingUpdate: null} # null clears the default of an existing set
   # With `whenScaled: Delete`, scaling to zero would delete all data.
   persistentVolumeClaimRetentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
   selector:
@@ -93,10 +96,11 @@ spec:
               quorumlog-2=https://quorumlog-2.$(DOMAIN):2380"
             - --initial-advertise-peer-urls=https://$(POD).$(DOMAIN):2380
             - --advertise-client-urls=https://$(POD).$(DOMAIN):2379
-            - --listen-client-urls=https://0.0.0.0:2379
-            - --listen-peer-urls=https://0.0.0.0:2380
-            - --listen-metrics-urls=http://0.0.0.0:2381
-            - --listen-coordinator-urls=https://0.0.0.0:36789
+            # [::] is every address, of both IPv6 and IPv4.
+            - --listen-client-urls=https://[::]:2379
+            - --listen-peer-urls=https://[::]:2380
+            - --listen-metrics-urls=http://[::]:2381
+            - --listen-coordinator-urls=https://[::]:36789
             - --cert-file=/run/secrets/server/tls.crt
             - --key-file=/run/secrets/server/tls.key
             - --trusted-ca-file=/run/secrets/server/ca.crt

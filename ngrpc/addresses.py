@@ -46,12 +46,25 @@ def parse_target(target: str) -> HostPort | str:
     return HostPort(host.removeprefix("[").removesuffix("]"), int(port))
 
 
+def listening_host(host: str) -> str:
+    """Return the host to bind for `host`. "::" is every address of both families, and so those of IPv4 if the
+    kernel has no IPv6. "0.0.0.0" is only those of IPv4."""
+    if host == "::":
+        try:
+            socket.socket(socket.AF_INET6).close()
+        except OSError as error:
+            if error.errno == errno.EAFNOSUPPORT:
+                return "0.0.0.0"  # noqa: S104  # every address was asked for
+    return host
+
+
 def listening_sockets(target: str, *, reuses_port: bool) -> list[socket.socket]:
     """Return a bound socket for each address of `target`. Raises OSError, ValueError."""
     endpoint = parse_target(target)
     if isinstance(endpoint, str):
         return [_unix_socket(endpoint)]
-    found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    host = listening_host(endpoint.host)
+    found = socket.getaddrinfo(host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     bound: list[socket.socket] = []
     refusal: OSError | None = None
     port = endpoint.port

@@ -9,6 +9,7 @@ import re
 import socket
 from urllib.parse import urlsplit
 
+from ngrpc.addresses import listening_host
 from raft.transport.interface import ListenError
 
 
@@ -95,7 +96,7 @@ def check_can_listen(address: str) -> None:
     host, _, port = address.rpartition(":")
     try:
         found = socket.getaddrinfo(
-            host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            listening_host(host.strip("[]")), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except OSError as error:
         raise ListenError(f"cannot listen on {address}: {error.strerror or error}") from error

@@ -4,4 +4,5 @@ containers      runs a container's command line in network and mount namespaces
 kubernetes      does with the manifests what the controllers, the kubelet and the cluster's DNS do
 scenarios       the life of a cluster, with writes running
 admission       the real API server and controllers take the manifests
+rollout         with them, a rollout and a change of the replicas keep the majority
 """

@@ -16,8 +16,9 @@ from typing import Any
 
 from tests.deploy.containers import DEPLOY
 from tests.deploy.kubernetes import NAMESPACE, make_secrets
+from tests.deploy.rollout import Kubectl, check_rollout, check_scaling
 from tests.support.cluster import netns
-from tests.support.cluster.cluster import HANG_S, LocalCluster, wait_until
+from tests.support.cluster.cluster import LocalCluster, wait_until
 from tests.support.servers.kubernetes import Api, api_server
 from tests.support.servers.process import find
 
@@ -26,13 +27,10 @@ MEMBERS = ["quorumlog-0", "quorumlog-1", "quorumlog-2"]
 
 
 def apply_all(directory: Path) -> None:
-    def kubectl(*arguments: str | Path, stdin: str = "") -> None:
-        flags = [f"--kubeconfig={directory}/kubeconfig", f"--cache-dir={directory}/cache", "-n", NAMESPACE]
-        command = [find("kubectl"), *flags, "--warnings-as-errors", *arguments]
-        subprocess.run(command, input=stdin, text=True, check=True, timeout=HANG_S, env={})
-
+    kubectl = Kubectl(directory)
     levels = (f"pod-security.kubernetes.io/{mode}=restricted" for mode in ("enforce", "warn"))
     kubectl("create", "namespace", NAMESPACE)
+    kubectl("config", "set-context", "--current", "--namespace", NAMESPACE)
     kubectl("label", "namespace", NAMESPACE, *levels)
     kubectl("create", "serviceaccount", "default")
     kubectl("apply", "--validate=strict", "-f", "-", stdin=make_secrets(directory, "app"))
@@ -80,6 +78,8 @@ async def main(directory: Path) -> None:
             controllers = store.spawn(command, directory / "controllers.log")
             try:
                 await check(api)
+                await check_rollout(Kubectl(directory))
+                await check_scaling(Kubectl(directory))
             finally:
                 controllers.kill()
                 controllers.wait()

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import socket
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 import ngrpc
 from ngrpc import names, tcp_keepalive
-from ngrpc.addresses import HostPort, listening_sockets, parse_target, resolve_endpoint
+from ngrpc.addresses import HostPort, listening_host, listening_sockets, parse_target, resolve_endpoint
+
+ANY_IPV4 = "0.0.0.0"  # noqa: S104
 
 
 @pytest.mark.parametrize(
@@ -44,6 +48,15 @@ def test_all_addresses_of_a_name_have_one_port() -> None:
     assert len({listening.getsockname()[1] for listening in bound}) == 1
     for listening in bound:
         listening.close()
+
+
+@pytest.mark.parametrize(
+    ("host", "has_ipv6", "expected"),
+    [("::", True, "::"), ("::", False, ANY_IPV4), ("::1", False, "::1"), (ANY_IPV4, True, ANY_IPV4)],
+)
+def test_only_the_wildcard_of_ipv6_falls_back_to_ipv4(host: str, has_ipv6: bool, expected: str) -> None:
+    with patch("socket.socket", side_effect=None if has_ipv6 else OSError(errno.EAFNOSUPPORT, "no IPv6")):
+        assert listening_host(host) == expected
 
 
 def test_a_port_is_bound_only_once() -> None:

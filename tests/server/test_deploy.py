@@ -26,6 +26,11 @@ def test_the_settings_file_for_three_members(tmp_path: Path) -> None:
     assert len(config.members) == 3 and config.peer_tls is not None
 
 
+def test_the_unit_restarts_a_member_whose_key_is_late() -> None:
+    unit = (DEPLOY / "quorumlog.service").read_text()
+    assert "Restart=on-failure" in unit and "RestartPreventExitStatus" not in unit
+
+
 def test_the_containers() -> None:
     text = (DEPLOY / "compose.yaml").read_text()
     common, _, services = text.partition("services:")
