@@ -167,6 +167,45 @@ async def damaged_values(cluster: TroubledCluster, index: int) -> AsyncIterator[
 
 
 @asynccontextmanager
+async def _rejoining(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
+    """Start a member whose directory is unusable. Afterwards delete what it has set aside, since it does so
+    only three times."""
+    member = cluster.members[index]
+    said = Output(member)
+    cluster.start(index)
+    await said.wait("its data is set aside")
+    yield
+    [kept] = member.data_dir.glob("set-aside-*")
+    await asyncio.to_thread(shutil.rmtree, kept)
+
+
+@asynccontextmanager
+async def damaged_log(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
+    cluster.kill(index)
+    for path in cluster.members[index].data_dir.glob("log/*.segment"):
+        with path.open("r+b", buffering=0) as file:
+            for offset in range(20, 4096, 512):
+                os.pwrite(file.fileno(), b"\xff", offset)
+    async with _rejoining(cluster, index):
+        yield
+
+
+@asynccontextmanager
+async def returning_volume(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
+    """The member runs once without its volume, and so replaces itself."""
+    data_dir = cluster.members[index].data_dir
+    cluster.kill(index)
+    volume = data_dir.rename(data_dir.with_name("volume"))
+    cluster.start(index)
+    await cluster.wait_whole()
+    cluster.kill(index)
+    cluster.wipe(index)
+    volume.rename(data_dir)
+    async with _rejoining(cluster, index):
+        yield
+
+
+@asynccontextmanager
 async def lost_machine(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
     """Its successor has the same name, at another address."""
     cluster.kill(index)
@@ -176,4 +215,15 @@ async def lost_machine(cluster: TroubledCluster, index: int) -> AsyncIterator[No
     cluster.start(index)
 
 
-TROUBLES = {each.__name__: each for each in (full_disk, no_free_byte, cut_off, damaged_values, lost_machine)}
+TROUBLES = {
+    each.__name__: each
+    for each in (
+        full_disk,
+        no_free_byte,
+        cut_off,
+        damaged_values,
+        damaged_log,
+        returning_volume,
+        lost_machine,
+    )
+}
