@@ -94,6 +94,7 @@ from raft.transport.describe import describe_cluster
 from raft.transport.faulty_transport import Direction, FaultyTransport, Link, LinkFaultStats, LinkRule
 from raft.transport.interface import (
     ClusterDescription,
+    CopyOfMember,
     DescribedMember,
     DescribeFailed,
     IdentityRefused,
@@ -104,6 +105,7 @@ from raft.transport.interface import (
 )
 from raft.transport.memory_network import MemoryNetwork, MemoryTransport
 from raft.transport.options import PeerTls, TransportOptions
+from raft.transport.outsiders import OutsiderKind
 
 __all__ = [
     "ACK_REPLICAS_MAX",
@@ -134,6 +136,7 @@ __all__ = [
     "Command",
     "Compacted",
     "ConfigError",
+    "CopyOfMember",
     "DataDirectory",
     "DataDirectoryLocked",
     "DescribeFailed",
@@ -177,6 +180,7 @@ __all__ = [
     "NotLeader",
     "OnTimeout",
     "OutcomeUnknown",
+    "OutsiderKind",
     "Overloaded",
     "PeerTls",
     "PolicyUnmet",

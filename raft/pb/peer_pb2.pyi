@@ -21,6 +21,8 @@ class Refusal(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REFUSAL_EMPTY: _ClassVar[Refusal]
     REFUSAL_NOT_LEADER: _ClassVar[Refusal]
     REFUSAL_JOIN: _ClassVar[Refusal]
+    REFUSAL_COPY: _ClassVar[Refusal]
+    REFUSAL_FOUNDING: _ClassVar[Refusal]
 
 class SnapshotOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -41,6 +43,8 @@ REFUSAL_REMOVED: Refusal
 REFUSAL_EMPTY: Refusal
 REFUSAL_NOT_LEADER: Refusal
 REFUSAL_JOIN: Refusal
+REFUSAL_COPY: Refusal
+REFUSAL_FOUNDING: Refusal
 SNAPSHOT_INSTALLED: SnapshotOutcome
 SNAPSHOT_NOT_NEEDED: SnapshotOutcome
 SNAPSHOT_BUSY: SnapshotOutcome
@@ -56,7 +60,7 @@ class PeerFrame(_message.Message):
     def __init__(self, handshake: _Optional[_Union[Handshake, _Mapping]] = ..., messages: _Optional[_Iterable[_Union[PeerMessage, _Mapping]]] = ...) -> None: ...
 
 class Handshake(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "sender", "to", "incarnation", "run_id", "name", "addresses", "start", "receiver_start", "to_address", "answers_votes")
+    __slots__ = ("protocol_version", "cluster_id", "sender", "to", "incarnation", "run_id", "name", "addresses", "start", "receiver_start", "to_address", "answers_votes", "founding", "is_probe")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
@@ -69,6 +73,8 @@ class Handshake(_message.Message):
     RECEIVER_START_FIELD_NUMBER: _ClassVar[int]
     TO_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ANSWERS_VOTES_FIELD_NUMBER: _ClassVar[int]
+    FOUNDING_FIELD_NUMBER: _ClassVar[int]
+    IS_PROBE_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: int
     sender: int
@@ -81,23 +87,27 @@ class Handshake(_message.Message):
     receiver_start: int
     to_address: str
     answers_votes: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., incarnation: _Optional[int] = ..., run_id: _Optional[int] = ..., name: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., start: _Optional[int] = ..., receiver_start: _Optional[int] = ..., to_address: _Optional[str] = ..., answers_votes: _Optional[bool] = ...) -> None: ...
+    founding: int
+    is_probe: bool
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., incarnation: _Optional[int] = ..., run_id: _Optional[int] = ..., name: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., start: _Optional[int] = ..., receiver_start: _Optional[int] = ..., to_address: _Optional[str] = ..., answers_votes: _Optional[bool] = ..., founding: _Optional[int] = ..., is_probe: _Optional[bool] = ...) -> None: ...
 
 class HandshakeReply(_message.Message):
-    __slots__ = ("refusal", "text", "incarnation", "run_id", "start", "receiver_start")
+    __slots__ = ("refusal", "text", "incarnation", "run_id", "start", "receiver_start", "founding")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     RECEIVER_START_FIELD_NUMBER: _ClassVar[int]
+    FOUNDING_FIELD_NUMBER: _ClassVar[int]
     refusal: Refusal
     text: str
     incarnation: int
     run_id: int
     start: int
     receiver_start: int
-    def __init__(self, refusal: _Optional[_Union[Refusal, str]] = ..., text: _Optional[str] = ..., incarnation: _Optional[int] = ..., run_id: _Optional[int] = ..., start: _Optional[int] = ..., receiver_start: _Optional[int] = ...) -> None: ...
+    founding: int
+    def __init__(self, refusal: _Optional[_Union[Refusal, str]] = ..., text: _Optional[str] = ..., incarnation: _Optional[int] = ..., run_id: _Optional[int] = ..., start: _Optional[int] = ..., receiver_start: _Optional[int] = ..., founding: _Optional[int] = ...) -> None: ...
 
 class PeerMessage(_message.Message):
     __slots__ = ("sender", "to", "term", "request_vote", "request_vote_reply", "pre_vote", "pre_vote_reply", "append_entries", "append_entries_reply", "heartbeat", "heartbeat_reply", "state_request", "timeout_now", "read_index", "read_index_reply", "propose", "propose_reply", "change_request", "change_reply", "recovery_goal", "acks", "ack_interest", "applied", "state_report", "link_probe", "link_report")

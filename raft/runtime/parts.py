@@ -128,6 +128,7 @@ async def open_parts(
     config = startup.with_ids(config, directory)
     if directory.is_removed:
         raise MemberRemoved(REMOVED_TEXT)
+    startup.refuse_known_copy(directory)
     directory.check_log()
     use_directory(machine, directory.state_path)
     log = await _open_log(config, directory, machine, log_worker, closing, factories)
@@ -143,7 +144,7 @@ async def open_parts(
     directory.begin_start(factories.random_bits(32))
     first_vote = FirstVote(config, core, directory)
     if transport is None:
-        transport = _grpc_transport(config, run_id, directory, members, first_vote)
+        transport = _grpc_transport(config, run_id, directory, core, members, first_vote)
     log.last_append = _last_append(directory, log) if factories.clock_s is machine_s else None
     last_append_s = None if log.last_append is None else log.last_append.time_s
     parts = Parts(
@@ -240,7 +241,12 @@ def _last_append(directory: DataDirectory, log: LogStore) -> LastAppend:
 
 
 def _grpc_transport(
-    config: NodeConfig, run_id: int, directory: DataDirectory, members: Members, first_vote: FirstVote
+    config: NodeConfig,
+    run_id: int,
+    directory: DataDirectory,
+    core: Raft,
+    members: Members,
+    first_vote: FirstVote,
 ) -> GrpcTransport:
     identity = directory.identity
     own = LocalMember(
@@ -255,7 +261,16 @@ def _grpc_transport(
     peers, removed = members.peers(NO_NODE)
     listen = [address_of(url) for url in config.listen_peer_urls or config.own_peer_urls]
     admits = partial(admits_peer, members, directory)
-    transport = GrpcTransport(own, peers, listen, admits, starts=first_vote, options=config.transport)
+    transport = GrpcTransport(
+        own,
+        peers,
+        listen,
+        admits,
+        starts=first_vote,
+        founding=startup.founding_mark(directory, core),
+        copy_check=startup.copy_check(config, directory, members),
+        options=config.transport,
+    )
     transport.set_peers(peers, removed)
     return transport
 

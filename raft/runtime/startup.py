@@ -9,16 +9,22 @@ no peer could restore the loss   the start fails, with an error that says what t
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
 from raft.core.errors import ConfigError, StorageError
+from raft.core.raft import Raft
+from raft.core.term_history import NO_TERMS
 from raft.core.types import LogIndex, Membership, NodeId
 from raft.runtime.config import NodeConfig
 from raft.runtime.membership.members import Members, initial_membership
 from raft.runtime.state_machine import StateMachine, can_snapshot
-from raft.storage.directory import DataDirectory
+from raft.storage.directory import COPY_NAME, DataDirectory
 from raft.storage.log_store import LogStore
+from raft.transport.address import stored_address_of
+from raft.transport.copies import CopyCheck
+from raft.transport.interface import CopyOfMember
 
 logger = logging.getLogger(__name__)
 
@@ -87,6 +93,50 @@ def moved_members(config: NodeConfig, directory: DataDirectory) -> dict[NodeId, 
     }
 
 
+def refuse_known_copy(directory: DataDirectory) -> None:
+    """Raise CopyOfMember if an earlier start found the directory to be a copy. Otherwise a supervisor would
+    restart it until the original is down for a moment, and it would pass for a member that has moved."""
+    if (original := directory.original()) is not None:
+        raise CopyOfMember(
+            f"{directory.path} is a copy of the data directory of the member at {original}, and must not "
+            "take part in that cluster. If that member has stopped for good, and this one is to take its "
+            f"place, delete the file {directory.path}/{COPY_NAME}"
+        )
+
+
+def copy_check(config: NodeConfig, directory: DataDirectory, members: Members) -> CopyCheck:
+    """Return the check of whether this process is a copy. The copy of a member without peers can harm
+    nobody, and runs as a cluster of its own."""
+
+    def configured() -> list[str]:
+        own = members.effective.get(config.node_id)
+        return [stored_address_of(url) for url in own.peer_urls] if own and members.others else []
+
+    def record(original: str) -> None:
+        try:
+            directory.note_copy(original)
+        except StorageError as error:
+            logger.warning("cannot record that this member is a copy: %s", error)
+
+    has_moved = configured() != [stored_address_of(url) for url in config.own_peer_urls]
+    return CopyCheck(configured, has_moved or directory.starts.is_copied, record)
+
+
+def founding_mark(directory: DataDirectory, core: Raft) -> Callable[[], int]:
+    """Return a function for the cluster's founding mark (raft/transport/handshake.py). That returns 0 until
+    the first entry is committed here, and if it is gone both from the log and from the remembered terms."""
+    mark = 0
+
+    def get() -> int:
+        nonlocal mark
+        if not mark and core.commit_index:
+            terms = directory.terms.noted.starts or NO_TERMS.through(1, core.log).starts
+            mark = terms[0].checksum if terms and terms[0].index == 1 else 0
+        return mark
+
+    return get
+
+
 def finish_install(directory: DataDirectory, log: LogStore, applied_index: LogIndex) -> None:
     """Complete a snapshot installation that a crash interrupted: reset the log to start after the snapshot.
 
@@ -116,7 +166,7 @@ def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> F
         raise StorageError(
             f"the state machine has applied entry {applied_index}, but the log in "
             f"{directory.log_path} holds {log.first_index} to {log.last_index}. What to do: if the "
-            "two were not mixed up, remove this member from the cluster and add it again"
+            "two were not mixed up, keep them aside, remove this member from the cluster and add it again"
         )
     is_short = applied_index < log.first_index - 1
     is_state_lost = getattr(machine, "is_lost", False) or is_short or is_ahead
@@ -126,7 +176,7 @@ def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> F
             raise StorageError(
                 f"the state is lost, and the log in {directory.log_path}, which begins at entry "
                 f"{log.first_index}, cannot rebuild it. What to do: in a cluster of one, restore from a "
-                "backup; otherwise remove this member and add it again"
+                "backup; otherwise keep this directory aside, remove this member and add it again"
             )
     return Found(applied_index, is_recovering or directory.starts.is_set_back, is_state_lost)
 

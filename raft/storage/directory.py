@@ -9,6 +9,7 @@
     terms.json      the terms of the compacted part of the log (past_terms.py)
     installing.json exists while a snapshot replaces the state: says which one
     removed.json    exists if this member was told that it was removed from the cluster
+    copy.json       exists if this directory was found to be a copy of that of a running member
     log/            the write-ahead log (log_store.py)
     state/          the state machine
 
@@ -58,6 +59,7 @@ IDENTITY_NAME = "identity.json"
 PEERS_NAME = "peers.json"
 INSTALLING_NAME = "installing.json"
 REMOVED_NAME = "removed.json"
+COPY_NAME = "copy.json"
 PEERS_MAX = 1024
 """The most peer incarnations that are stored. Clusters have few members; the limit protects the disk from a
 flood of handshakes."""
@@ -346,6 +348,29 @@ class DataDirectory:
         except OSError as error:
             raise self._unwritable(REMOVED_NAME, error) from error
         self.is_removed = True
+
+    def note_copy(self, original: str) -> None:
+        """Durably record that this directory is a copy of that of the member at the address `original`.
+        Blocks. Raises StorageError."""
+        content = {"incarnation": f"{self.identity.incarnation:x}", "original": original}
+        try:
+            write_json(self.disk, self.path, COPY_NAME, content)
+        except OSError as error:
+            raise self._unwritable(COPY_NAME, error) from error
+
+    def original(self) -> str | None:
+        """Return the address that `note_copy` wrote, unless the directory has got another identity since.
+        Raises StorageError."""
+        try:
+            content = read_json(self.disk, self.path, COPY_NAME)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise StorageError(
+                f"{self.path}/{COPY_NAME} cannot be read: {error.strerror or error}"
+            ) from error
+        is_own = content.get("incarnation") == f"{self.identity.incarnation:x}"
+        return str(content.get("original")) if is_own else None
 
     def _unwritable(self, name: str, error: OSError) -> StorageError:
         return StorageError(

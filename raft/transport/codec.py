@@ -131,6 +131,10 @@ class Handshake:
     """The host:port that was dialled. Releases up to 0.5.0 send none."""
     answers_votes: bool = False
     """Whether the sender answers a StateReport that has a vote. Releases up to 0.6.0 do not."""
+    founding: int = 0
+    """The founding mark of the sender's cluster (handshake.py), or 0 if it is not known."""
+    is_probe: bool = False
+    """Whether the sender only asks which process answers at this address (copies.py)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +147,8 @@ class HandshakeReply:
     run_id: int = 0
     start: int = 0
     receiver_start: int = 0
-    """`start` and this are as in Handshake."""
+    founding: int = 0
+    """The last three are as in Handshake."""
 
 
 @dataclass(slots=True)
@@ -197,6 +202,8 @@ def encode_handshake(handshake: Handshake) -> bytes:
             receiver_start=handshake.receiver_start,
             to_address=handshake.to_address,
             answers_votes=handshake.answers_votes,
+            founding=handshake.founding,
+            is_probe=handshake.is_probe,
         )
     ).SerializeToString()
 
@@ -209,6 +216,7 @@ def encode_handshake_reply(reply: HandshakeReply) -> bytes:
         run_id=reply.run_id,
         start=reply.start,
         receiver_start=reply.receiver_start,
+        founding=reply.founding,
     ).SerializeToString()
 
 
@@ -415,7 +423,13 @@ def decode_handshake_reply(data: bytes) -> HandshakeReply:
     except DecodeError as error:
         raise CodecError("not a handshake reply of this protocol") from error
     return HandshakeReply(
-        int(reply.refusal), reply.text, reply.incarnation, reply.run_id, reply.start, reply.receiver_start
+        int(reply.refusal),
+        reply.text,
+        reply.incarnation,
+        reply.run_id,
+        reply.start,
+        reply.receiver_start,
+        reply.founding,
     )
 
 
@@ -441,6 +455,8 @@ def _handshake(body: pb.Handshake) -> Handshake:
         receiver_start=body.receiver_start,
         to_address=body.to_address,
         answers_votes=body.answers_votes,
+        founding=body.founding,
+        is_probe=body.is_probe,
     )
 
 

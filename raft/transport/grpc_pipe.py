@@ -136,7 +136,7 @@ class _Dialled:
         self.node_id = node_id
         self.channel = channel
         self.call: Call = channel.stream_stream(PIPE_PATH, None, None)(None)
-        self.handshake: asyncio.Task[int] | None = None
+        self.handshake: asyncio.Task[codec.HandshakeReply] | None = None
         """A task of its own, because cancelling a call without a connection does not wake the task that waits
         for it."""
         self.pipe: GrpcPipe | None = None
@@ -211,7 +211,7 @@ class PipeDialler:
             shake_hands, name=f"raft pipe handshake with {peer.node_id:x}"
         )
         try:
-            incarnation = await dialled.handshake
+            reply = await dialled.handshake
         except (StreamFailed, IdentityRefused, MemberRemoved) as error:
             # The last two are fatal, but the stream of messages reports them, too.
             raise PipeBroken(f"no pipe to {peer}: {error}") from error
@@ -224,7 +224,7 @@ class PipeDialler:
             if _cancels() > cancels:
                 raise
             raise PipeBroken(f"no pipe to {peer}: {dialled.cause}") from None
-        handler.on_greeted(peer.node_id, incarnation)
+        handler.on_greeted(peer.node_id, reply.incarnation)
 
 
 async def _end(pipe: GrpcPipe, call: Call) -> None:
@@ -265,10 +265,6 @@ class PipeServer:
         assert task is not None
         own = _Served(hello.run_id, task)
         served = self._open.setdefault(hello.sender, [])
-        for other in served:
-            if other.run_id != hello.run_id:
-                # The end of that process was not noticed yet.
-                other.end("it belongs to an earlier run of that member")
         if sum(other.run_id == hello.run_id for other in served) >= PIPES_PER_MEMBER_MAX:
             text = f"{PIPES_PER_MEMBER_MAX} pipes are open already, and more are not allowed"
             await context.abort(ngrpc.StatusCode.RESOURCE_EXHAUSTED, text)
@@ -283,6 +279,12 @@ class PipeServer:
             served.remove(own)
             if not served:
                 self._open.pop(hello.sender, None)
+
+    def end_others(self, node_id: NodeId, run_id: int) -> None:
+        """Break the pipes from all processes of `node_id` but `run_id`."""
+        for served in self._open.get(node_id, ()):
+            if served.run_id != run_id:
+                served.end("it belongs to an earlier run of that member")
 
     def forget(self, node_id: NodeId, cause: str) -> None:
         """Break every pipe from `node_id`."""

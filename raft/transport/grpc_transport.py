@@ -2,9 +2,9 @@
 
 handshake.py says who may connect, and unlisted_peers.py covers peers that are not in the configuration.
 
-A second stream of the same sender always replaces the first. If both have the same run id, the first is
-stale, because a member dials only when its stream is gone. With another run id, its process was restarted;
-waiting for the old stream to time out would lock the member out.
+A second stream of the same process replaces the first, which is stale: a member dials only when its stream is
+gone. Another process of that member replaces it only if it is no copy (copies.py). All streams from and to a
+member belong to one process.
 
 Messages whose sender or receiver contradicts the handshake are dropped and counted. A frame that cannot be
 decoded ends the stream: nothing after it can be trusted, and the sender reconnects.
@@ -34,9 +34,18 @@ from raft.core.types import NodeId
 from raft.pb import peer_pb2 as pb
 from raft.transport import codec
 from raft.transport.address import check_can_listen, is_address
+from raft.transport.copies import CopyCheck, PeerProcesses, Refusal
 from raft.transport.describe import DescribeService
 from raft.transport.grpc_pipe import PipeDialler, PipeServer
-from raft.transport.handshake import Admission, CheckPeer, Context, Handshaker, StartMemory, read_handshake
+from raft.transport.handshake import (
+    OTHER_DISK,
+    Admission,
+    CheckPeer,
+    Context,
+    Handshaker,
+    StartMemory,
+    read_handshake,
+)
 from raft.transport.interface import (
     ClusterDescription,
     ListenError,
@@ -56,6 +65,7 @@ from raft.transport.options import (
     PeerTls,
     TransportOptions,
 )
+from raft.transport.outsiders import OutsiderKind
 from raft.transport.peer_sender import HEARTBEATS, REPORTED_IF_UNSENT, PeerSender
 from raft.transport.unlisted_peers import UnlistedPeers
 
@@ -117,27 +127,34 @@ class GrpcTransport:
         check_peer: CheckPeer,
         *,
         starts: StartMemory | None = None,
+        founding: Callable[[], int] = lambda: 0,
+        copy_check: CopyCheck | None = None,
         options: TransportOptions | None = None,
         source: random.Random | None = None,
     ) -> None:
+        """`founding` returns the cluster's founding mark (handshake.py), or 0 while it is not known."""
         self._own = own
         self._listen = tuple(listen)
         self._options = options or TransportOptions()
         self._source = source or random.Random()
         self._stats = TransportStats()
         self._starts = starts or StartMemory()
-        self._handshaker = Handshaker(own, self._options, self._stats, check_peer, self._starts)
+        self._founding = founding
+        self._handshaker = Handshaker(own, self._options, self._stats, check_peer, self._starts, founding)
+        self._processes = PeerProcesses(self._handshaker.identify, self._is_connected, self._end_others)
+        self._copy_check = copy_check or CopyCheck()
+        self._is_checking_copy = False
         self._dialler = PipeDialler(self._handshaker, self._options)
         self._pipe_server = PipeServer()
         self._unlisted = UnlistedPeers(self._options.guest_grace_s, self._on_unlisted_peer, self._forget)
-        self._admission = Admission(own, peers, self._unlisted, check_peer)
+        self._admission = Admission(own, peers, self._unlisted, check_peer, founding)
         self.describe_service = DescribeService(own, self._describe)
         self._handler: TransportHandler | None = None
         self._server: ngrpc.Server | None = None
         self._is_stopping = False
         self._senders: dict[NodeId, PeerSender] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        """The tasks of all senders, including those that are ending."""
+        """The tasks of all senders, including those that are ending, and that of a CopyCheck."""
         self._inbound: dict[NodeId, _Inbound] = {}
         self._inbound_heartbeats: dict[NodeId, _Inbound] = {}
         self._logged: set[tuple[NodeId, str]] = set()
@@ -152,6 +169,10 @@ class GrpcTransport:
         return frozenset(i for i, sender in self._senders.items() if sender.connected)
 
     async def start(self, handler: TransportHandler) -> None:
+        if self._copy_check.is_due_at_start:
+            for address in self._listen:  # a port that is taken is no reason to mark the directory
+                check_can_listen(address)
+            await self._check_copy()
         self._handler = handler
         handlers = {
             STREAM_PATH: ngrpc.stream_stream_rpc_method_handler(self._serve_stream),
@@ -246,7 +267,7 @@ class GrpcTransport:
         self._unlisted.stop()
         self._handler = None
 
-    def _start_sender(self, peer: Peer, *, is_unlisted: bool = False) -> None:
+    def _start_sender(self, peer: Peer, *, is_unlisted: bool = False, has_moved: bool = False) -> None:
         if self._handler is None or self._is_stopping:
             return
         sender = PeerSender(
@@ -258,8 +279,11 @@ class GrpcTransport:
             self._source,
             inbound_addresses=self._inbound_addresses,
             is_unlisted=is_unlisted,
+            has_moved=has_moved,
             has_peers=lambda: bool(self._admission.peers),
             detects_second_cluster=self._own.detects_second_cluster,
+            processes=self._processes,
+            on_taken_for_copy=self._check_copy_soon,
         )
         self._senders[peer.node_id] = sender
         task = asyncio.create_task(sender.run(), name=f"raft peer {peer.node_id:x}")
@@ -270,6 +294,15 @@ class GrpcTransport:
     def _inbound_addresses(self, node_id: NodeId) -> Sequence[str] | None:
         inbound = self._inbound.get(node_id)
         return None if inbound is None else inbound.addresses
+
+    def _follow_move(self, inbound: _Inbound) -> None:
+        """Dial a peer that has moved at its new address now. A dial of the old one may hang for seconds."""
+        sender = self._senders.get(inbound.sender)
+        if sender is None or sender.connected or sender.is_unlisted:
+            return
+        if inbound.addresses and set(inbound.addresses).isdisjoint(sender.peer.addresses):
+            self._end_sender(inbound.sender)
+            self._start_sender(sender.peer, has_moved=True)
 
     def _end_sender(self, node_id: NodeId) -> None:
         """End a sender. Its queued messages are reported when its task ends."""
@@ -285,7 +318,7 @@ class GrpcTransport:
     def _forget(self, node_id: NodeId) -> None:
         """Forget a member that is no longer a peer, listed or not."""
         self._end_sender(node_id)
-        self._admission.forget(node_id)
+        self._processes.forget(node_id)
         self.stats.legacy_peers.discard(node_id)
 
     def _sender_ended(self, sender: PeerSender, task: asyncio.Task[None]) -> None:
@@ -303,6 +336,43 @@ class GrpcTransport:
             return
         self._handler.on_fatal(_as_raft_error(error))
 
+    # Copies ---------------------------------------------------------------------------------------
+
+    def _is_connected(self, node_id: NodeId) -> bool:
+        return node_id in self._inbound or node_id in self.connected()
+
+    def _end_others(self, node_id: NodeId, run_id: int) -> None:
+        """End the streams and pipes of all processes of a member but `run_id`."""
+        self._pipe_server.end_others(node_id, run_id)
+        for streams in (self._inbound, self._inbound_heartbeats):
+            if node_id in streams and streams[node_id].run_id != run_id:
+                streams[node_id].end("another process of this member has replaced this one")
+        sender = self._senders.get(node_id)
+        if sender is not None and sender.connected and sender.run_id != run_id:
+            self._end_sender(node_id)
+            self._start_sender(sender.peer, is_unlisted=sender.is_unlisted)
+
+    async def _check_copy(self) -> None:
+        """Raise CopyOfMember if another process answers at this member's address."""
+        own = self._own
+        await self._copy_check.run(
+            own.run_id, partial(self._handshaker.identify, own.node_id, own.incarnation)
+        )
+
+    def _check_copy_soon(self) -> None:
+        def ended(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            if task.cancelled() or (error := task.exception()) is None:
+                self._is_checking_copy = False
+            elif self._handler is not None:
+                self._handler.on_fatal(_as_raft_error(error))
+
+        if not self._is_checking_copy:
+            self._is_checking_copy = True
+            task = asyncio.create_task(self._check_copy(), name="raft check for a copy")
+            task.add_done_callback(ended)
+            self._tasks.add(task)
+
     # Inbound --------------------------------------------------------------------------------------
 
     async def _serve_stream(self, _: Any, context: Context) -> None:
@@ -312,7 +382,7 @@ class GrpcTransport:
         with self._track(hello):
             try:
                 with _replacing(self._inbound, hello) as own:
-                    self._admission.note_run_id(hello.sender, hello.run_id)
+                    self._follow_move(own)
                     if hello.answers_votes:
                         self.stats.legacy_peers.discard(hello.sender)
                     else:
@@ -343,31 +413,67 @@ class GrpcTransport:
         return None if self._handler is None else self._handler.describe_cluster()
 
     async def _accept(self, context: Context) -> codec.Handshake | None:
-        """Return the handshake of a new call, or None if it was refused."""
-        hello: codec.Handshake | None = None
+        """Return the handshake of a new call, or None if the call has been answered: it was refused, or was
+        only a probe."""
         try:
             hello = await read_handshake(context, self._options.handshake_timeout_s)
-            self._admission.check_founding(hello)
-            refusal = self._admission.refusal(hello)
-            if refusal is None:
-                self._starts.peer_remembers(hello.receiver_start)
+            reply = self._answer_probe(hello) if hello.is_probe else await self._admit(hello)
+            if reply is None:
+                return hello
         except codec.CodecError as error:
-            refusal = codec.HandshakeReply(pb.REFUSAL_MALFORMED, str(error))
+            reply = codec.HandshakeReply(pb.REFUSAL_MALFORMED, str(error))
         except TimeoutError:
-            refusal = codec.HandshakeReply(pb.REFUSAL_MALFORMED, "the handshake timed out")
+            reply = codec.HandshakeReply(pb.REFUSAL_MALFORMED, "the handshake timed out")
         except RaftError as error:  # SecondCluster, or a StorageError of check_peer
             if self._handler is not None:
                 self._handler.on_fatal(error)
             return None
-        if refusal is not None:
-            self._stats.refusals_sent += 1
-            if hello is not None and refusal.refusal == pb.REFUSAL_INCARNATION:
-                self._log_once(hello.sender, f"it was refused: {refusal.text}")
+        self._stats.refusals_sent += bool(reply.refusal)
+        await context.write(codec.encode_handshake_reply(reply))
+        return None
+
+    def _answer_probe(self, hello: codec.Handshake) -> codec.HandshakeReply:
+        own = self._own
+        if refusal := self._admission.misdirection(hello):
+            return refusal
+        if (hello.sender, hello.incarnation) == (own.node_id, own.incarnation) and hello.run_id != own.run_id:
+            self._note_outsider(OutsiderKind.COPY, hello)
+        return codec.HandshakeReply(pb.REFUSAL_NONE, "", own.incarnation, own.run_id)
+
+    async def _admit(self, hello: codec.Handshake) -> codec.HandshakeReply | None:
+        """Admit the sender of `hello`, or return the refusal. Raises SecondCluster, StorageError."""
+        self._admission.check_founding(hello)
+        if refusal := self._refusal_of_member(hello):
+            return refusal
+        peer = self._admission.peers.get(hello.sender)
+        configured = () if peer is None else peer.addresses
+        why = await self._processes.refusal(hello.sender, hello.incarnation, hello.run_id, configured)
+        if why is Refusal.COPY:
+            self._note_outsider(OutsiderKind.COPY, hello)
+        if why is not None:
+            return codec.HandshakeReply(pb.REFUSAL_COPY, why.value)
+        if refusal := self._refusal_of_member(hello):  # the members may have changed meanwhile
+            return refusal
+        self._starts.peer_remembers(hello.receiver_start)
+        self._processes.admit(hello.sender, hello.run_id, filter(is_address, hello.addresses))
+        return None
+
+    def _refusal_of_member(self, hello: codec.Handshake) -> codec.HandshakeReply | None:
+        """Return the refusal for the member that `hello` names, and report it."""
+        refusal = self._admission.refusal(hello)
+        match refusal and refusal.refusal:
+            case pb.REFUSAL_CLUSTER_ID:
+                self._note_outsider(OutsiderKind.OTHER_CLUSTER, hello)
+            case pb.REFUSAL_FOUNDING:
+                self._note_outsider(OutsiderKind.OTHER_FOUNDING, hello)
+            case pb.REFUSAL_INCARNATION:
+                self._log_once(hello.sender, f"it was refused: {OTHER_DISK}")
                 if hello.sender in self._senders:
                     self._senders[hello.sender].other_disk_found()
-            await context.write(codec.encode_handshake_reply(refusal))
-            return None
-        return hello
+        return refusal
+
+    def _note_outsider(self, kind: OutsiderKind, hello: codec.Handshake) -> None:
+        self._stats.outsiders.note(kind, hello.sender, next(filter(is_address, hello.addresses), ""))
 
     def _accepted(self, hello: codec.Handshake) -> bytes:
         reply = codec.HandshakeReply(
@@ -377,6 +483,7 @@ class GrpcTransport:
             self._own.run_id,
             start=self._starts.own,
             receiver_start=self._starts.last_start_of(hello.sender),
+            founding=self._founding(),
         )
         return codec.encode_handshake_reply(reply)
 

@@ -6,17 +6,22 @@ for the whole stream. These are the refusals, in the order in which they are che
     protocol version    The two speak different versions of the peer protocol. The sender keeps
                         dialling, and logs this once.
     cluster id          The peer's address belongs to another cluster. Likewise.
+    founding            The two clusters have the same id, but other founding marks. Likewise: nobody can
+                        tell which one has the real data. For the exception see unlisted_peers.py.
     wrong receiver      The address belongs to another member of this cluster. Likewise. Fatal to a
                         receiver that has founded the cluster a second time: see `check_founding`.
     removed             The sender was a member, and its removal is committed. Fatal to the sender.
     unknown sender      Not in the receiver's configuration, and not acceptable as an unlisted peer
                         (unlisted_peers.py): it gives no address, or there are too many. It dials forever.
-    superseded          Each process has a random run id. A run id that was replaced by another one and
-                        then dials again belongs to a process that runs beside its successor: two copies
-                        of one data directory. Fatal to the older process.
     incarnation         The sender's data directory is not the one that the receiver has seen under
                         this id: its disk was wiped or replaced, and its votes are lost. Fatal to the
                         sender, since it could vote twice in a term (trap 11).
+    copy                Another process is this member (copies.py). Releases up to 0.6.0 instead refuse the
+                        older of two processes as *superseded*, which is fatal to it.
+
+Cluster ids derive from the settings, so members that all start without their disks found a cluster with the
+old id. The *founding mark* tells the two apart. It is the checksum of the log's first entry, which contains
+the random run id of the first leader. Marks are compared only if both members know theirs.
 """
 
 from __future__ import annotations
@@ -24,7 +29,8 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterable
-from typing import TypeAlias
+from dataclasses import replace
+from typing import Final, TypeAlias
 
 import ngrpc
 from raft.core.errors import MemberRemoved
@@ -33,11 +39,16 @@ from raft.pb import peer_pb2 as pb
 from raft.transport import codec
 from raft.transport.codec import HandshakeReply
 from raft.transport.interface import IdentityRefused, Peer, SecondCluster, TransportStats
-from raft.transport.options import LocalMember, TransportOptions
+from raft.transport.options import PIPE_PATH, LocalMember, TransportOptions, channel_to
+from raft.transport.outsiders import OutsiderKind
 from raft.transport.unlisted_peers import UnlistedPeers
 
-RUN_IDS_KEPT_MAX = 1024
-"""The most run ids of earlier processes that are remembered per member. Each restart adds one."""
+PROBE_TIMEOUT_S: Final = 1.0
+"""How long a member's address may take to say who answers there. A member that has moved waits this long if
+its old machine is gone."""
+
+UNKNOWN_RUN_ID: Final = -1
+"""Stands for the run id of a process that has not named it."""
 
 Call: TypeAlias = ngrpc.ClientCall
 Context: TypeAlias = ngrpc.ServerContext
@@ -49,7 +60,21 @@ _OTHER_CLUSTER = ": they were bootstrapped with different members, tokens or bac
 
 OTHER_DISK = "its data directory is not the one known under its id"
 
-_FATAL_REFUSALS = frozenset({pb.REFUSAL_INCARNATION, pb.REFUSAL_SUPERSEDED})
+_OTHER_DISK_ADVICE: Final = (
+    f"{OTHER_DISK}. Either it is the wrong directory, or the others were founded anew without their data, "
+    "and are another cluster. So keep this directory, and check that the others have your data. If they do, "
+    "start the member with the directory that they know; if that is lost, remove the member and add it again"
+)
+
+KEEP_BOTH: Final = (
+    "Each may hold writes that the other lacks, so delete nothing. What to do: find out which cluster has "
+    "the data that you need, and stop the members of the other one"
+)
+
+OTHER_FOUNDING: Final = (
+    "it belongs to another cluster, which has the same id but was founded separately, as happens when "
+    f"members start without their volumes. {KEEP_BOTH}"
+)
 
 CheckPeer = Callable[[NodeId, int], bool]
 """check_peer(node_id, incarnation) returns whether this is the known incarnation of the member. It remembers
@@ -63,8 +88,10 @@ class StartMemory:
     """What members remember about each other's starts (raft/storage/starts.py). This base class remembers
     nothing."""
 
-    own = 0
-    """The id of this member's current start."""
+    @property
+    def own(self) -> int:
+        """The id of this member's current start."""
+        return 0
 
     def last_start_of(self, node_id: NodeId) -> int:
         """Return the last known start of another member, or 0."""
@@ -87,6 +114,14 @@ class OtherDisk(StreamFailed):
     """The peer has a different data directory from the one known under its id."""
 
 
+class OtherFounding(StreamFailed):
+    """The peer belongs to another cluster with the same id."""
+
+
+class TakenForCopy(StreamFailed):
+    """The peer says that another process is this member."""
+
+
 class Unreachable(StreamFailed):
     """The peer did not respond. This is normal for a moment when a cluster starts."""
 
@@ -101,62 +136,110 @@ class Handshaker:
         stats: TransportStats,
         check_peer: CheckPeer,
         starts: StartMemory,
+        founding: Callable[[], int] = lambda: 0,
     ) -> None:
         self._own = own
         self._options = options
         self._stats = stats
         self._check_peer = check_peer
         self._starts = starts
+        self._founding = founding
 
-    async def shake_hands(self, call: Call, peer: Peer, address: str) -> int:
-        """Perform the handshake on a new call to `peer`, and return its incarnation. Raises StreamFailed,
+    async def shake_hands(self, call: Call, peer: Peer, address: str) -> HandshakeReply:
+        """Perform the handshake on a new call to `peer`, and return its reply. Raises StreamFailed,
         IdentityRefused, MemberRemoved, or what gRPC or check_peer raise."""
+        hello = replace(
+            self._hello(peer.node_id, address),
+            start=self._starts.own,
+            receiver_start=self._starts.last_start_of(peer.node_id),
+            founding=self._founding(),
+        )
+        reply = await _exchange(call, hello, self._options.handshake_timeout_s)
+        self._stats.refusals_received += bool(reply.refusal)
+        if reply.refusal == pb.REFUSAL_FOUNDING or _differ(hello.founding, reply.founding):
+            self._stats.outsiders.note(OutsiderKind.OTHER_FOUNDING, peer.node_id, address)
+            raise OtherFounding(f"{address}: {OTHER_FOUNDING}")
+        if reply.refusal == pb.REFUSAL_CLUSTER_ID:
+            self._stats.outsiders.note(OutsiderKind.OTHER_CLUSTER, peer.node_id, address)
+        if reply.refusal:
+            raise _error_of(reply, peer, address)
+        if not self._check_peer(peer.node_id, reply.incarnation):
+            raise OtherDisk(f"{address}: {OTHER_DISK}")
+        self._starts.peer_remembers(reply.receiver_start)
+        if reply.start:
+            self._starts.remember(peer.node_id, reply.start)
+        return reply
+
+    async def identify(self, node_id: NodeId, incarnation: int, address: str) -> int:
+        """Implements `Identify` (copies.py). The probe opens a pipe, because every release answers that with
+        its run id, and it replaces no stream."""
+        hello = replace(self._hello(node_id, address), is_probe=True)
+        async with channel_to(address, self._options) as channel:
+            call: Call = channel.stream_stream(PIPE_PATH, None, None)(None)
+            try:
+                reply = await _exchange(call, hello, PROBE_TIMEOUT_S)
+            except (StreamFailed, ngrpc.RpcError, asyncio.InvalidStateError):
+                return 0
+            finally:
+                call.cancel()
+        if node_id == self._own.node_id and reply.refusal == pb.REFUSAL_UNKNOWN_SENDER:
+            return UNKNOWN_RUN_ID  # so releases up to 0.6.0 answer a sender that has their own id
+        return reply.run_id if not reply.refusal and reply.incarnation == incarnation else 0
+
+    def _hello(self, to: NodeId, address: str) -> codec.Handshake:
         own = self._own
-        hello = codec.Handshake(
+        return codec.Handshake(
             protocol_version=codec.PROTOCOL_VERSION,
             cluster_id=own.cluster_id,
             sender=own.node_id,
-            to=peer.node_id,
+            to=to,
             incarnation=own.incarnation,
             run_id=own.run_id,
             name=own.name,
             addresses=own.addresses,
-            start=self._starts.own,
-            receiver_start=self._starts.last_start_of(peer.node_id),
             to_address=address,
             answers_votes=True,
         )
-        try:
-            async with asyncio.timeout(self._options.handshake_timeout_s):
-                await call.write(codec.encode_handshake(hello))
-                data = await call.read()
-        except TimeoutError:
-            raise Unreachable(f"{address}: no answer to the handshake") from None
-        if not isinstance(data, bytes):
-            raise StreamFailed(f"{address}: {await status_of(call)}")
-        try:
-            reply = codec.decode_handshake_reply(data)
-        except codec.CodecError as error:
-            raise StreamFailed(f"{address}: {error}") from error
-        if reply.refusal:
-            self._stats.refusals_received += 1
-            if reply.refusal in _FATAL_REFUSALS:
-                raise IdentityRefused(f"{peer} refuses this member: {reply.text}")
-            if reply.refusal == pb.REFUSAL_REMOVED:
-                raise MemberRemoved(
-                    f"this member was removed from the cluster, says {peer}. To have it back, add it as "
-                    "a new one, with an empty data directory"
-                )
-            text = f"{address}: refused: {reply.text}"
-            if reply.refusal == pb.REFUSAL_CLUSTER_ID:
-                text += _OTHER_CLUSTER
-            raise StreamFailed(text)
-        if not self._check_peer(peer.node_id, reply.incarnation):
-            raise OtherDisk(f"{address}: {OTHER_DISK}; remove the member and add it again")
-        self._starts.peer_remembers(reply.receiver_start)
-        if reply.start:
-            self._starts.remember(peer.node_id, reply.start)
-        return reply.incarnation
+
+
+async def _exchange(call: Call, hello: codec.Handshake, timeout_s: float) -> HandshakeReply:
+    """Send `hello`, and return the reply. Raises StreamFailed, or what gRPC raises."""
+    address = hello.to_address
+    try:
+        async with asyncio.timeout(timeout_s):
+            await call.write(codec.encode_handshake(hello))
+            data = await call.read()
+    except TimeoutError:
+        raise Unreachable(f"{address}: no answer to the handshake") from None
+    if not isinstance(data, bytes):
+        raise StreamFailed(f"{address}: {await status_of(call)}")
+    try:
+        return codec.decode_handshake_reply(data)
+    except codec.CodecError as error:
+        raise StreamFailed(f"{address}: {error}") from error
+
+
+def _error_of(refusal: HandshakeReply, peer: Peer, address: str) -> Exception:
+    text = f"{address}: refused: {refusal.text}"
+    match refusal.refusal:
+        case pb.REFUSAL_INCARNATION:
+            return IdentityRefused(f"{peer} refuses this member: {_OTHER_DISK_ADVICE}")
+        case pb.REFUSAL_SUPERSEDED:
+            return IdentityRefused(f"{peer} refuses this member: {refusal.text}")
+        case pb.REFUSAL_REMOVED:
+            return MemberRemoved(
+                f"this member was removed from the cluster, says {peer}. To have it back, keep its data "
+                "directory aside, and add it as a new member"
+            )
+        case pb.REFUSAL_COPY:
+            return TakenForCopy(text)
+        case pb.REFUSAL_CLUSTER_ID:
+            return StreamFailed(text + _OTHER_CLUSTER)
+    return StreamFailed(text)
+
+
+def _differ(founding: int, other: int) -> bool:
+    return bool(founding and other and founding != other)
 
 
 async def read_handshake(context: Context, timeout_s: float) -> codec.Handshake:
@@ -177,21 +260,26 @@ async def read_handshake(context: Context, timeout_s: float) -> codec.Handshake:
 
 
 class Admission:
-    """Decides who may open a stream: knows the peers, the removed ids, and the run ids of each member."""
+    """Decides whether the member that a handshake names may open a stream. Whether the sender is that member,
+    or a copy of it, is decided afterwards (copies.py)."""
 
     def __init__(
-        self, own: LocalMember, peers: Iterable[Peer], unlisted: UnlistedPeers, check_peer: CheckPeer
+        self,
+        own: LocalMember,
+        peers: Iterable[Peer],
+        unlisted: UnlistedPeers,
+        check_peer: CheckPeer,
+        founding: Callable[[], int] = lambda: 0,
     ) -> None:
         self._own = own
         self._unlisted = unlisted
         self._check_peer = check_peer
+        self._founding = founding
         self.peers = {peer.node_id: peer for peer in peers}
         self.removed: frozenset[NodeId] = frozenset()
-        self._run_ids: dict[NodeId, int] = {}
-        self._replaced: dict[NodeId, dict[int, None]] = {}
 
-    def refusal(self, hello: codec.Handshake) -> HandshakeReply | None:
-        """Return the refusal for `hello`, or None if it is accepted. Raises StorageError."""
+    def misdirection(self, hello: codec.Handshake) -> HandshakeReply | None:
+        """Return the refusal for a handshake that is not meant for this member. Raises StorageError."""
         own = self._own
         if hello.protocol_version != codec.PROTOCOL_VERSION:
             text = f"this member speaks version {codec.PROTOCOL_VERSION} of the peer protocol"
@@ -199,28 +287,31 @@ class Admission:
         if hello.cluster_id != own.cluster_id:
             text = f"this member belongs to cluster {own.cluster_id:x}, not {hello.cluster_id:x}"
             return HandshakeReply(pb.REFUSAL_CLUSTER_ID, text)
+        # An unlisted peer is dialled back, and decides there: see unlisted_peers.py.
+        is_known = hello.sender in self.peers or hello.sender in self.removed
+        if is_known and _differ(hello.founding, self._founding()):
+            return HandshakeReply(pb.REFUSAL_FOUNDING, OTHER_FOUNDING)
         if hello.to != own.node_id:
             text = f"this is member {own.node_id:x}, not {hello.to:x}"
             return HandshakeReply(pb.REFUSAL_WRONG_RECEIVER, text)
+        return None
+
+    def refusal(self, hello: codec.Handshake) -> HandshakeReply | None:
+        """Return the refusal for `hello`, or None if it is accepted. Raises StorageError."""
+        if misdirection := self.misdirection(hello):
+            return misdirection
         if hello.sender in self.removed:
             return HandshakeReply(pb.REFUSAL_REMOVED, f"{hello.sender:x} was removed from the cluster")
         if hello.sender not in self.peers:
-            if hello.sender == own.node_id:
+            if hello.sender == self._own.node_id:
                 text = f"{hello.sender:x} is this member, and there can be no other"
                 return HandshakeReply(pb.REFUSAL_UNKNOWN_SENDER, text)
             fault = self._unlisted.fault(hello)
             if fault is not None:
                 text = f"{hello.sender:x} is not a member of this cluster, {fault}"
                 return HandshakeReply(pb.REFUSAL_UNKNOWN_SENDER, text)
-        if hello.run_id in self._replaced.get(hello.sender, {}):
-            text = "a later process runs with a copy of the same data directory"
-            return HandshakeReply(pb.REFUSAL_SUPERSEDED, text)
         if not self._check_peer(hello.sender, hello.incarnation):
-            text = (
-                f"{OTHER_DISK}. If that still exists, start the member with it; otherwise remove the member "
-                "and add it again"
-            )
-            return HandshakeReply(pb.REFUSAL_INCARNATION, text)
+            return HandshakeReply(pb.REFUSAL_INCARNATION, _OTHER_DISK_ADVICE)
         return None
 
     def check_founding(self, hello: codec.Handshake) -> None:
@@ -238,25 +329,9 @@ class Admission:
         if hello.to_address in own.addresses or not self.peers:
             raise SecondCluster(
                 f"member {hello.sender:x} of cluster {own.cluster_id:x} expects member {hello.to:x} at this "
-                "address. So this member was replaced, and may have founded a second cluster. Its "
-                "data is kept, since it may hold writes that the first cluster lacks. What to do: move the "
-                "data directory away, and start this member with the addresses of the others"
+                "address. So there are two clusters with this id: most likely this member was replaced, and "
+                f"has founded the second one. {KEEP_BOTH}"
             )
-
-    def note_run_id(self, sender: NodeId, run_id: int) -> None:
-        """Record that `sender` has connected with `run_id`, which supersedes its previous run id."""
-        last_run_id = self._run_ids.get(sender)
-        self._run_ids[sender] = run_id
-        if last_run_id is not None and last_run_id != run_id:
-            replaced = self._replaced.setdefault(sender, {})
-            replaced[last_run_id] = None
-            if len(replaced) > RUN_IDS_KEPT_MAX:
-                del replaced[next(iter(replaced))]
-
-    def forget(self, sender: NodeId) -> None:
-        """Forget a sender that is no longer a peer, listed or not. Otherwise this would grow forever."""
-        self._run_ids.pop(sender, None)
-        self._replaced.pop(sender, None)
 
 
 async def status_of(call: Call) -> str:

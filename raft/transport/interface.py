@@ -19,6 +19,7 @@ from raft.core.membership_codec import MEMBERS_MAX, REMOVED_MAX
 from raft.core.messages import Message
 from raft.core.types import NO_NODE, Labels, NodeId
 from raft.transport.codec import ADDRESS_CHARS_MAX, ADDRESSES_MAX
+from raft.transport.outsiders import Outsiders
 
 _MIB: Final = 1024 * 1024
 
@@ -175,6 +176,8 @@ class TransportStats:
     responding is not among them yet."""
     legacy_peers: set[NodeId] = field(default_factory=set)
     """Peers whose latest stream to this member came from release 0.6.0 or an earlier one."""
+    outsiders: Outsiders = field(default_factory=Outsiders, compare=False)
+    """Copies of members, and members of other clusters, that this one has met."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,9 +285,14 @@ class IdentityRefused(RaftError):
     """
 
 
+class CopyOfMember(IdentityRefused):
+    """This process runs with a copy of a member's data directory, and that member has answered at its
+    address. Fatal. The directory records it, so that later starts fail too."""
+
+
 class SecondCluster(IdentityRefused):
-    """This member has founded a cluster from an empty directory, although that cluster existed already.
-    Fatal. Its data directory may hold writes that the first cluster lacks."""
+    """This member's cluster was founded twice, and it has met a member of the other founding. Fatal. Its
+    data directory may hold writes that the other cluster lacks."""
 
 
 class ListenError(RaftError):

@@ -35,12 +35,15 @@ from raft.core.errors import MemberRemoved
 from raft.core.messages import AppendEntries, ChangeRequest, Heartbeat, HeartbeatReply, Message, Propose
 from raft.core.types import NodeId
 from raft.transport import codec
+from raft.transport.copies import PeerProcesses
 from raft.transport.handshake import (
     OTHER_DISK,
     Call,
     Handshaker,
     OtherDisk,
+    OtherFounding,
     StreamFailed,
+    TakenForCopy,
     Unreachable,
     reason_of,
     status_of,
@@ -81,17 +84,25 @@ class PeerSender:
         *,
         inbound_addresses: Callable[[NodeId], Sequence[str] | None] = lambda node_id: None,
         is_unlisted: bool = False,
+        has_moved: bool = False,
         has_peers: Callable[[], bool] = lambda: True,
         detects_second_cluster: bool = False,
+        processes: PeerProcesses | None = None,
+        on_taken_for_copy: Callable[[], None] = lambda: None,
     ) -> None:
         """`inbound_addresses` returns the addresses that a peer advertised, or None if it has no stream
-        to this member. `has_peers` returns whether this member knows any peer."""
+        to this member. With `has_moved`, those are dialled first. `has_peers` returns whether this member
+        knows any peer."""
         self.peer = peer
         self.is_unlisted = is_unlisted
         """Whether it is an unlisted peer: then its addresses are untrusted, and a refusal is not fatal,
         with the exceptions in unlisted_peers.py."""
         self._has_peers = has_peers
         self._detects_second_cluster = detects_second_cluster
+        self._processes = processes
+        self._on_taken_for_copy = on_taken_for_copy
+        self.run_id = 0
+        """That of the process to which the last stream led."""
         self.task: asyncio.Task[None] | None = None
         self._handshaker = handshaker
         self._options = options
@@ -121,7 +132,7 @@ class PeerSender:
         """These are tried round-robin."""
         self._address = ""
         """The last one tried."""
-        self._address_cursor = 0
+        self._address_cursor = len(peer.addresses) if has_moved else 0
         self._is_address_configured = True
         """Whether the last address is from the configuration, and not only from a handshake."""
 
@@ -204,7 +215,15 @@ class PeerSender:
         while True:
             try:
                 await self._one_stream()
+            except OtherFounding as failure:
+                if self.is_unlisted and (self._detects_second_cluster or not self._has_peers()):
+                    kind = SecondCluster if self._detects_second_cluster else IdentityRefused
+                    self._handler.on_fatal(kind(f"{self.peer} refuses this member: {failure}"))
+                    return
+                self._note_failure(failure)
             except StreamFailed as failure:
+                if isinstance(failure, TakenForCopy):
+                    self._on_taken_for_copy()
                 self._note_failure(failure)
             except (IdentityRefused, MemberRemoved) as error:
                 if self.is_unlisted and self._detects_second_cluster and OTHER_DISK in str(error):
@@ -272,8 +291,9 @@ class PeerSender:
         async with channel_to(address, self._options) as channel:
             call: Call = channel.stream_stream(STREAM_PATH, None, None)(None)
             try:
-                incarnation = await self._handshaker.shake_hands(call, self.peer, address)
-                self._handler.on_greeted(self.peer.node_id, incarnation)
+                reply = await self._handshaker.shake_hands(call, self.peer, address)
+                self._note_process(reply.run_id)
+                self._handler.on_greeted(self.peer.node_id, reply.incarnation)
                 await self._pump(call)
             except (ngrpc.RpcError, asyncio.InvalidStateError) as error:
                 kind = StreamFailed if self._was_live else Unreachable
@@ -281,6 +301,16 @@ class PeerSender:
             finally:
                 # Without this, closing the channel would wait for the call.
                 call.cancel()
+
+    def _note_process(self, run_id: int) -> None:
+        """Keep both directions with one process: the one at a configured address is the member (copies.py).
+        Raises StreamFailed."""
+        self.run_id = run_id
+        if self._processes is None or self._processes.is_current(self.peer.node_id, run_id):
+            return
+        if not self._is_address_configured:
+            raise StreamFailed(f"{self._address}: another process answers there than the one that named it")
+        self._processes.admit(self.peer.node_id, run_id)
 
     async def _pump(self, call: Call) -> None:
         """Send what is queued until the stream ends."""

@@ -39,7 +39,6 @@ class FirstVote(StartMemory):
     def __init__(self, config: NodeConfig, core: Raft, directory: DataDirectory) -> None:
         self._core = core
         self._directory = directory
-        self.own = directory.starts.own
         is_new = not (core.last_index or core.term or directory.is_joined)
         self._is_founding = is_new and not config.founds_by_majority
         membership = core.membership.effective
@@ -90,6 +89,10 @@ class FirstVote(StartMemory):
             )
 
     # What members remember of each other's starts
+
+    @property
+    def own(self) -> int:
+        return self._directory.starts.own
 
     def last_start_of(self, node_id: NodeId) -> int:
         return self._directory.starts.last_start_of(node_id)

@@ -14,7 +14,6 @@ from raft.core.errors import RaftError
 from raft.core.types import NodeId
 from raft.transport.faulty_transport import FaultyTransport
 from raft.transport.grpc_transport import GrpcTransport
-from raft.transport.handshake import StartMemory
 from raft.transport.interface import ClusterDescription, Peer, Pipe, PipeBroken, Transport, TransportStats
 from raft.transport.memory_network import MemoryNetwork
 from raft.transport.options import LocalMember, TransportOptions
@@ -121,14 +120,14 @@ class GrpcEnd(End):
     """One member with a GrpcTransport.
 
     `changes` are fields of its LocalMember, and: `dialled`, the ports of its peers; `options`, which differ
-    from FAST; `incarnations`, which it knows; `starts`.
+    from FAST; `incarnations`, which it knows; `starts`, `founding` and `copy_check`.
     """
 
     def __init__(self, node_id: NodeId, ports: dict[NodeId, int], **changes: Any) -> None:
         self.incarnations: dict[NodeId, int] = changes.pop("incarnations", {})
         self.check_fails: Exception | None = None
         dialled: dict[NodeId, int | Sequence[int]] = changes.pop("dialled", ports)
-        starts: StartMemory | None = changes.pop("starts", None)
+        more = {name: changes.pop(name) for name in ("starts", "founding", "copy_check") if name in changes}
         options = dataclasses.replace(FAST, **changes.pop("options", {}))
         own: dict[str, Any] = {
             "cluster_id": CLUSTER,
@@ -145,7 +144,7 @@ class GrpcEnd(End):
             if i != node_id
         ]
         self.grpc = GrpcTransport(
-            self.own, peers, [f"127.0.0.1:{ports[node_id]}"], self._check, starts=starts, options=options
+            self.own, peers, [f"127.0.0.1:{ports[node_id]}"], self._check, options=options, **more
         )
         super().__init__(self.grpc)
 

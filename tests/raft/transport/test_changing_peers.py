@@ -262,8 +262,6 @@ async def test_a_pipe_that_is_writing_when_its_peer_goes_ends_with_the_write(
         ({"to": 9}, pb.REFUSAL_WRONG_RECEIVER),
         ({}, pb.REFUSAL_REMOVED),
         ({"incarnation": 9}, pb.REFUSAL_REMOVED),
-        ({"run_id": 4}, pb.REFUSAL_REMOVED),
-        ({"sender": 3, "run_id": 4, "incarnation": 9}, pb.REFUSAL_SUPERSEDED),
         ({"sender": 3, "incarnation": 9}, pb.REFUSAL_INCARNATION),
         ({"sender": 8, "incarnation": 9}, pb.REFUSAL_UNKNOWN_SENDER),
         ({"sender": 2}, pb.REFUSAL_UNKNOWN_SENDER),
@@ -275,9 +273,8 @@ async def test_of_several_reasons_the_first_is_given(
     known = {1: [ports[1]], 3: [ports[3]]}
     b = await start(2, ports, dialled=known, incarnations={1: 101, 3: 101})
     for sender in (1, 3):
-        for run_id in (4, 5):
-            async with RawStream(ports[2]) as raw:
-                assert (await raw.shake_hands(sender=sender, run_id=run_id)).refusal == 0
+        async with RawStream(ports[2]) as raw:
+            assert (await raw.shake_hands(sender=sender)).refusal == 0
     b.transport.set_peers([peer(3, ports[3])], [1])
     async with RawStream(ports[2]) as raw:
         assert (await raw.shake_hands(**changes)).refusal == refusal

@@ -34,6 +34,8 @@ Start = Callable[..., Any]
 class Remembering(StartMemory):
     """Knows the given starts, and records what other members remember."""
 
+    own = 0
+
     def __init__(self, own: int, **known: int) -> None:
         self.own = own
         self.known = {int(name[1:]): start for name, start in known.items()}
@@ -189,9 +191,7 @@ async def test_a_member_whose_data_directory_was_replaced_must_stop(
     await until(lambda: a.handler.fatal, "the refused member is told to stop")
     assert isinstance(a.handler.fatal[0], IdentityRefused)
     said = str(a.handler.fatal[0])
-    assert (
-        "If that still exists, start the member with it; otherwise remove the member and add it again" in said
-    )
+    assert "keep this directory" in said and "remove the member and add it again" in said
     assert not b.handler.fatal and b.stats.refusals_sent >= 1
     await a.transport.stop()
     await until(lambda: b.transport._senders[1]._last_failure.endswith("Connection refused"), "it is gone")
@@ -205,22 +205,6 @@ async def test_nothing_is_sent_to_a_peer_whose_data_directory_was_replaced(
     await start(2, ports, dialled={1: ports[3]})
     await until(lambda: "its data directory is not the one known" in caplog.text, "a warning")
     assert not a.handler.fatal and not a.transport.connected()
-
-
-async def test_the_older_of_two_processes_with_one_identity_must_stop(
-    start: Start, ports: dict[NodeId, int]
-) -> None:
-    b = await start(2, ports)
-    elder = await start(1, ports)
-    await elder.connected(2)
-    younger = await start(1, {**ports, 1: ports[3]})
-    await younger.connected(2)
-    await until(lambda: elder.handler.fatal, "the elder dials again and is refused")
-    assert isinstance(elder.handler.fatal[0], IdentityRefused)
-    assert "copy of the same data directory" in str(elder.handler.fatal[0])
-    younger.transport.send([heartbeat(1, 2)])
-    await until(lambda: b.handler.messages, "the younger is heard")
-    assert not younger.handler.fatal
 
 
 async def test_a_disk_error_while_an_incarnation_is_written_is_fatal(

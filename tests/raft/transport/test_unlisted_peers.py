@@ -81,7 +81,7 @@ async def test_an_unlisted_peer_is_forgotten_when_its_last_stream_is_long_gone(
     unlisted, host = await unlisted_and_host(start, ports, **SHORT)
     await unlisted.transport.stop()
     await until(lambda: not host.grpc._unlisted, "forgotten")
-    assert not host.grpc._senders and not host.grpc._admission._run_ids
+    assert not host.grpc._senders and not host.grpc._processes._members
     await until(lambda: not host.grpc._tasks, "its sender has ended")
     with pytest.raises(PipeBroken, match="1: it is not a member of this cluster"):
         async with host.transport.open_pipe(1):
@@ -93,7 +93,7 @@ async def test_an_unlisted_peer_that_comes_back_within_the_grace_was_never_gone(
 ) -> None:
     void = (f"127.0.0.1:{ports[3]}",)
     host = await start(2, ports, dialled={}, options=LONG, addresses=void)
-    listener = await start(1, ports, dialled={})
+    listener = await start(1, ports, dialled={}, run_id=5)  # that of a RawStream
     listener.transport.set_peers([peer(2, ports[3])], [])  # it listens, and dials into the void
     at = (f"127.0.0.1:{ports[1]}",)
     async with RawStream(ports[2]) as raw:

@@ -1,0 +1,152 @@
+"""Decides which process is a member, if two run with copies of its data directory (ADR 0044).
+
+Both have the member's id and incarnation, and differ only in their run ids. So the address decides: **the
+member is the process that answers at its address.** When a run id dials that is not the current one, the
+receiver asks who answers at the member's addresses: those in the configuration, and then those that the
+current process has advertised. The first address with an answer counts.
+
+    the newcomer answers     it is admitted, and the streams of the previous process end
+    another one answers      the newcomer is a copy, and is refused
+    nobody answers           it has moved, and is admitted. But not while the previous process has a stream,
+                             since that may only be slow, and never if it was found to be a copy before
+
+A refusal stops nobody, since the refusing member may have outdated addresses. The refused process asks at its
+own addresses, and stops if it finds another one there (CopyOfMember). One that may be a copy does so before
+it dials anybody.
+
+Everything here is in memory. A member that restarts asks about each peer anew.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from functools import partial
+from typing import Final, NamedTuple, TypeAlias
+
+from raft.core.types import NodeId
+from raft.transport.interface import CopyOfMember
+
+COPIES_KEPT_MAX: Final = 16
+"""The most run ids of copies that are remembered per member."""
+
+Identify: TypeAlias = Callable[[NodeId, int, str], Awaitable[int]]
+"""identify(node_id, incarnation, address) returns the run id of the process that answers at the address as
+that member, with that data directory. It returns 0 if none does so promptly."""
+
+
+class Refusal(Enum):
+    """Why a process is not admitted as a member. The value is the text for that process."""
+
+    COPY = (
+        "this process runs with a copy of the member's data directory: another one has answered at the "
+        "member's address. If the member was to move here, stop the other process, and restart this one"
+    )
+    CONNECTED = "another process is still connected as this member"
+
+
+class Answer(NamedTuple):
+    """Who answers as a member, and where."""
+
+    address: str
+    run_id: int
+
+
+@dataclass(slots=True)
+class _Member:
+    run_id: int = 0
+    advertised: tuple[str, ...] = ()
+    copies: deque[int] = field(default_factory=partial(deque, maxlen=COPIES_KEPT_MAX))
+
+
+class PeerProcesses:
+    """The current process of each peer."""
+
+    def __init__(
+        self,
+        identify: Identify,
+        is_connected: Callable[[NodeId], bool],
+        on_replaced: Callable[[NodeId, int], None],
+    ) -> None:
+        """`is_connected`: whether there is a stream from or to a member. `on_replaced` gets a member's new
+        run id, and must end the streams of all its other processes."""
+        self._identify = identify
+        self._is_connected = is_connected
+        self._on_replaced = on_replaced
+        self._members: dict[NodeId, _Member] = {}
+
+    def is_current(self, node_id: NodeId, run_id: int) -> bool:
+        return node_id in self._members and self._members[node_id].run_id == run_id
+
+    async def refusal(
+        self, node_id: NodeId, incarnation: int, run_id: int, configured: Sequence[str]
+    ) -> Refusal | None:
+        """Return why the process `run_id` is not the member. If None, call `admit` without yielding."""
+        if self.is_current(node_id, run_id):
+            return None
+        addresses = (*configured, *self._members.get(node_id, _Member()).advertised)
+        answer = await first_answer(addresses, partial(self._identify, node_id, incarnation))
+        member = self._members.get(node_id, _Member())
+        if answer is None:
+            if member.run_id == run_id:  # another call of that process was admitted meanwhile
+                return None
+            if run_id in member.copies:
+                return Refusal.COPY
+            return Refusal.CONNECTED if self._is_connected(node_id) else None
+        if answer.run_id == run_id:
+            return None
+        if run_id not in member.copies:
+            member.copies.append(run_id)
+        self._members[node_id] = member
+        return Refusal.COPY
+
+    def admit(self, node_id: NodeId, run_id: int, advertised: Iterable[str] = ()) -> None:
+        """Make `run_id` the member: `refusal` has accepted it, or it has answered at a configured address."""
+        member = self._members.setdefault(node_id, _Member())
+        if member.run_id != run_id:
+            member.run_id, member.advertised = run_id, ()
+            self._on_replaced(node_id, run_id)
+        member.advertised = tuple(advertised) or member.advertised
+
+    def forget(self, node_id: NodeId) -> None:
+        """Forget a member that is no longer a peer, listed or not. Otherwise this would grow forever."""
+        self._members.pop(node_id, None)
+
+
+@dataclass(frozen=True, slots=True)
+class CopyCheck:
+    """What a process needs in order to find out whether it is a copy itself. By default it never is."""
+
+    configured: Callable[[], Sequence[str]] = tuple
+    """Returns this member's addresses in the configuration."""
+    is_due_at_start: bool = False
+    """Whether the process may be a copy: it has other addresses, or its files were copied."""
+    record: Callable[[str], None] = lambda address: None
+    """Durably records that the original answers at this address."""
+
+    async def run(self, run_id: int, identify: Callable[[str], Awaitable[int]]) -> None:
+        """Raise CopyOfMember if another process than `run_id` answers at this member's address."""
+        answer = await first_answer(self.configured(), identify)
+        if answer is not None and answer.run_id != run_id:
+            self.record(answer.address)
+            raise CopyOfMember(
+                f"this process runs with a copy of the data directory of the member at {answer.address}, "
+                "which is running. A copy must not take part in that cluster"
+            )
+
+
+async def first_answer(addresses: Iterable[str], identify: Callable[[str], Awaitable[int]]) -> Answer | None:
+    """Ask at all addresses at once, and return the answer from the earliest in the list that has one."""
+    calls = {address: asyncio.ensure_future(identify(address)) for address in dict.fromkeys(addresses)}
+    try:
+        for address, call in calls.items():
+            if run_id := await call:
+                return Answer(address, run_id)
+        return None
+    finally:
+        for call in calls.values():
+            call.cancel()
+        await asyncio.gather(*calls.values(), return_exceptions=True)
