@@ -10,7 +10,9 @@ back. It must not vote before it has caught up.
 An id consists of a number, one higher than that of the previous start, and 32 random bits. A member that was
 set back reuses numbers, so only whole ids are compared. After it has caught up, all numbers that may have
 been lost are *settled*, which means ignored from then on: a member that was offline may remember one of them
-for years, and that is then no sign of another rollback.
+for years, and that is then no sign of another rollback. So that its own start is above these, a member that
+learns of a rollback takes a new id at once. Otherwise, if it is a copy that has stood in for the original
+(raft/transport/copies.py), the original could ignore that id when it returns.
 
 What each crash leaves: an id that no peer has seen; or a member that is set back, and remains so.
 """
@@ -31,6 +33,8 @@ STARTS_KEPT_MAX = 1024
 _RANDOM_BITS = 32
 LOST_STARTS_MAX = 1 << 16
 """An upper bound on the starts that a stale copy can have lost after the last one that a peer remembers."""
+_NUMBER_MAX = 1 << 31
+"""No start has a higher number. One that follows a corrupted id would not fit into 64 bits."""
 
 
 class _Known(NamedTuple):
@@ -45,6 +49,12 @@ class _Known(NamedTuple):
     unknown."""
     others: tuple[tuple[NodeId, int], ...] = ()
     """The last known start of each other member."""
+
+    def with_start(self, start: int) -> _Known:
+        settled = self.settled
+        if len(self.starts) >= STARTS_KEPT_MAX:
+            settled = max(settled, self.starts[0] >> _RANDOM_BITS)
+        return self._replace(starts=(*self.starts, start)[-STARTS_KEPT_MAX:], settled=settled)
 
 
 class Starts:
@@ -95,11 +105,7 @@ class Starts:
         self.is_copied = bool(known.inodes and inodes and known.inodes != inodes)
         last = known.starts[-1] >> _RANDOM_BITS if known.starts else 0
         start = max(last, known.settled) + 1 << _RANDOM_BITS | random_bits
-        settled = known.settled
-        if len(known.starts) >= STARTS_KEPT_MAX:
-            settled = max(settled, known.starts[0] >> _RANDOM_BITS)
-        starts = (*known.starts, start)[-STARTS_KEPT_MAX:]
-        known = known._replace(starts=starts, settled=settled)
+        known = known.with_start(start)
         self._write(known if self.is_copied else known._replace(inodes=inodes))
 
     def trust_copy(self) -> None:
@@ -113,9 +119,10 @@ class Starts:
         first proof that the directory was set back. If so, blocks to persist that. Raises OSError."""
         known = self._known
         number = start >> _RANDOM_BITS
-        if number <= max(known.settled, known.lost) or start in known.starts:
+        if not max(known.settled, known.lost) < number <= _NUMBER_MAX or start in known.starts:
             return False
-        self._write(known._replace(lost=number))
+        above_lost = number + LOST_STARTS_MAX + 1 << _RANDOM_BITS | self.own % (1 << _RANDOM_BITS)
+        self._write(known._replace(lost=number).with_start(above_lost))
         return not known.lost
 
     def lost_since_start(self) -> None:

@@ -63,6 +63,24 @@ def test_who_was_away_while_it_caught_up_is_no_news_later():
     assert started(copy_again, 5).peer_remembers(lost)
 
 
+def test_a_member_notices_each_copy_that_has_stood_in_for_it():
+    disk = MemoryDisk()
+    started(disk, 1)
+    copies = [deepcopy(disk), deepcopy(disk)]
+    member = started(disk, 2)
+    for bits, copy in enumerate(copies, 3):
+        stand_in = started(copy, bits)
+        assert stand_in.peer_remembers(member.starts.own)
+        stand_in.note_recovered()
+        member = started(disk, 2)
+        assert member.peer_remembers(stand_in.starts.own)
+        member.note_recovered()
+
+
+def test_an_impossible_start_proves_nothing():
+    assert not started(MemoryDisk()).peer_remembers(2**64 - 1)
+
+
 def test_the_file_stays_small():
     disk = MemoryDisk()
     disk.make_directory("/n")
