@@ -13,6 +13,7 @@ from quorumlog_cli.doctor.aside import diagnose_aside
 from quorumlog_cli.doctor.facts import Facts, Observation
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.links import diagnose_links
+from quorumlog_cli.doctor.outsiders import diagnose_outsiders, has_other_founding
 from quorumlog_cli.doctor.records import diagnose_records
 from quorumlog_cli.doctor.rejoining import diagnose_set_aside
 from quorumlog_cli.doctor.transactions import diagnose_transactions
@@ -115,8 +116,8 @@ client's error."""
 
 START_OVER = (
     "Compare --initial-cluster and --initial-cluster-token of all members. Start those that were wrong "
-    "again, with empty data directories. If you are restoring a backup, restore all members from the same "
-    "file, with the same settings."
+    "again, with empty data directories, and keep the old ones aside. If you are restoring a backup, restore "
+    "all members from the same file, with the same settings."
 )
 """For members that were given different lists of members, and so expect different clusters."""
 
@@ -148,8 +149,11 @@ def diagnose(facts: Facts) -> list[Finding]:
             if begun
             else _conflicting_bootstraps(list(clusters.values()))
         ]
+    if has_other_founding(facts):  # likewise
+        return list(diagnose_outsiders(facts))
     facts = _without_refused(facts)
     found = [
+        *diagnose_outsiders(facts),
         *_majority(facts),
         *diagnose_acks(facts.acks),
         *_absent(facts),
@@ -368,7 +372,10 @@ def _absent(facts: Facts) -> Iterator[Finding]:
         what = f"does not answer{problem and ': '}{problem}"
         if any(OTHER_DISK in status.unreached.get(member.member_id, "") for status in statuses.values()):
             what = "was started with another data directory, and the others refuse that"
-            advice = "If its own data directory still exists, start it with that."
+            advice = (
+                "Keep that directory, and check that the others have your data. If its own data directory "
+                "still exists, start it with that."
+            )
         if can_change:
             advice += (
                 " If its machine or disk is lost, put a new member with an empty data directory in its "

@@ -19,6 +19,7 @@ from kvstore.client import AckStatus, Client, ClientError, MemberStatus, Permiss
 from ngrpc.tls import channel_credentials
 from quorumlog_cli.doctor.aside import reported_cause
 from quorumlog_cli.doctor.facts import CLIENTS, PEERS, Facts, Failing, Observation
+from quorumlog_cli.doctor.outsiders import reported_outsiders
 from quorumlog_cli.doctor.records import find_unreadable, is_readable, reported_unreadable
 from quorumlog_cli.doctor.workers import reported_unserved
 from quorumlog_cli.member_status import ask_members
@@ -103,6 +104,7 @@ async def _seen(
         certificates_left_s={whom: end_s - now_s for whom, end_s in expire_s.items() if end_s is not None},
         unreadable=reported_unreadable(metrics.text),
         unserved=reported_unserved(metrics.text) if UNSERVED_FUNCTIONS in numbers else None,
+        outsiders=reported_outsiders(metrics.text),
     )
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from kvstore.client import AckStatus, Member, MemberStatus
 from quorumlog_server.monitoring.aside import Cause
+from raft import OutsiderKind
 
 CLIENTS = "clients"
 PEERS = "other members"
@@ -41,6 +42,8 @@ class Observation:
     """None if it reports nothing about workers: it runs no coordinator, or an earlier release."""
     aside: Cause | None = None
     """Why it has stepped aside, if it has. It then has no status."""
+    outsiders: Mapping[OutsiderKind, Sequence[str]] = field(default_factory=dict)
+    """The addresses of the copies, and of the members of other clusters, that it has met lately."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,8 @@ class Section(Enum):
     DEAD_VOTERS = "operations/members.md", "Replace machines automatically"
     MAJORITY_LOST = "operations/backup.md", "The majority is lost for good"
     NOT_BEGUN = "operations/troubleshooting.md", "A new cluster does not start"
+    TWO_CLUSTERS = "operations/troubleshooting.md", "There are two clusters"
+    COPIES = "reference/deployment.md", "Copies of a member"
     DAMAGED = "operations/troubleshooting.md", "A log is damaged"
     DAMAGED_STATE = "operations/troubleshooting.md", "A state is damaged"
     DAMAGED_VALUE = "reference/failures.md", "A value is damaged"

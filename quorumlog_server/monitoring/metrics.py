@@ -24,6 +24,7 @@ from kvstore.mvcc.leases import TTL_EXPONENT_MAX, LeaseCounts
 from kvstore.server.version import etcd_version
 from ngrpc.tls import certificate_expiry_s
 from quorumlog_server.compiled import MISSING_METRIC, missing_modules
+from quorumlog_server.monitoring.outsiders import outsider_metrics
 from raft import BOUNDS_S, Durations, Node, PeerTls
 
 if TYPE_CHECKING:
@@ -58,6 +59,7 @@ class Metrics:
             *_leases(self._context.store.lease_counts),
             *_space(self._context),
             *_network(self._node),
+            *outsider_metrics(self._node.transport_stats),
             *_calls([server.calls for server in self._servers]),
             *_traffic(self._servers),
             gauge(

@@ -1,0 +1,42 @@
+"""`doctor` reports a second cluster, or a copy, from the metrics of a single member."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from quorumlog_cli.doctor.cluster import diagnose
+from quorumlog_cli.doctor.facts import Facts
+from quorumlog_cli.doctor.findings import Section
+from quorumlog_cli.doctor.outsiders import reported_outsiders
+from quorumlog_server.monitoring.metrics import as_text
+from quorumlog_server.monitoring.outsiders import outsider_metrics
+from raft import OutsiderKind, TransportStats
+from tests.cli.observations import MEMBERS, seen
+
+
+def having_met(kind: OutsiderKind, **status):
+    stats = TransportStats()
+    stats.outsiders.note(kind, 2, "old2:2380")
+    stats.outsiders.note(kind, 0xAB, "")
+    return replace(seen(1, **status), outsiders=reported_outsiders(as_text(list(outsider_metrics(stats)))))
+
+
+@pytest.mark.parametrize(
+    ("kind", "section", "is_urgent"),
+    [
+        (OutsiderKind.OTHER_CLUSTER, Section.TWO_CLUSTERS, True),
+        (OutsiderKind.OTHER_FOUNDING, Section.TWO_CLUSTERS, True),
+        (OutsiderKind.COPY, Section.COPIES, False),
+    ],
+)
+def test_each_kind_is_reported_with_its_addresses(kind, section, is_urgent) -> None:
+    [found] = diagnose(Facts([having_met(kind), seen(2), seen(3)], MEMBERS))
+    assert (found.section, found.is_urgent) == (section, is_urgent)
+    assert found.what.endswith("h1:2379 has met ab, old2:2380")
+
+
+def test_the_member_with_the_real_data_gets_no_advice_that_assumes_one_cluster() -> None:
+    [found] = diagnose(Facts([having_met(OutsiderKind.OTHER_FOUNDING, leader=0)], MEMBERS))
+    assert "two clusters" in found.what and "Delete nothing" in found.advice
