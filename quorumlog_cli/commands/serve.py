@@ -23,7 +23,7 @@ from quorumlog_server.descriptors import raise_limit, warn_if_few
 from quorumlog_server.log_lines import log_to_standard_error
 from quorumlog_server.member.process import EXIT_FATAL, LEADER_ACK_STATEMENT, Member
 from quorumlog_server.settings.flags import ServeConfig, add_options, load
-from raft import ConfigError, InvariantViolation, MemberRemoved, RaftError
+from raft import ConfigError, CopyOfMember, InvariantViolation, MemberRemoved, RaftError
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -109,6 +109,9 @@ def run(args: argparse.Namespace) -> int:
     except MemberRemoved as error:
         _complain(f"{error}. {_removed_help(config)}")
         return EXIT_FATAL
+    except CopyOfMember as error:
+        _complain(f"{error}. {_copy_help(config)}")
+        return EXIT_FATAL
     except (RaftError, StateError, OSError) as error:
         _complain(
             f"{error}{_lost_help(config) if _ADD_AGAIN in str(error) else _port_help(config, str(error))}"
@@ -146,6 +149,14 @@ def _lost_help(config: ServeConfig) -> str:
     )
 
 
+def _copy_help(config: ServeConfig) -> str:
+    """Return the command for a copy of a running member."""
+    return (
+        "To make a separate cluster from the copy, run `quorumlog force-new-cluster` with "
+        f"`--data-dir {shlex.quote(config.data_dir)}` (`quorumlog manual deployment`)"
+    )
+
+
 def _removed_help(config: ServeConfig) -> str:
     """Return the commands for a member that was removed, and maybe replaced by one of the same name."""
     if config.auto_join and config.target_voters:
@@ -169,5 +180,6 @@ def _as_new_member(change: str, config: ServeConfig) -> str:
     names = name if change == "add" else f"{name} {name}"
     return (
         f"`quorumlog member {change} {names} --peer-urls {','.join(urls)}`, and then a start with the "
-        f"settings that it prints, once {config.data_dir} is moved away"
+        f"settings that it prints, once {config.data_dir} is renamed. Keep that directory until you have "
+        "checked that the cluster has your data"
     )

@@ -24,8 +24,8 @@ _ADVICE: Final[Mapping[str, tuple[str, Section]]] = {
         Section.RECOVERING,
     ),
     "damaged": (
-        "The other members have all acknowledged writes: replace this one by a new member with an empty data "
-        "directory (quorumlog member replace). If there are no others, save the state: "
+        "Keep this directory aside. If the other members have the data, replace this one by a new member "
+        "with an empty data directory (quorumlog member replace). If there are no others, save the state: "
         "quorumlog snapshot save FILE --without-log --data-dir DIR",
         Section.DAMAGED,
     ),
@@ -36,8 +36,8 @@ _ADVICE: Final[Mapping[str, tuple[str, Section]]] = {
 }
 
 _WITHOUT_IDENTITY: Final = (
-    "Restore this file from a copy. If there is none, replace this member by a new one with an empty data "
-    "directory: quorumlog member replace"
+    "Restore this file from a copy. If there is none, keep this directory aside, and replace this member by "
+    "a new one with an empty data directory: quorumlog member replace"
 )
 
 
@@ -90,7 +90,8 @@ def _membership(found: Inspection) -> Iterator[Finding]:
         yield Finding(
             found.path,
             "this member was removed from its cluster",
-            "To have this machine take part again, remove the directory and add it: quorumlog member add",
+            "To have this machine take part again, keep the directory aside, and add it: quorumlog "
+            "member add",
             Section.SHRINKING,
         )
 

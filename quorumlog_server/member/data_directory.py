@@ -152,7 +152,8 @@ def warn_of_outdated_beginning(config: ServeConfig, directory: DataDirectory) ->
     if config.is_cluster_given and began != given:
         logger.warning(
             "%s was made for a cluster of %s, and keeps to that, whatever --initial-cluster says now. What "
-            "to do: if that list is wrong, start with an empty data directory, or restore the backup again",
+            "to do: if that list is wrong, keep this directory aside and start with an empty one, or restore "
+            "the backup again",
             config.data_dir,
             began,
         )

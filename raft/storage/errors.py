@@ -10,7 +10,8 @@ from raft.core.errors import RaftError, StorageError
 
 REPLACE_MEMBER = (
     "remove this member from the cluster and add it again with an empty data directory, "
-    "or restore the data directory from before the damage; the other members still have what was acknowledged"
+    "or restore the data directory from before the damage. Keep this one aside until you have checked that "
+    "the other members have your data"
 )
 
 

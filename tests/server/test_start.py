@@ -82,6 +82,7 @@ def test_the_last_message_of_a_lost_member_names_the_command_that_helps(
     assert serve.run(argparse.Namespace()) == 1
     (line,) = (line for line in capsys.readouterr().err.splitlines() if line.startswith("quorumlog serve: "))
     assert f"`quorumlog member {command} --peer-urls {config.advertise_peer_urls[0]}`" in line
+    assert "Keep that directory" in line
 
 
 async def test_the_status_tells_both_versions(tmp_path: Path) -> None:

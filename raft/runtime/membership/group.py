@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 REMOVED_TEXT: Final = (
     "this member was removed from the cluster permanently: its id cannot be reused. What to do: to have it "
-    "back, remove its data directory and add it as a new member"
+    "back, keep its data directory aside, and add it as a new member"
 )
 
 
