@@ -19,6 +19,9 @@ groups:
         expr: quorumlog_state_damaged_values > 0 or quorumlog_state_corrupt == 1
         for: 1m
         annotations: {summary: "{{ $labels.instance }} has damage that it cannot repair now. See quorumlog doctor"}
+      - alert: TwoClusters
+        expr: max by (job) (quorumlog_peer_outsider{kind!="copy"}) == 1
+        annotations: {summary: "A member has met another cluster at a peer's address. Delete nothing, and see quorumlog doctor"}
       - alert: NoSpace
         expr: max by (job) (quorumlog_no_space) > 0
         annotations: {summary: "New writes are refused: a disk is full, or the quota is reached. See quorumlog doctor"}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from kvstore.client import Member, MemberStatus
@@ -123,6 +123,7 @@ START_OVER = (
 
 NO_ANSWER = "no answer within"
 """The client reports this for an address that accepts connections, but does not answer."""
+REFUSED = "connection refused"
 OTHER_DISK = "its data directory is not the one known under its id"
 """Members report this about a peer whose data directory was emptied or replaced."""
 OTHER_CLUSTER = "this member belongs to cluster"
@@ -364,6 +365,15 @@ def _absent(facts: Facts) -> Iterator[Finding]:
         if connection_advice := _connection_advice(problem):
             yield Finding(member.name, problem, *connection_advice)
             continue
+        if REFUSED in problem.lower() and _is_reached(member, statuses.values()):
+            yield Finding(
+                member.name,
+                f"runs, since the other members reach it, but serves no clients: {problem}",
+                "See its log. It serves once it has replayed its log, or got its state from the others. If "
+                "it says that it is ready, check its --advertise-client-urls.",
+                Section.DAMAGED_STATE,
+            )
+            continue
         advice = (
             "Start it. If it exits, its last log lines say why, and `quorumlog doctor DIR` examines its data."
         )
@@ -389,6 +399,11 @@ def _absent(facts: Facts) -> Iterator[Finding]:
             advice,
             Section.MEMBER_LOST if can_change else None,
         )
+
+
+def _is_reached(member: Member, statuses: Collection[MemberStatus]) -> bool:
+    """Whether all these have a connection to `member`. etcd, which names no release, does not tell."""
+    return all(each.release and each.leader and member.member_id not in each.unreached for each in statuses)
 
 
 def _cut_off(facts: Facts) -> Iterator[Finding]:

@@ -9,6 +9,7 @@ from typing import Final
 
 from raft.core.types import NodeId
 from raft.storage.directory import (
+    COPY_NAME,
     IDENTITY_NAME,
     INSTALLING_NAME,
     LOCK_NAME,
@@ -36,6 +37,7 @@ MEMBER_FILES: Final = (
     TERMS_NAME,
     INSTALLING_NAME,
     REMOVED_NAME,
+    COPY_NAME,
     "state",
     "log",
 )

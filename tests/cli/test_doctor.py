@@ -84,6 +84,12 @@ def test_nothing_is_wrong() -> None:
         ),
         (Facts([seen(1), seen(2), silent(3)], MEMBERS), "n3", "connection refused", "member replace 3"),
         (
+            Facts([seen(1, release="0.7.0"), seen(2, release="0.7.0"), silent(3)], MEMBERS),
+            "n3",
+            "runs, since the other members reach it",
+            "got its state from the others",
+        ),
+        (
             Facts([seen(1, "etcdserver: no leader", leader=0), silent(2), silent(3)], MEMBERS),
             "",
             "1 of 3 voters answer, but not n2, n3",
@@ -376,7 +382,8 @@ def test_the_manual_has_each_section_and_each_section_its_state() -> None:
     for section in Section:
         assert section.heading in headings(section.page), section
     explained = {section.heading for section in Section}
-    problems = headings("docs/operations/troubleshooting.md") - {"Ask doctor", "Symptoms", "Error messages"}
+    overviews = {"Ask doctor", "What heals by itself", "Symptoms", "Error messages"}
+    problems = headings("docs/operations/troubleshooting.md") - overviews
     assert problems - explained == {"A disk fails"}
     assert headings("docs/operations/members.md") - explained == {
         "Join and replace automatically",

@@ -38,6 +38,8 @@ HEALTHY = dict.fromkeys((UP, TERM, MET, LEADER, SYNC), "1x20") | dict.fromkeys(
         ({"quorumlog_state_damaged_values{": "0x17 2x2"}, ["StateDamaged"]),
         ({"quorumlog_state_damaged_values{": "0x19 2", "quorumlog_state_corrupt{": "0x20"}, []),
         ({"quorumlog_state_corrupt{": "1x20"}, ["StateDamaged"]),
+        ({'quorumlog_peer_outsider{kind="other_founding",': "1x20"}, ["TwoClusters"]),
+        ({'quorumlog_peer_outsider{kind="copy",': "1x20"}, []),
         ({NO_SPACE: "0x19 1"}, ["NoSpace"]),
         ({MET: "1x17 0x2"}, ["AckPolicyUnmet"]),
         ({MET: "1x19 0", SYNC: "1x19 0"}, []),

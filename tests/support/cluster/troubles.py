@@ -206,6 +206,33 @@ async def returning_volume(cluster: TroubledCluster, index: int) -> AsyncIterato
 
 
 @asynccontextmanager
+async def running_copy(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
+    """A snapshot of its disk is started at other addresses."""
+    member, copy = cluster.members[index], cluster.directory / "copy"
+    cluster.pause(index)
+    shutil.copytree(member.data_dir, copy, ignore=shutil.ignore_patterns("*.sock", "reserve"))
+    cluster.resume(index)
+    client_url, peer_url = f"http://127.0.0.1:{free_port()}", f"https://127.0.0.1:{free_port()}"
+    listed = ",".join(
+        f"{each.name}={peer_url if each is member else each.peer_url}" for each in cluster.members
+    )
+    urls = dict.fromkeys(("listen_client_urls", "advertise_client_urls"), client_url)
+    urls |= dict.fromkeys(("listen_peer_urls", "initial_advertise_peer_urls"), peer_url)
+    log_path = copy.with_suffix(".log")
+    process = cluster.spawn(
+        cluster.command(index, data_dir=str(copy), initial_cluster=listed, **urls), log_path
+    )
+    try:
+        assert await asyncio.to_thread(process.wait, HANG_S) == 1
+    finally:
+        process.kill()
+    assert "runs with a copy of the data directory" in log_path.read_text() and member.is_running
+    yield
+    shutil.rmtree(copy)
+    log_path.unlink()
+
+
+@asynccontextmanager
 async def lost_machine(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
     """Its successor has the same name, at another address."""
     cluster.kill(index)
@@ -224,6 +251,7 @@ TROUBLES = {
         damaged_values,
         damaged_log,
         returning_volume,
+        running_copy,
         lost_machine,
     )
 }
