@@ -34,7 +34,7 @@ class SessionCommand(_message.Message):
     def __init__(self, tags: _Optional[bytes] = ..., command: _Optional[bytes] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
-    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "may_go_back", "shortage", "room_bytes", "knows_journals", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "predates_sessions", "predates_value_files", "steps_aside", "supports_stepping_aside")
+    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "may_go_back", "shortage", "room_bytes", "knows_journals", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "predates_sessions", "predates_value_files", "room_until_aside_bytes", "supports_stepping_aside")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CLIENT_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -54,7 +54,7 @@ class PublishRequest(_message.Message):
     JOURNAL_FORMAT_FIELD_NUMBER: _ClassVar[int]
     PREDATES_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     PREDATES_VALUE_FILES_FIELD_NUMBER: _ClassVar[int]
-    STEPS_ASIDE_FIELD_NUMBER: _ClassVar[int]
+    ROOM_UNTIL_ASIDE_BYTES_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_STEPPING_ASIDE_FIELD_NUMBER: _ClassVar[int]
     member_id: int
     name: str
@@ -75,9 +75,9 @@ class PublishRequest(_message.Message):
     journal_format: int
     predates_sessions: bool
     predates_value_files: bool
-    steps_aside: bool
+    room_until_aside_bytes: int
     supports_stepping_aside: bool
-    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., may_go_back: _Optional[bool] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., knows_journals: _Optional[bool] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., journal_format: _Optional[int] = ..., predates_sessions: _Optional[bool] = ..., predates_value_files: _Optional[bool] = ..., steps_aside: _Optional[bool] = ..., supports_stepping_aside: _Optional[bool] = ...) -> None: ...
+    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., may_go_back: _Optional[bool] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., knows_journals: _Optional[bool] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., journal_format: _Optional[int] = ..., predates_sessions: _Optional[bool] = ..., predates_value_files: _Optional[bool] = ..., room_until_aside_bytes: _Optional[int] = ..., supports_stepping_aside: _Optional[bool] = ...) -> None: ...
 
 class LeaseCommand(_message.Message):
     __slots__ = ("grant", "revoke", "renew", "time", "expire")

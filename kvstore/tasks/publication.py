@@ -86,7 +86,8 @@ def _predates_value_files(record: PublishRequest) -> bool:
 
 def _copy_space(record: PublishRequest, request: PublishRequest) -> None:
     """Keep what was published about this member's disk, until kvstore.tasks.space corrects it."""
-    request.shortage, request.steps_aside = record.shortage, record.steps_aside
+    request.shortage = record.shortage
+    request.room_until_aside_bytes = record.room_until_aside_bytes
 
 
 async def _carry_over(context: ApiContext, request: PublishRequest) -> bool:

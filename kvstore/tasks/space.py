@@ -10,9 +10,9 @@ is committed, or the states would differ.
                 down fills no disk, and must not keep the others from writing. Before that, requests
                 reserve space, so that those in flight fit (kvstore.server.room)
 
-A member whose disk is much fuller than those of a majority of the voters holds up nothing. Instead of its
-numbers it publishes that it *steps aside*, and it stops once it is short (ADR 0043). From then on no other
-member counts on it. The log orders these decisions, so a majority never steps aside.
+A member whose disk is much fuller than those of a majority of the voters holds up nothing: it publishes its
+room in a field that limits no write. Once it is short, it publishes that in the same way, and then *steps
+aside* (ADR 0043). The log orders these records, so a majority never steps aside.
 
 Whatever frees space continues: deletes, compactions, and transactions of the coordinator that have begun.
 These and the background work (LevelDB's compactions, the next log segment) need space themselves. The
@@ -56,6 +56,9 @@ ROOMY_RESERVES: Final = 2.0
 CRITICAL_RESERVES: Final = 0.5
 """With less free space than this fraction of the reserve, no reader may pin deleted data on the disk."""
 
+NO_ROOM: Final = 1
+"""The room of a member that is short. 0 would mean plenty."""
+
 RECOVERED_SHARE: Final = 0.1
 """Hysteresis: the fraction by which a member must be back within a limit before writes are accepted again. It
 prevents flapping."""
@@ -84,7 +87,7 @@ class SpaceLimits(NamedTuple):
         the previous result."""
         room_bytes = space.free_bytes - self.reserve_bytes
         plenty_bytes = LITTLE_ROOM_BYTES * (1 + RECOVERED_SHARE if before else 1)
-        return max(room_bytes, 1) if self.reserve_bytes and room_bytes < plenty_bytes else 0
+        return max(room_bytes, NO_ROOM) if self.reserve_bytes and room_bytes < plenty_bytes else 0
 
     def can_step_aside(self, room_bytes: float, others: Iterable[float], voters: int) -> bool:
         """Whether a member with this much room should step aside rather than hold up writes. `others`: the
@@ -190,13 +193,12 @@ class SpaceWatch:
             return False
         members, written_bytes = self._context.replica.members, self._context.store.written_bytes
         voters = {member for member, info in members.items() if not info.is_learner}
-        rooms = [
-            self._published_room(each).left_bytes(written_bytes) if each.room_bytes else math.inf
+        limits = [
+            self._published_room(each)
             for each in published
-            if each.member_id in voters
-            and each.supports_stepping_aside
-            and not (each.steps_aside or each.shortage)
+            if each.member_id in voters and each.supports_stepping_aside and not each.shortage
         ]
+        rooms = [each.left_bytes(written_bytes) if each.room_bytes else math.inf for each in limits]
         return self._limits.can_step_aside(self._room.room_bytes, rooms, len(voters))
 
     def _is_time_to_step_aside(self) -> bool:
@@ -204,7 +206,7 @@ class SpaceWatch:
         if not (self._own is Shortage.DISK and self._steps_aside):
             return False
         own = self._all_published().get(self._context.replica.node_id)
-        return own is not None and own.steps_aside
+        return own is not None and own.room_until_aside_bytes == NO_ROOM
 
     @property
     def _own_shortage(self) -> Shortage:
@@ -215,6 +217,13 @@ class SpaceWatch:
     def _own_room_bytes(self) -> int:
         """The room of this member that limits writes; 0 if it does not."""
         return 0 if self._steps_aside else self._room.room_bytes
+
+    @property
+    def _room_until_aside_bytes(self) -> int:
+        """The room of this member if it limits no write; otherwise 0."""
+        if not self._steps_aside:
+            return 0
+        return NO_ROOM if self._own is Shortage.DISK else self._room.room_bytes
 
     def _found(self, published: Sequence[PublishRequest]) -> Mapping[int, int]:
         found = {each.member_id: each.shortage for each in published if each.shortage}
@@ -228,7 +237,7 @@ class SpaceWatch:
 
     def _published_room(self, published: PublishRequest) -> Limit:
         written_bytes = self._context.store.published_at.get(published.member_id, 0)
-        return Limit(published.room_bytes, written_bytes)
+        return Limit(published.room_bytes or published.room_until_aside_bytes, written_bytes)
 
     def _published(self) -> Sequence[PublishRequest]:
         """Return the published attributes of the other members that are connected."""
@@ -255,7 +264,7 @@ class SpaceWatch:
             self._context,
             shortage=self._own_shortage,
             room_bytes=self._own_room_bytes,
-            steps_aside=self._steps_aside,
+            room_until_aside_bytes=self._room_until_aside_bytes,
         )
 
     def _needs_publishing(self) -> bool:
@@ -263,11 +272,13 @@ class SpaceWatch:
         own = self._all_published().get(self._context.replica.node_id)
         if own is None:
             return False
-        room_bytes = self._own_room_bytes
-        if own.shortage != self._own_shortage or bool(own.room_bytes) != bool(room_bytes):
+        if own.shortage != self._own_shortage or bool(own.room_bytes) != bool(self._own_room_bytes):
             return True
-        if own.steps_aside != self._steps_aside:
+        if bool(own.room_until_aside_bytes) != self._steps_aside:
             return True
+        if (own.room_until_aside_bytes == NO_ROOM) != (self._room_until_aside_bytes == NO_ROOM):
+            return True
+        room_bytes = self._room.room_bytes
         if self._own or not room_bytes:
             return False
         difference = room_bytes - self._published_room(own).left_bytes(self._context.store.written_bytes)

@@ -85,6 +85,11 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
         "This is an alarm of etcd. If it is full, make room, and disarm the alarm.",
         Section.ETCD_FAILURES,
     ),
+    "damaged state: it applies no writes": (
+        "It goes on once it reaches a member with an intact copy. If there is none, stop it, and restore a "
+        "backup, or what this saves: quorumlog snapshot save FILE --data-dir DIR --salvage",
+        Section.DAMAGED_VALUE,
+    ),
     "damaged state": (
         "Check its disk. It repairs itself once it reaches members with intact copies. If there are none, "
         "overwrite the keys that its log names, and run `quorumlog compact`.",

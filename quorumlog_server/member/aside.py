@@ -23,12 +23,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from kvstore import Store
+from kvstore.replica import ReplicaMember
 from kvstore.storage.leveldb import directory_bytes
 from kvstore.storage.slots import active_slot
 from quorumlog_server.files.disk_reserve import DiskReserve
@@ -54,6 +55,9 @@ POLL_INTERVAL_S: Final = 1.0
 
 LEADERLESS_ELECTIONS: Final = 3
 """The member returns once the others have had no leader for this many election timeouts."""
+
+GROWTH: Final = 1.1
+"""A snapshot must fit with this factor, since the state grows while it is sent."""
 
 REPORT_INTERVAL_S: Final = 2.0
 """How often a running member measures its state for those that are away."""
@@ -96,7 +100,7 @@ def next_step(cause: Cause, own: Own, answers: Sequence[ClusterDescription]) -> 
     complete = [each for each in answers if each.state_bytes and each.applied_index >= own.last_index]
     if not complete:
         return Step.WAIT
-    needed_bytes = min(each.state_bytes for each in complete)  # the others have more garbage
+    needed_bytes = GROWTH * min(each.state_bytes for each in complete)  # the rest have more garbage
     if own.spare_bytes >= needed_bytes:
         return Step.RETURN
     voters = max(sum(not member.is_learner for member in each.members) for each in answers)
@@ -105,20 +109,48 @@ def next_step(cause: Cause, own: Own, answers: Sequence[ClusterDescription]) -> 
     return Step.WAIT
 
 
+class OtherVoters:
+    """The voters of a stopped member's cluster, besides itself."""
+
+    def __init__(
+        self, config: ServeConfig, cluster_id: int, own_id: int, members: Mapping[int, ReplicaMember]
+    ) -> None:
+        self.urls = [
+            info.peer_urls for each, info in members.items() if each != own_id and not info.is_learner
+        ]
+        self._cluster_id = cluster_id
+        self._options = transport_options(config)
+
+    async def ask(self) -> list[ClusterDescription]:
+        """Return the answers of those that have a leader."""
+        answers = await asyncio.gather(*map(self._describe, self.urls))
+        return [each for each in answers if each and each.cluster_id == self._cluster_id and each.leader]
+
+    async def _describe(self, urls: Sequence[str]) -> ClusterDescription | None:
+        for address in map(address_of, urls):
+            with suppress(DescribeFailed):
+                return await describe_cluster(address, timeout_s=POLL_INTERVAL_S, options=self._options)
+        return None
+
+
 async def wait_aside(config: ServeConfig, reserve: DiskReserve, cause: Cause, ended: asyncio.Event) -> Step:
     """Wait until this member, which is stopped, should return, or `ended` is set. Return REPLACE_STATE if its
     state was discarded. Raises StorageError, StateError, OSError."""
     now_s = asyncio.get_running_loop().time
     with closing(DataDirectory.open(config.data_dir)) as directory:
         found = await asyncio.to_thread(inspect_directory, directory.path, disk=directory.disk)
-        voters = _other_voters(found, directory.identity.node_id)
+        voters = OtherVoters(
+            config, directory.identity.cluster_id, directory.identity.node_id, logged_members(found)
+        )
         leader_s, limit_s = now_s(), LEADERLESS_ELECTIONS * config.election_timeout_ms / 1000
-        while voters and not ended.is_set():
-            answers = await _ask(config, voters, directory.identity.cluster_id)
+        while voters.urls and not ended.is_set():
+            answers = await voters.ask()
             if answers:
                 leader_s = now_s()
                 own = await asyncio.to_thread(_measure, directory, found, reserve)
                 step = next_step(cause, own, answers)
+                if step is Step.RETURN and not reserve.has_room_for_start():
+                    step = Step.WAIT
                 if step is Step.REPLACE_STATE:
                     await asyncio.to_thread(_discard_state, directory)
                 if step is not Step.WAIT:
@@ -130,28 +162,6 @@ async def wait_aside(config: ServeConfig, reserve: DiskReserve, cause: Cause, en
             with suppress(TimeoutError):
                 await asyncio.wait_for(ended.wait(), POLL_INTERVAL_S)
     return Step.RETURN
-
-
-def _other_voters(found: Inspection, own_id: int) -> list[tuple[str, ...]]:
-    """Return the peer URLs of each."""
-    members = logged_members(found).items()
-    return [info.peer_urls for node_id, info in members if node_id != own_id and not info.is_learner]
-
-
-async def _ask(
-    config: ServeConfig, voters: Sequence[Sequence[str]], cluster_id: int
-) -> list[ClusterDescription]:
-    """Return the answers of the voters that have a leader."""
-    options = transport_options(config)
-
-    async def ask(urls: Sequence[str]) -> ClusterDescription | None:
-        for url in urls:
-            with suppress(DescribeFailed):
-                return await describe_cluster(address_of(url), timeout_s=POLL_INTERVAL_S, options=options)
-        return None
-
-    answers = await asyncio.gather(*map(ask, voters))
-    return [each for each in answers if each is not None and each.cluster_id == cluster_id and each.leader]
 
 
 def _measure(directory: DataDirectory, found: Inspection, reserve: DiskReserve) -> Own:
@@ -175,10 +185,12 @@ def _discard_state(directory: DataDirectory) -> None:
 
 
 async def report_state_size(node: Node, store: Store) -> None:
-    """While any member is away, let it find out how large the state is now. Runs until cancelled."""
+    """While any member is away, let it find out how large the state is now. A damaged state reports no size,
+    so that nobody discards an intact one for it. Runs until cancelled."""
     while True:
         size_bytes = 0
-        if node.members.keys() - node.status().connected - {node.node_id} and not store.is_lost:
+        is_intact = not (store.is_lost or store.damage.values or store.damage.in_tables)
+        if is_intact and node.members.keys() - node.status().connected - {node.node_id}:
             with suppress(OSError):  # a snapshot has just replaced the state
                 size_bytes = await asyncio.to_thread(store.size_bytes)
         node.report_state_bytes(size_bytes)

@@ -78,7 +78,7 @@ from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.files.restored_note import read_base, read_recovery
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.member import full_disk
-from quorumlog_server.member.aside import Step, SteppedAside, report_state_size, wait_aside
+from quorumlog_server.member.aside import OtherVoters, Step, SteppedAside, report_state_size, wait_aside
 from quorumlog_server.member.certificates import check_certificates, transport_options
 from quorumlog_server.member.data_directory import has_founded, open_directory, warn_of_outdated_beginning
 from quorumlog_server.member.join import StoreJoinPolicy
@@ -185,7 +185,7 @@ class Member:
         self._is_signalled = False
         self._aside = AsideStatus()
         self._is_state_discarded = False
-        """Until the next start. Replaying the log would fill the disk again."""
+        """Until a snapshot has replaced it. Replaying the log would fill the disk again."""
         self._faults: FaultyTransport | None = None
         """None without --enable-fault-injection: then nothing stands between the node and its network."""
         self._reserve = DiskReserve(config.data_dir, config.disk_reserve_bytes)
@@ -249,6 +249,14 @@ class Member:
             yield
 
     async def _wait_for_room(self, cause: Cause) -> None:
+        """Stay aside while the others have a leader. Without one, serve reads if a start is impossible."""
+        await self._stay_aside(cause)
+        while self._lacks_room_to_start():
+            await self._serve_reads()
+            if self._lacks_room_to_start():
+                await self._stay_aside(cause)
+
+    async def _stay_aside(self, cause: Cause) -> None:
         logger.warning(
             "this member has stepped aside: %s. It returns by itself when it has room, or when the others "
             "need it. What to do: remove other files from the disk of %s, or enlarge it",
@@ -261,8 +269,9 @@ class Member:
                 self._is_state_discarded = True
                 self._aside.states_discarded += 1
         self._reserve.open()
-        if not self._ended.is_set() and not self._reserve.has_room_for_start():
-            await self._serve_reads()
+
+    def _lacks_room_to_start(self) -> bool:
+        return not self._ended.is_set() and not self._reserve.has_room_for_start()
 
     def _explain_to_probes(self, stack: AsyncExitStack) -> Callable[[str], None]:
         """Answer probes, and return a function that sets why this member is not ready."""
@@ -277,7 +286,8 @@ class Member:
         return explain
 
     async def _serve_reads(self) -> None:
-        """Serve what is in the data directory until there is space for a start, or the process should end."""
+        """Serve what is in the data directory until there is space for a start, the others have a leader, or
+        the process should end."""
         config = self._config
         async with AsyncExitStack() as stack:
             self._listen_for_probes(stack)
@@ -292,12 +302,14 @@ class Member:
                 needed,
             )
             notify(f"STATUS=disk full: serving reads only, until {needed} are free")
-            has_room = False
-            while not self._ended.is_set() and not has_room:
+            replica = context.replica
+            voters = OtherVoters(config, replica.cluster_id, replica.node_id, replica.members)
+            while True:
                 # Not at once: what the member itself has just freed may be gone soon.
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._ended.wait(), full_disk.POLL_INTERVAL_S)
-                has_room = self._reserve.has_room_for_start()
+                if not self._lacks_room_to_start() or await voters.ask():
+                    return
 
     async def _run_member(self) -> None:
         stack = AsyncExitStack()
@@ -403,14 +415,13 @@ class Member:
 
         def has_space_for_snapshot() -> bool:  # on the thread that receives it
             has_space = reserve.has_more()
-            if not has_space and not store.is_lost:  # else it has no state that could make room
+            if not has_space and not store.has_set_aside():  # else StateRepair makes room
                 loop.call_soon_threadsafe(self._step_aside, Cause.NO_ROOM_FOR_SNAPSHOT)
             return has_space
 
         store.on_failure = state_failed
         store.has_space = has_space_for_snapshot
-        store.is_lost |= self._is_state_discarded
-        self._is_state_discarded = False
+        store.is_lost |= self._is_state_discarded and not store.applied_index
         node = await Node.start(
             _node_config(config, directory),
             store,
@@ -560,6 +571,7 @@ class Member:
         if self._ended.is_set():
             raise _EndedEarly
         if not store.is_lost:
+            self._is_state_discarded = False
             await asyncio.to_thread(store.remove_damaged)
 
     async def _serve_clients(

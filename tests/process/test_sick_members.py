@@ -14,6 +14,7 @@ import pytest
 
 from kvstore.client import Client
 from tests.support.cluster.cluster import HANG_S
+from tests.support.cluster.lagging_member import Output
 from tests.support.cluster.troubles import LEARNER, TROUBLES, VOTERS, TroubledCluster
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
@@ -83,3 +84,14 @@ async def test_the_majority_goes_on_and_the_member_returns(cluster, trouble, rol
         while not found.keys() >= caller.written.keys():  # a learner serves only serializable reads
             found = {kv.key: kv.value for kv in await client.get_prefix("k/", serializable=True)}
         assert found.items() >= caller.written.items()
+
+
+async def test_a_member_without_a_free_byte_serves_reads_only_while_nobody_leads(cluster) -> None:
+    said = Output(cluster.members[0])
+    async with TROUBLES["no_free_byte"](cluster, 0):
+        cluster.kill(1)
+        await said.wait("only serves reads")
+        steps = said.count("has stepped aside")
+        cluster.start(1)
+        await said.wait("has stepped aside", steps + 1)
+    await cluster.wait_whole()

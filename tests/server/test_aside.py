@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
 
+from kvstore import Store
 from kvstore.client import Client, ClientError
 from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.examination import examine
@@ -40,15 +41,15 @@ def answer(state_bytes: int, applied_index: int = 50, removed: tuple[int, ...] =
         (Cause.FULL_DISK, -10, [answer(100), answer(100)], Step.WAIT),
         (Cause.FULL_DISK, 0, [answer(900)], Step.RETURN),  # the log may be enough
         (Cause.FULL_DISK, -10, [answer(100, removed=(3,))], Step.RETURN),
-        (Cause.FULL_DISK, -10, [answer(90), answer(200)], Step.REPLACE_STATE),
-        (Cause.FULL_DISK, -10, [answer(91), answer(200)], Step.WAIT),
+        (Cause.FULL_DISK, -10, [answer(81), answer(200)], Step.REPLACE_STATE),
+        (Cause.FULL_DISK, -10, [answer(82), answer(200)], Step.WAIT),
         # The state stays unless a majority has everything.
         (Cause.FULL_DISK, -10, [answer(5)], Step.WAIT),
         (Cause.FULL_DISK, -10, [answer(5), answer(5, applied_index=49)], Step.WAIT),
         (Cause.FULL_DISK, -10, [answer(5), answer(0)], Step.WAIT),
-        (Cause.NO_ROOM_FOR_SNAPSHOT, 50, [answer(151), answer(151)], Step.WAIT),
-        (Cause.NO_ROOM_FOR_SNAPSHOT, 50, [answer(150), answer(150)], Step.REPLACE_STATE),
-        (Cause.NO_ROOM_FOR_SNAPSHOT, 50, [answer(50)], Step.RETURN),
+        (Cause.NO_ROOM_FOR_SNAPSHOT, 50, [answer(137), answer(137)], Step.WAIT),
+        (Cause.NO_ROOM_FOR_SNAPSHOT, 50, [answer(136), answer(136)], Step.REPLACE_STATE),
+        (Cause.NO_ROOM_FOR_SNAPSHOT, 50, [answer(45)], Step.RETURN),
         (Cause.NO_ROOM_FOR_SNAPSHOT, 50, [answer(0)], Step.WAIT),
     ],
 )
@@ -189,15 +190,33 @@ async def test_deletes_and_compactions_bring_all_members_back(trio: Trio, sizes_
 
 
 @pytest.mark.slow
-async def test_a_snapshot_that_fits_only_in_place_of_the_state(trio: Trio) -> None:
+@pytest.mark.parametrize("is_corrupt", [False, True])
+async def test_a_snapshot_that_fits_only_in_place_of_the_state(trio: Trio, is_corrupt: bool) -> None:
     async with trio.client("n1", "n2") as client:
         for number in range(320):
             if number == 200:
                 await trio.stacks["n3"].aclose()
             await client.put(f"k/{number}", os.urandom(MIB // 8))
     trio.disk_bytes["n3"] = 75 * MIB
+    if is_corrupt:
+        with closing(Store(f"{trio.configs['n3'].data_dir}/state")) as store:
+            store.condemn("a table is corrupt")
     await trio.stacks["n3"].enter_async_context(running(trio.configs["n3"]))
-    await trio.shows("n3", "/metrics", "quorumlog_states_discarded_total 1")
+    await trio.shows("n3", "/metrics", f"quorumlog_states_discarded_total {int(not is_corrupt)}")
     await trio.shows("n3", "/readyz", "200 OK")
     async with trio.client("n3") as client:
         assert (await client.get_prefix("k/", keys_only=True)).count == 320
+
+
+@pytest.mark.slow
+async def test_a_member_without_a_state_waits_until_a_snapshot_fits(trio: Trio) -> None:
+    await trio.stacks["n3"].aclose()
+    Store.wipe(f"{trio.configs['n3'].data_dir}/state")
+    async with trio.client("n1", "n2") as client:
+        for number in range(160):
+            await client.put(f"k/{number}", os.urandom(MIB // 8))
+    trio.disk_bytes["n3"] = 30 * MIB
+    await trio.stacks["n3"].enter_async_context(running(trio.configs["n3"]))
+    await trio.shows("n3", "/readyz", "it needs a snapshot, for which its disk has no room")
+    trio.disk_bytes["n3"] = 60 * MIB
+    await trio.shows("n3", "/readyz", "200 OK")

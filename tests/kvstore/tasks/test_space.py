@@ -290,6 +290,30 @@ async def test_a_full_minority_holds_up_no_write(trio: Trio, space: Space) -> No
     assert [await member.takes_writes() for member in trio.members.values()] == [True] * 3
 
 
+async def test_a_member_with_a_smaller_disk_counts_towards_the_majority(trio: Trio) -> None:
+    trio.members[1].space = Space(5 * LIMITS.reserve_bytes)
+    await trio.look(1)
+    await trio.publish(1)
+    trio.members[3].space = FULL
+    await trio.look(3)
+    await trio.publish(3)
+    await trio.look(2, 3)
+    assert trio.aside == [3] and await trio.members[2].takes_writes()
+    trio.members[1].space = FULL
+    await trio.look(1)
+    assert trio.aside == [3], "the majority needs the first one now"
+
+
+async def test_a_member_publishes_that_it_is_short_before_it_steps_aside(trio: Trio) -> None:
+    for space in (Space(5 * LIMITS.reserve_bytes), FULL):
+        trio.members[3].space = space
+        await trio.look(3, 3)
+        assert not trio.aside
+        await trio.publish(3)
+    await trio.look(3)
+    assert trio.aside == [3]
+
+
 async def test_two_of_three_that_are_full_at_once_both_stay(trio: Trio) -> None:
     trio.members[2].space = trio.members[3].space = FULL
     for _ in range(2):  # each counts on the other, and then takes that back
@@ -327,4 +351,4 @@ async def test_a_restart_keeps_what_was_published_about_the_disk(trio: Trio, sto
     await trio.look(3)
     await trio.publish(3)
     await publish_member(trio.members[3].context, "n3", ("http://moved",))
-    assert store.published_members()[3].steps_aside
+    assert store.published_members()[3].room_until_aside_bytes
