@@ -18,6 +18,7 @@ from typing import Any
 
 import grpc.aio
 
+from kvstore.checking.history_file import save_history
 from kvstore.client import ClientError
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
@@ -94,7 +95,7 @@ async def in_parts(
         except (AssertionError, grpc.aio.AioRpcError, ClientError) as error:
             command = f"python -m tests.soak.{module} --seed {arguments.seed} --{unit} {number}"
             if judge is not None:
-                judge.history.save(judge.evidence)
+                save_history(judge.history, judge.evidence)
             raise AssertionError(f"part {number}: {error}\nREPRODUCE: {command}") from error
         say(f"part {number}, {time.monotonic() - part_s:.1f} s, {line}")
     return {

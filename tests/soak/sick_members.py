@@ -40,6 +40,8 @@ TROUBLE_S: Final = (0.0, 8.0)
 """How long a trouble lasts once the member has noticed it."""
 LEADER_SHARE: Final = 0.3
 WRITES_BETWEEN: Final = 50
+DISK_BYTES: Final = 1 << 30
+"""In memory. A member that sets its directory aside needs room for two."""
 
 
 class SickMembers:
@@ -83,7 +85,7 @@ class SickMembers:
 
 async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     with TroubledCluster(directory) as cluster:
-        async with cluster.serving():
+        async with cluster.serving(DISK_BYTES):
             run = SickMembers(cluster, arguments.seed)
             figures = await common.in_parts("sick_members", arguments, run.part, run.judge)
             return figures | dict(sorted(run.counts.items()))

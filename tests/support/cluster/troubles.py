@@ -25,7 +25,6 @@ from tests.support.cluster.lagging_member import Output
 from tests.support.ports import free_port
 
 MIB = 1 << 20
-DISK_BYTES = 150 * MIB
 VOTERS, LEARNER = (0, 1, 2), 3
 FLAGS = (
     *("--auto-join", "--target-voters=3", "--dead-voter-timeout=3", "--max-learners=2"),
@@ -58,10 +57,10 @@ class TroubledCluster(LocalCluster):
         return Client([self.tls_urls[index] for index in indices], cacert=ca, cert=cert, key=key, **options)
 
     @asynccontextmanager
-    async def serving(self) -> AsyncIterator[None]:
+    async def serving(self, disk_bytes: int = 150 * MIB) -> AsyncIterator[None]:
         async with AsyncExitStack() as stack:
             for member in self.members:
-                mount = await stack.enter_async_context(Mount(self, member.data_dir, DISK_BYTES))
+                mount = await stack.enter_async_context(Mount(self, member.data_dir, disk_bytes))
                 member.place = member.place._replace(prefix=mount.prefix)
                 member.data_dir = mount.inside / "data"
                 self.disks.append(mount.inside)
