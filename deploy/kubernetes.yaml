@@ -34,6 +34,7 @@ metadata:
   name: quorumlog
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow # or no fix could be rolled out while there is no majority
   selector:
     matchLabels: {app.kubernetes.io/name: quorumlog}
 ---

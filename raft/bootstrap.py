@@ -11,6 +11,7 @@ from raft.runtime.membership.rejoining import Rejoining
 from raft.storage.blank import discard_blank, is_blank
 from raft.storage.unusable import DAMAGE_ERRORS, MEMBER_FILES, Owner, find_owner, locked
 from raft.transport.empty_member import EmptyMemberTransport
+from raft.transport.stopped_member import holding_address
 
 __all__ = [
     "DAMAGE_ERRORS",
@@ -29,6 +30,7 @@ __all__ = [
     "finish_joining",
     "founder_id",
     "has_name",
+    "holding_address",
     "id_with_name",
     "is_blank",
     "locked",

@@ -173,7 +173,7 @@ def _warning(stopped: Stopped, name: str, report: str) -> list[str]:
 def _next_steps(kept: str, policy: str) -> list[str]:
     set_policy = f"once the members have their labels, set the ack policy again: quorumlog ack set {policy}"
     steps = [
-        "make sure that no other member of the old cluster runs, or starts again",
+        "make sure that no other member of the old cluster runs, or starts again, unless this is only a copy",
         "if acknowledged writes can be missing, so can locks: let their longest TTL pass",
         "start this member with the flags that it had, and check the data",
         "distributed transactions, if there are any, are paused until you run: quorumlog tx resume",

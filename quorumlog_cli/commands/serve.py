@@ -153,7 +153,8 @@ def _copy_help(config: ServeConfig) -> str:
     """Return the command for a copy of a running member."""
     return (
         "To make a separate cluster from the copy, run `quorumlog force-new-cluster` with "
-        f"`--data-dir {shlex.quote(config.data_dir)}` (`quorumlog manual deployment`)"
+        f"`--data-dir {shlex.quote(config.data_dir)}`, start it, and give it its new peer URL with "
+        "`quorumlog member update` (`quorumlog manual deployment`)"
     )
 
 

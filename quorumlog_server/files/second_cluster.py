@@ -28,8 +28,8 @@ def check(data_dir: str) -> None:
     """Raise SecondCluster if the file exists."""
     if (path := Path(data_dir, NAME)).exists():
         raise SecondCluster(
-            f"{data_dir} belongs to a cluster that was founded twice, most likely to the second cluster. "
-            "Keep it: it may hold writes that the other one lacks. What to do: if the other one has the data "
+            f"{data_dir} belongs to a cluster that was founded twice. Keep it: it may be either one that "
+            "has the real data. What to do: if the other one has the data "
             "that you need, rename this directory, and join it (`quorumlog manual members`). If this one has "
             f"it, stop the members of the other one for good, and delete the file {path}"
         )

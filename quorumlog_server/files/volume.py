@@ -17,6 +17,7 @@ class Volume:
     def __init__(self, path: str) -> None:
         self._path = path
         self._inode = _inode(path)
+        self._state_inode = _inode(os.path.join(path, "state"))
 
     def has_changed(self) -> bool:
         """Return whether the path leads elsewhere by now, or nowhere."""
@@ -28,14 +29,18 @@ class Volume:
         is_hidden = False
         while not is_hidden:
             await asyncio.sleep(POLL_INTERVAL_S)
-            is_hidden = await asyncio.to_thread(
-                lambda: self.has_changed() and DataDirectory.is_used(self._path)
-            )
+            is_hidden = await asyncio.to_thread(self._is_hidden)
         return StorageError(
             f"another data directory has appeared at {self._path} while this member ran, as when a volume is "
             "mounted late. What to do: start the member again, which then uses that one. What it has stored "
             "until now stays in the former directory, beneath the mount"
         )
+
+    def _is_hidden(self) -> bool:
+        if self.has_changed():
+            return DataDirectory.is_used(self._path)
+        # The state may have a volume of its own. So may the log, but no member starts without that.
+        return _inode(os.path.join(self._path, "state")) not in (None, self._state_inode)
 
 
 def _inode(path: str) -> tuple[int, int] | None:

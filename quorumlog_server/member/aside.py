@@ -1,8 +1,8 @@
 """Stepping aside: a member that lacks space stops, and starts again by itself (ADR 0043).
 
 It stops as on a signal, so it hands over leadership, and is down to the others and to an ack policy. The
-process stays, and answers only probes (quorumlog_server.monitoring.aside). It writes nothing, and asks the
-other voters once a second whether to return:
+process stays, and answers only probes: those of monitors, and those that tell it from a copy. It writes
+nothing, and asks the other voters once a second whether to return:
 
     the others                    this disk                               the member
     ----------------------------  --------------------------------------  -------------------------------
@@ -24,7 +24,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -43,6 +43,7 @@ from raft import (
     Inspection,
     Node,
     address_of,
+    bootstrap,
     describe_cluster,
     inspect_directory,
     logged_members,
@@ -137,11 +138,20 @@ async def wait_aside(config: ServeConfig, reserve: DiskReserve, cause: Cause, en
     """Wait until this member, which is stopped, should return, or `ended` is set. Return REPLACE_STATE if its
     state was discarded. Raises StorageError, StateError, OSError."""
     now_s = asyncio.get_running_loop().time
-    with closing(DataDirectory.open(config.data_dir)) as directory:
-        found = await asyncio.to_thread(inspect_directory, directory.path, disk=directory.disk)
-        voters = OtherVoters(
-            config, directory.identity.cluster_id, directory.identity.node_id, logged_members(found)
+    async with AsyncExitStack() as stack:
+        directory = stack.enter_context(closing(DataDirectory.open(config.data_dir)))
+        identity = directory.identity
+        holding = bootstrap.holding_address(
+            [address_of(url) for url in config.listen_peer_urls],
+            transport_options(config),
+            f"the member there has stepped aside, since {cause.text}",
+            cluster_id=identity.cluster_id,
+            node_id=identity.node_id,
+            incarnation=identity.incarnation,
         )
+        await stack.enter_async_context(holding)
+        found = await asyncio.to_thread(inspect_directory, directory.path, disk=directory.disk)
+        voters = OtherVoters(config, identity.cluster_id, identity.node_id, logged_members(found))
         leader_s, limit_s = now_s(), LEADERLESS_ELECTIONS * config.election_timeout_ms / 1000
         while voters.urls and not ended.is_set():
             answers = await voters.ask()

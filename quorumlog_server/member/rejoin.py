@@ -91,6 +91,8 @@ def _owner_to_replace(data_dir: str, error: Exception) -> bootstrap.Owner | None
     """Return the directory's member, unless it must stay as it is whatever the peers say."""
     if not set_aside.can_move(data_dir) or Path(data_dir, second_cluster.NAME).exists():
         return None
+    if (log := Path(data_dir, "log")).is_dir() and not any(log.iterdir()):
+        return None  # a mount point, whose volume is late
     owner = bootstrap.find_owner(data_dir)
     # Damage that a second reading does not find was not on the disk.
     if owner is not None and isinstance(error, bootstrap.DAMAGE_ERRORS) and not owner.is_damaged:

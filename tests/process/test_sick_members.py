@@ -86,6 +86,12 @@ async def test_the_majority_goes_on_and_the_member_returns(cluster, trouble, rol
         assert found.items() >= caller.written.items()
 
 
+async def test_a_member_that_has_stepped_aside_does_not_yield_to_its_copy(cluster) -> None:
+    async with TROUBLES["full_disk"](cluster, 0), TROUBLES["running_copy"](cluster, 0):
+        assert "is running" in (cluster.directory / "copy.log").read_text()
+    await cluster.wait_whole()
+
+
 async def test_a_member_without_a_free_byte_serves_reads_only_while_nobody_leads(cluster) -> None:
     said = Output(cluster.members[0])
     async with TROUBLES["no_free_byte"](cluster, 0):

@@ -58,13 +58,25 @@ class Discovery:
         self._own = own
         self._peers = peers
         self._addresses = addresses_of(url for member in own.listed.values() for url in member.peer_urls)
+        self._named_by: dict[str, int] = {}
+        """For each address that is known only from a member list: the id of that cluster."""
         self._founds_after_s = asyncio.get_running_loop().time() + LISTEN_S
 
     def learn(self, addresses: Iterable[str]) -> None:
         """Ask these members too from now on."""
         for address in addresses:
+            self._named_by.pop(address, None)
             if len(self._addresses) < ADDRESSES_MAX:
                 self._addresses.add(address)
+
+    def _learn_members(self, cluster: ClusterDescription) -> None:
+        """Ask the members of `cluster` too from now on, but only about that cluster. Its list may be
+        outdated: that of a cluster which was made from a copy leads to the original."""
+        for address in sorted(addresses_of(url for each in cluster.members for url in each.peer_urls)):
+            if address in self._named_by or address not in self._addresses:
+                self.learn([address])
+                if address in self._addresses:
+                    self._named_by[address] = cluster.cluster_id
 
     async def is_obsolete(self, identity: Identity) -> bool:
         """Whether the peers contradict the identity in a blank data directory."""
@@ -79,7 +91,7 @@ class Discovery:
             return decision
         for cluster in clusters_in(answers):
             if not cluster.is_founding:
-                self.learn(sorted(addresses_of(url for each in cluster.members for url in each.peer_urls)))
+                self._learn_members(cluster)
         if decision.step is Step.ASK_LEADER:
             return await self._ask_leader(answers)
         is_early = asyncio.get_running_loop().time() < self._founds_after_s
@@ -113,9 +125,12 @@ class Discovery:
     ) -> Answers:
         async def ask(address: str) -> ClusterDescription | DescribeFailed:
             try:
-                return await call(address)
+                cluster = await call(address)
             except DescribeFailed as error:
                 return error
+            if self._named_by.get(address, cluster.cluster_id) != cluster.cluster_id:
+                return DescribeFailed(f"{address} is in the member list, but leads to another cluster")
+            return cluster
 
         addresses = sorted(self._others().difference(skipped))
         return dict(zip(addresses, await asyncio.gather(*map(ask, addresses)), strict=True))

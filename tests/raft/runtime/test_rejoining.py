@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft.bootstrap import EmptyMember, Owner, Place, Rejoining, Step
+from raft.bootstrap import Discovery, EmptyMember, Owner, Place, Rejoining, Step
 from raft.storage.directory import members_at
 from raft.storage.record import Identity
 from raft.transport.interface import ClusterDescription, ClusterUnreachable, DescribedMember, JoinRefused
@@ -135,3 +135,13 @@ async def test_a_member_that_was_replaced_outwaits_an_outage() -> None:
     await asking.step()
     peers.answers = []
     assert (await asking.step()).step is Step.WAIT
+
+
+async def test_an_empty_member_does_not_follow_the_list_of_a_copy_to_the_original() -> None:
+    """The copy at n1 has become a cluster of its own, which still lists the original's address, n2."""
+    copy = replace(cluster(member(5, 50, host=2)), cluster_id=8)
+    peers = Peers(copy, cluster(member(2, 20)))
+    discovery = Discovery(replace(OWN, listed=members_at("n1:1"), node_id=0, may_found=False), peers)
+    for peers.answers in [peers.answers] * 2 + [(None, peers.answers[1])]:
+        assert (await discovery.step()).step is Step.WAIT
+    assert not peers.asked

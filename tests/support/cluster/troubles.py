@@ -195,8 +195,9 @@ async def returning_volume(cluster: TroubledCluster, index: int) -> AsyncIterato
     data_dir = cluster.members[index].data_dir
     cluster.kill(index)
     volume = data_dir.rename(data_dir.with_name("volume"))
+    said = Output(cluster.members[index])
     cluster.start(index)
-    await cluster.wait_whole()
+    await said.wait("ready to serve")
     cluster.kill(index)
     cluster.wipe(index)
     volume.rename(data_dir)

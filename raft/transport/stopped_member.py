@@ -1,0 +1,59 @@
+"""The peer port of a member whose node has stopped for a while, although its process lives.
+
+A copy of its data directory would pass for a move if nobody answered at its address (copies.py). So this
+answers probes, and refuses everything else.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import ngrpc
+from raft.core.types import NodeId
+from raft.pb import peer_pb2 as pb
+from raft.transport import codec
+from raft.transport.grpc_transport import bind, peer_server
+from raft.transport.handshake import Context, read_handshake
+from raft.transport.options import DESCRIBE_PATH, PIPE_PATH, STREAM_PATH, TransportOptions
+
+
+@asynccontextmanager
+async def holding_address(
+    listen: Sequence[str],
+    options: TransportOptions,
+    reason: str,
+    *,
+    cluster_id: int,
+    node_id: NodeId,
+    incarnation: int,
+) -> AsyncIterator[None]:
+    """Answer as this member during the block. Its peers are told `reason`, and treat it as down.
+    Raises ListenError."""
+    found = codec.HandshakeReply(pb.REFUSAL_NONE, "", incarnation, secrets.randbits(64) or 1)
+
+    async def answer_handshake(_: Any, context: Context) -> None:
+        reply = codec.HandshakeReply(pb.REFUSAL_EMPTY, reason)
+        with suppress(codec.CodecError, TimeoutError):
+            hello = await read_handshake(context, options.handshake_timeout_s)
+            if hello.is_probe and (hello.cluster_id, hello.to) == (cluster_id, node_id):
+                reply = found
+        await context.write(codec.encode_handshake_reply(reply))
+
+    async def describe(request: bytes, context: Context) -> None:
+        await context.abort(ngrpc.StatusCode.UNAVAILABLE, reason)
+
+    handshake = ngrpc.stream_stream_rpc_method_handler(answer_handshake)
+    handlers = {
+        STREAM_PATH: handshake,
+        PIPE_PATH: handshake,
+        DESCRIBE_PATH: ngrpc.unary_unary_rpc_method_handler(describe),
+    }
+    server = peer_server(options, handlers)
+    try:
+        await bind(server, listen, options.tls)
+        yield
+    finally:
+        await server.stop(grace=None)
