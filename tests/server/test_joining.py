@@ -429,10 +429,23 @@ async def test_members_that_wait_notice_their_volumes(pods: Pods) -> None:
     await assert_has_data(pods, "n2")
 
 
-async def test_a_running_member_stops_when_a_volume_hides_its_directory(pods: Pods) -> None:
+async def test_a_member_whose_log_volume_is_late_is_not_replaced(pods: Pods) -> None:
+    await serve_with_data(pods)
+    await pods.stop("n3")
+    log = pods.path / "n3" / "log"
+    volume = log.rename(pods.path / "volume")
+    log.mkdir()
+    await pods.is_refused("n3", StorageError, "log")
+    volume.rename(log)
+    await pods.serve("n3")
+    assert not set_aside.directories(str(log.parent))
+
+
+@pytest.mark.parametrize("hidden", ["n1", "n1/state"])
+async def test_a_running_member_stops_when_a_volume_hides_its_directory(pods: Pods, hidden: str) -> None:
     pods.listed = ("n1",)
     await pods.serve("n1")
-    shutil.copytree((pods.path / "n1").rename(pods.path / "hidden"), pods.path / "n1")
+    shutil.copytree((pods.path / hidden).rename(pods.path / "hidden"), pods.path / hidden)
     with pytest.raises(StorageError, match="another data directory has appeared"):
         await pods.exits("n1")
 

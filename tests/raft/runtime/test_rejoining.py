@@ -140,8 +140,9 @@ async def test_a_member_that_was_replaced_outwaits_an_outage() -> None:
 async def test_an_empty_member_does_not_follow_the_list_of_a_copy_to_the_original() -> None:
     """The copy at n1 has become a cluster of its own, which still lists the original's address, n2."""
     copy = replace(cluster(member(5, 50, host=2)), cluster_id=8)
-    peers = Peers(copy, cluster(member(2, 20)))
+    original, peers = cluster(member(2, 20)), Peers()
     discovery = Discovery(replace(OWN, listed=members_at("n1:1"), node_id=0, may_found=False), peers)
-    for peers.answers in [peers.answers] * 2 + [(None, peers.answers[1])]:
+    for at_n1 in (copy, copy, None):
+        peers.answers = at_n1, original
         assert (await discovery.step()).step is Step.WAIT
     assert not peers.asked
