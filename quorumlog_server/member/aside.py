@@ -153,7 +153,11 @@ async def wait_aside(config: ServeConfig, reserve: DiskReserve, cause: Cause, en
         found = await asyncio.to_thread(inspect_directory, directory.path, disk=directory.disk)
         voters = OtherVoters(config, identity.cluster_id, identity.node_id, logged_members(found))
         leader_s, limit_s = now_s(), LEADERLESS_ELECTIONS * config.election_timeout_ms / 1000
-        while voters.urls and not ended.is_set():
+        while True:
+            with suppress(TimeoutError):  # first, so that a start that keeps failing does not spin
+                await asyncio.wait_for(ended.wait(), POLL_INTERVAL_S)
+            if ended.is_set() or not voters.urls:
+                break
             answers = await voters.ask()
             if answers:
                 leader_s = now_s()
@@ -169,8 +173,6 @@ async def wait_aside(config: ServeConfig, reserve: DiskReserve, cause: Cause, en
             elif now_s() - leader_s >= limit_s:
                 logger.warning("the other members have no leader, and may need this one")
                 break
-            with suppress(TimeoutError):
-                await asyncio.wait_for(ended.wait(), POLL_INTERVAL_S)
     return Step.RETURN
 
 

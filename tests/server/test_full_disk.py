@@ -71,6 +71,19 @@ async def test_it_serves_reads_and_resumes_by_itself(tmp_path: Path, monkeypatch
     assert not list(elsewhere.iterdir())
 
 
+@pytest.mark.parametrize(("free_bytes", "is_full"), [(400, True), (1500, False)])
+async def test_a_disk_is_full_even_if_the_member_has_freed_its_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int, is_full: bool
+) -> None:
+    config = config_for(tmp_path / "n1")
+    async with running(config), Client(config.listen_client_urls) as client:
+        await served(client)
+    monkeypatch.setattr(disk_reserve, "free_bytes", lambda _: free_bytes)
+    error = StateFailed("state", os.strerror(errno.ENOSPC))
+    reserve = disk_reserve.DiskReserve(config.data_dir, 1200)
+    assert full_disk.is_disk_full(error, config.data_dir, reserve) is is_full
+
+
 async def test_other_errors_end_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even on a full disk: what is damaged or belongs to another member must not be served."""
     disk = Disk(tmp_path / "elsewhere", monkeypatch)
