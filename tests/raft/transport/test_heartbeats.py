@@ -57,7 +57,7 @@ async def test_without_data_there_is_no_second_connection(start, ports) -> None:
         await a.connected(2)
         a.transport.send([heartbeat(1, 2)] * 4000)
         await until(lambda: len(b.handler.messages) == 4000, "the heartbeats")
-        assert len(link.splices) == 1
+        await until(lambda: len(link.splices) == 1, "only the stream is left")  # a probe for copies ends
 
 
 async def test_a_peer_without_this_stream_gets_every_message_once(start, ports, monkeypatch, caplog) -> None:
