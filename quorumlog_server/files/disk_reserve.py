@@ -12,7 +12,9 @@ it can.
 from __future__ import annotations
 
 import logging
+import math
 import os
+import time
 from typing import Final
 
 logger = logging.getLogger("quorumlog.serve")
@@ -21,6 +23,8 @@ FILE_NAME: Final = "reserve"
 _SEPARATE: Final = ("log", "state")
 """Parts of a data directory that may be on disks of their own."""
 _WRITE_BYTES_MAX: Final = 1 << 20
+RECENT_S: Final = 20.0
+"""Longer than a member takes to stop after a failed write."""
 
 
 class DiskReserve:
@@ -31,6 +35,7 @@ class DiskReserve:
         self._path = os.path.join(data_dir, FILE_NAME)
         self._reserve_bytes = reserve_bytes
         self._file_bytes = reserve_bytes // 3
+        self._short_s = -math.inf
 
     def open(self) -> None:
         """Free the space that a start needs."""
@@ -53,13 +58,20 @@ class DiskReserve:
         """Return whether clearly more than the reserve is free, so that writes can go on."""
         return self.spare_bytes() >= 0
 
+    def was_short(self) -> bool:
+        """Return whether `has_more` is false, or `adjust` has recently found less than the reserve."""
+        return not self.has_more() or time.monotonic() - self._short_s < RECENT_S
+
     def spare_bytes(self) -> int:
         """Return how much may be written before `has_more` becomes false; negative if it is false."""
         return self.free_bytes() - self._reserve_bytes * 5 // 4
 
     def adjust(self) -> None:
         """Remove the file if its space is needed, and create it if there is room for it."""
-        if self._is_held and free_bytes(self._data_dir) < self._reserve_bytes // 4:
+        free = free_bytes(self._data_dir)
+        if free < self._reserve_bytes:
+            self._short_s = time.monotonic()
+        if self._is_held and free < self._reserve_bytes // 4:
             self._give_back()
         else:
             self.replenish()

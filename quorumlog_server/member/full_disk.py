@@ -35,9 +35,9 @@ _MEMORY: Final = "/dev/shm"  # noqa: S108  # the directory made there is private
 
 def is_disk_full(error: Exception, data_dir: str, reserve: DiskReserve) -> bool:
     """Return whether `error` has ended a member because its disk is full, and not for another reason.
-    The member may have freed some space since, such as the file of its reserve."""
+    Space may have been freed since, by the member itself or by the program that took it."""
     is_said = any(os.strerror(code) in str(error) for code in (errno.ENOSPC, errno.EDQUOT))
-    return is_said and DataDirectory.is_used(data_dir) and not reserve.has_more()
+    return is_said and DataDirectory.is_used(data_dir) and reserve.was_short()
 
 
 @contextmanager

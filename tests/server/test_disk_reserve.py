@@ -72,6 +72,18 @@ def test_a_second_state_is_taken_only_where_writes_go_on_beside_it(disk: Disk) -
     assert not reserve.has_more()
 
 
+def test_a_shortage_is_remembered_for_a_while(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The program that has filled the disk may fail too, and remove its file."""
+    reserve = DiskReserve(str(disk.path), RESERVE)
+    held_after(disk, reserve, 9 * RESERVE)
+    assert not reserve.was_short()
+    held_after(disk, reserve, 0)
+    held_after(disk, reserve, 9 * RESERVE)
+    assert reserve.was_short()
+    monkeypatch.setattr(disk_reserve, "RECENT_S", 0.0)
+    assert not reserve.was_short()
+
+
 def test_a_reserve_of_nothing_holds_nothing(disk: Disk) -> None:
     reserve = DiskReserve(str(disk.path), 0)
     assert held_after(disk, reserve, 0) == 0 and reserve.has_more()

@@ -100,8 +100,9 @@ def _fill(path: Path, left_bytes: int) -> None:
     """Enlarge a file until its disk has only `left_bytes`."""
     with path.open("ab") as file:
         while (free_bytes := shutil.disk_usage(path).free) > left_bytes:
+            # In steps, since a call that fails gives back all that it has taken.
             with suppress(OSError):  # the member has just written
-                os.posix_fallocate(file.fileno(), path.stat().st_size, free_bytes - left_bytes)
+                os.posix_fallocate(file.fileno(), path.stat().st_size, min(free_bytes - left_bytes, MIB))
 
 
 @asynccontextmanager
