@@ -55,9 +55,11 @@ async def test_without_data_there_is_no_second_connection(start, ports) -> None:
     async with Relay(ports[2]) as link:
         a = await start(1, ports, dialled={2: link.port})
         await a.connected(2)
+        await b.connected(1)
+        await until(lambda: len(link.splices) == 1, "the probe for copies has ended")
         a.transport.send([heartbeat(1, 2)] * 4000)
         await until(lambda: len(b.handler.messages) == 4000, "the heartbeats")
-        await until(lambda: len(link.splices) == 1, "only the stream is left")  # a probe for copies ends
+        assert len(link.splices) == 1
 
 
 async def test_a_peer_without_this_stream_gets_every_message_once(start, ports, monkeypatch, caplog) -> None:
