@@ -24,7 +24,7 @@ _SEPARATE: Final = ("log", "state")
 """Parts of a data directory that may be on disks of their own."""
 _WRITE_BYTES_MAX: Final = 1 << 20
 RECENT_S: Final = 20.0
-"""Longer than a member takes to stop after a failed write."""
+"""How long a shortage is remembered: longer than a member takes to stop after a failed write."""
 
 
 class DiskReserve:
@@ -59,7 +59,7 @@ class DiskReserve:
         return self.spare_bytes() >= 0
 
     def was_short(self) -> bool:
-        """Return whether `has_more` is false, or `adjust` has recently found less than the reserve."""
+        """Return whether the disk is nearly full now, or was measured below the reserve within `RECENT_S`."""
         return not self.has_more() or time.monotonic() - self._short_s < RECENT_S
 
     def spare_bytes(self) -> int:

@@ -52,7 +52,7 @@ from raft import (
 logger = logging.getLogger("quorumlog.serve")
 
 POLL_INTERVAL_S: Final = 1.0
-"""The interval between two rounds of questions, and their timeout."""
+"""The interval between two rounds of asking the other voters, and the timeout of each call."""
 
 LEADERLESS_ELECTIONS: Final = 3
 """The member returns once the others have had no leader for this many election timeouts."""
@@ -86,7 +86,7 @@ class Own(NamedTuple):
 
     node_id: int
     last_index: int
-    """Of its log."""
+    """The index of the last entry in its log."""
     state_bytes: int
     spare_bytes: int
     """What its disk can take while writes still go on; negative if it is too full already."""

@@ -185,7 +185,8 @@ class Member:
         self._is_signalled = False
         self._aside = AsideStatus()
         self._is_state_discarded = False
-        """Until a snapshot has replaced it. Replaying the log would fill the disk again."""
+        """Whether the state was discarded to make room, and no snapshot has replaced it yet. It must not be
+        rebuilt from the log, which would fill the disk again."""
         self._faults: FaultyTransport | None = None
         """None without --enable-fault-injection: then nothing stands between the node and its network."""
         self._reserve = DiskReserve(config.data_dir, config.disk_reserve_bytes)
@@ -217,7 +218,7 @@ class Member:
             raise error
         await self._forget_run()
         if cause is Cause.UNUSABLE_DIRECTORY:
-            with self._staying_aside(cause):
+            with self._answering_only_probes(cause):
                 await rejoin(config, error, Waiting(self._ended, self._aside.explain))
         else:
             await self._wait_for_room(cause)
@@ -240,8 +241,8 @@ class Member:
         self._fail(SteppedAside(cause))
 
     @contextmanager
-    def _staying_aside(self, cause: Cause) -> Iterator[None]:
-        """Answer only probes during the block."""
+    def _answering_only_probes(self, cause: Cause) -> Iterator[None]:
+        """During the block, tell probes on the client and metrics ports why this member has stepped aside."""
         config = self._config
         tls = None if config.client_tls is None else server_credentials(*config.client_tls)
         urls = (*config.listen_client_urls, *config.listen_metrics_urls)
@@ -257,6 +258,7 @@ class Member:
                 await self._stay_aside(cause)
 
     async def _stay_aside(self, cause: Cause) -> None:
+        """Say why this member has stepped aside, and wait until it should return (aside.py)."""
         logger.warning(
             "this member has stepped aside: %s. It returns by itself when it has room, or when the others "
             "need it. What to do: remove other files from the disk of %s, or enlarge it",
@@ -264,7 +266,7 @@ class Member:
             self._config.data_dir,
         )
         notify(f"STATUS=stepped aside: {cause.text}")
-        with self._staying_aside(cause):
+        with self._answering_only_probes(cause):
             if await wait_aside(self._config, self._reserve, cause, self._ended) is Step.REPLACE_STATE:
                 self._is_state_discarded = True
                 self._aside.states_discarded += 1
