@@ -3,6 +3,7 @@ an SQLite file."""
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
@@ -27,6 +28,9 @@ class Consumer:
         self.refused: set[Any] = set()
         self.answers_are_lost = False
         self.requests: list[str] = []
+        self.may_work = asyncio.Event()
+        """While it is clear, requests for /do wait."""
+        self.may_work.set()
         with closing(self.connect()) as connection:
             create_table(connection)
             connection.execute("CREATE TABLE effects (what TEXT, payload INTEGER)")
@@ -63,6 +67,8 @@ class Consumer:
         @web.middleware
         async def note(request: web.Request, handler: Any) -> web.StreamResponse:
             self.requests.append(request.path)
+            if request.path == "/do":
+                await self.may_work.wait()
             try:
                 response: web.StreamResponse = await handler(request)
             except ZeroDivisionError:

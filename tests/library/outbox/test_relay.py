@@ -37,9 +37,14 @@ async def test_a_long_backlog_for_one_url_does_not_hold_up_the_others(
 ) -> None:
     producer.add(f"{consumer.url}/do", range(100))
     producer.add(f"{consumer.url}/reverse", [100])
+    consumer.may_work.clear()
     async with producer.relay(poll_s=60):
+        await until(lambda: consumer.effects("reversed"))
+        begun = consumer.requests.count("/do")
+        consumer.may_work.set()
         await until(producer.is_done)
-    assert consumer.take_effects().index("reversed:100") < 50
+    assert begun < 50
+    assert sorted(consumer.effects()) == list(range(100))
 
 
 async def test_a_poisoned_message_stops_only_its_key(producer: Producer, consumer: Consumer) -> None:
