@@ -31,6 +31,7 @@ FATAL: Final = 1
 """The exit status of `serve` after a fatal error."""
 CALLS: Final = "write,pwrite64,fdatasync,fsync"
 _INJECTED: Final = re.compile(r"\((INJECTED|DELAYED)[^)]*\)")
+_CALL: Final = re.compile(r"(?P<thread>\d+) +\w+\((?P<fd>\d+)")
 
 
 class Injection:
@@ -80,11 +81,21 @@ class Injection:
         return self._log.read_text() if self._log.exists() else ""
 
     def calls_after_the_fault(self) -> list[str]:
-        """Return the calls on these files after the first injected fault."""
+        """Return the calls after the first injected fault, by the thread that had it or on the same file.
+
+        The log and its high-water file each have a thread. One may begin a call while the other's fails.
+        """
         lines = self._trace.read_text().splitlines()
+        calls = [_CALL.match(line) for line in lines]
         for number, line in enumerate(lines):
             if _INJECTED.search(line):
-                return [later for later in lines[number + 1 :] if re.match(r"\d+ +\w+\(", later)]
+                # If calls overlap, strace prints the start of one and its result on separate lines.
+                thread = line.split()[0]
+                failed = [call for call in calls[: number + 1] if call and call["thread"] == thread][-1]
+                later = filter(None, calls[number + 1 :])
+                return [
+                    call.string for call in later if call["thread"] == thread or call["fd"] == failed["fd"]
+                ]
         raise ClusterError("nothing was injected:\n" + "\n".join(lines[-20:]))
 
 
