@@ -9,13 +9,18 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncIterator
+from itertools import count
 
 import pytest
 
 from kvstore.client import Client
-from tests.support.cluster.cluster import HANG_S
+from quorumlog import Coordinator, Saga
+from tests.soak.in_flight import Participant
+from tests.support.cluster.cluster import HANG_S, run, wait_until
 from tests.support.cluster.lagging_member import Output
 from tests.support.cluster.troubles import LEARNER, TROUBLES, VOTERS, TroubledCluster
+from tests.support.etcd import ETCDCTL
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
@@ -101,3 +106,58 @@ async def test_a_member_without_a_free_byte_serves_reads_only_while_nobody_leads
         cluster.start(1)
         await said.wait("has stepped aside", steps + 1)
     await cluster.wait_whole()
+
+
+class WithCoordinators(TroubledCluster):
+    def __init__(self, directory, **options) -> None:
+        super().__init__(directory, **options)
+        self.urls = [f"http://127.0.0.1:{free_port()}" for _ in self.members]
+
+    def command(self, index: int, **changed: str) -> list[str]:
+        own = {"listen_coordinator_urls": self.urls[index], "participant_allow": "127.0.0.1"}
+        return super().command(index, **own, **changed)
+
+
+@pytest.mark.parametrize("trouble", ["full_disk", "no_free_byte", "damaged_log"])
+async def test_sagas_go_on_with_authentication_while_the_leader_is_sick(make_cluster, trouble) -> None:
+    """The client knows all nodes, and prefers the one that falls sick."""
+    cluster, participant = (
+        make_cluster(made_by=WithCoordinators, heartbeat_ms=50, election_ms=500),
+        Participant(),
+    )
+    finished = []
+
+    async def run_sagas(coordinator: Coordinator) -> None:
+        for gid in map(str, count()):
+            await coordinator.run(
+                Saga(gid=gid, retry_interval_s=1).step(f"http://127.0.0.1:{participant.port}/")
+            )
+            finished.append(gid)
+
+    async def go_on() -> None:
+        wanted = len(finished) + CALLS
+
+        async def have_finished() -> bool:
+            return len(finished) >= wanted
+
+        await wait_until(have_finished, "more sagas have finished")
+
+    async with cluster.serving(), participant.listening():
+        sick = await cluster.leader()
+        for line in ("user add root:one", "user grant-role root root", "auth enable"):
+            assert not (await run(ETCDCTL, f"--endpoints={cluster.endpoints[0]}", *line.split()))[0]
+        urls = ",".join(cluster.urls[(sick + index) % 3] for index in VOTERS)
+        async with Coordinator(urls) as coordinator, asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(run_sagas(coordinator))
+            await go_on()
+            said = Output(cluster.members[sick])
+            async with TROUBLES[trouble](cluster, sick):
+                await go_on()
+            await said.wait("ready to serve")
+            await go_on()
+            running.cancel()
+        async with cluster.client(sick, user="root", password="one", timeout_s=HANG_S) as client:
+            await client.put("has", "returned")
+        async with Coordinator(cluster.urls[sick]) as coordinator:
+            assert {(await coordinator.find(gid)).status for gid in finished} == {"succeed"}
+        assert participant.calls.keys() >= set(finished)

@@ -96,7 +96,7 @@ class TroubledCluster(LocalCluster):
         await wait_until(is_whole, "the cluster has three voters and a learner", poll_s=0.2)
 
 
-def _fill(path: Path, left_bytes: int) -> None:
+def fill(path: Path, left_bytes: int) -> None:
     """Enlarge a file until its disk has only `left_bytes`."""
     with path.open("ab") as file:
         while (free_bytes := shutil.disk_usage(path).free) > left_bytes:
@@ -109,7 +109,7 @@ def _fill(path: Path, left_bytes: int) -> None:
 async def full_disk(cluster: TroubledCluster, index: int) -> AsyncIterator[None]:
     """Another program takes all but a megabyte."""
     said, path = Output(cluster.members[index]), cluster.disks[index] / "other"
-    await asyncio.to_thread(_fill, path, MIB)
+    await asyncio.to_thread(fill, path, MIB)
     await said.wait("has stepped aside")
     yield
     path.unlink()
@@ -122,7 +122,7 @@ async def no_free_byte(cluster: TroubledCluster, index: int) -> AsyncIterator[No
 
     async def take_all() -> None:
         while not is_over.is_set():
-            await asyncio.to_thread(_fill, path, 0)
+            await asyncio.to_thread(fill, path, 0)
             await asyncio.sleep(0.005)
 
     is_over = asyncio.Event()
