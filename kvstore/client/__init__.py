@@ -20,6 +20,7 @@
     failover        which endpoint gets a request, and when it is retried
     sessions        retries of writes that may have been applied
     watchdog        notices that a member has failed while calls wait for it
+    auth            managing users and roles
     login           users, passwords and tokens
     renewal_streams renewals of a lease that outlast a change of the password
     connection      one endpoint

@@ -16,6 +16,7 @@ import ngrpc
 from kvstore.client import acks, results
 from kvstore.client import connection as wire
 from kvstore.client.arguments import StrOrBytes, build, to_bytes, to_urls
+from kvstore.client.auth import Auth
 from kvstore.client.connection import Method
 from kvstore.client.endpoints import TLS_PREFIX, check_endpoints
 from kvstore.client.errors import FUTURE_REVISION_TEXT, AppliedWithFault, ClientError, RequestRefused
@@ -540,6 +541,11 @@ class Client:
         request has removed it from its disk."""
         request = build(rpc_pb2.CompactionRequest, revision=revision, physical=physical)
         return results.header_from((await self._write(wire.COMPACT, request, timeout_s)).header)
+
+    @property
+    def auth(self) -> Auth:
+        """The requests that manage users and roles."""
+        return Auth(self._calls)
 
     # Cluster requests
 
