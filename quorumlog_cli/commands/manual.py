@@ -131,6 +131,11 @@ def run_manual(args: argparse.Namespace) -> Exit:
     return print_locally(args, show, default_output="simple")
 
 
+def deploy_path(name: str) -> str:
+    """Return the path of a file of deploy/."""
+    return os.path.join(_FILES, "deploy", name)
+
+
 def _find(page: str, pages: dict[str, str]) -> str:
     """Return the path of a page, given its name, a former name, or the target of a link to it."""
     name = page.partition("#")[0].lstrip("./")

@@ -25,6 +25,7 @@ TESTS = {
     "bcrypt": "tests/kvstore/auth/test_parts.py",
     "confluent-kafka": "tests/library/outbox/test_kafka.py",
     "cronsim": "tests/coordinator/test_cron.py",
+    "cryptography": "tests/cli/test_configure.py",
     "grpcio": "tests/ngrpc/test_relay.py",
     "h11": "tests/library/test_http.py",
     "httptools": "tests/ngrpc/test_http_server.py",

@@ -1,0 +1,7 @@
+"""What `quorumlog configure` writes: a folder for each host of a cluster, and for each of its clients.
+
+directory       which folders there are, and how they are written
+contents        the settings of a member, and the variables of a client
+certificates    certificate authorities, and what they issue. Only this module needs `cryptography`
+names           the names and addresses that are allowed
+"""

@@ -1,0 +1,72 @@
+"""The settings of a member, and the variables of a client. deploy/install.sh knows the same paths."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT
+from quorumlog_cli.hosts.names import Host
+
+_CLIENT_PORT: Final = FIRST_PORT
+_PEER_PORT: Final = FIRST_PORT + 1
+_COORDINATOR_PORT: Final = FIRST_COORDINATOR_PORT
+
+
+def member_settings(host: Host, members: Sequence[Host], cluster_token: str, *, is_founder: bool) -> str:
+    # On its own machine, a name often resolves to a loopback address, where nobody else could connect.
+    listen = host if host.ip is not None or host.address == "localhost" else host._replace(address="::")
+    initial_cluster = "".join(f'    "{each.name}={each.url(_PEER_PORT)}",\n' for each in members)
+    return f"""\
+# Settings of the member {host.name}. `quorumlog manual settings` explains them.
+
+name = "{host.name}"
+data-dir = "/var/lib/quorumlog"
+auto-compaction-retention = "1h"
+
+# Clients of the store need a certificate of store-ca.
+listen-client-urls = "{listen.url(_CLIENT_PORT)}"
+advertise-client-urls = "{host.url(_CLIENT_PORT)}"
+cert-file = "/etc/quorumlog/member.crt"
+key-file = "/etc/quorumlog/member.key"
+trusted-ca-file = "/etc/quorumlog/store-ca.crt"
+
+# Other members need a certificate of members-ca.
+listen-peer-urls = "{listen.url(_PEER_PORT)}"
+initial-advertise-peer-urls = "{host.url(_PEER_PORT)}"
+peer-cert-file = "/etc/quorumlog/member.crt"
+peer-key-file = "/etc/quorumlog/member.key"
+peer-trusted-ca-file = "/etc/quorumlog/members-ca.crt"
+
+# With an empty, lost or damaged disk, the member joins the others by itself.
+auto-join = true
+initial-cluster-token = "{cluster_token}"
+initial-cluster-state = "{"new" if is_founder else "existing"}"
+initial-cluster = [
+{initial_cluster}]
+
+# Clients of the coordinator need a token. "none" instead of the URL turns the coordinator off.
+listen-coordinator-urls = "{listen.url(_COORDINATOR_PORT)}"
+coordinator-trusted-ca-file = "none"
+coordinator-token-file = "/etc/quorumlog/tokens"
+# The services that transactions may call:
+# participant-allow = "10.1.0.0/16:8000-8999"
+"""
+
+
+def client_variables(members: Sequence[Host], coordinator_token: str) -> str:
+    """Return a script that finds its files wherever their folder is. An empty token replaces that of a
+    script that was sourced before."""
+    return f"""\
+# Tells the commands where the cluster is, and who you are. In bash or zsh, run: source FOLDER/env
+
+export QUORUMLOG_ENDPOINTS='{",".join(each.url(_CLIENT_PORT) for each in members)}'
+export QUORUMLOG_COORDINATOR='{",".join(each.url(_COORDINATOR_PORT) for each in members)}'
+export QUORUMLOG_COORDINATOR_TOKEN='{coordinator_token}'
+
+quorumlog_folder=$(CDPATH='' cd -- "$(dirname -- "${{BASH_SOURCE[0]:-$0}}")" >/dev/null && pwd)
+export QUORUMLOG_CACERT="$quorumlog_folder/members-ca.crt"
+export QUORUMLOG_CERT="$quorumlog_folder/client.crt"
+export QUORUMLOG_KEY="$quorumlog_folder/client.key"
+unset quorumlog_folder
+"""

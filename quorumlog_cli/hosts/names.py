@@ -1,0 +1,68 @@
+"""The names of hosts and clients. They go into paths, URLs, TOML and scripts, so none may need quoting."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from typing import Final, NamedTuple
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
+"""A certificate's common name has at most 64 characters."""
+_LABEL: Final = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+_DNS_NAME: Final = re.compile(rf"(?=.{{1,253}}$)({_LABEL}\.)*(?![0-9]+$){_LABEL}")
+"""If the last label is a number, it is a mistyped IP address."""
+
+
+class Host(NamedTuple):
+    """A machine: the name of its member, and its DNS name or IP address."""
+
+    name: str
+    address: str
+
+    @classmethod
+    def parse(cls, text: str) -> Host:
+        """Parse [NAME=]ADDRESS. Raises ValueError."""
+        name, has_name, given = text.rpartition("=")
+        address = _address(given)
+        if not has_name and not _NAME.fullmatch(address):
+            raise ValueError(f"this host needs a name for its member, as in n1={address}")
+        return cls(checked_name(name) if has_name else address, address)
+
+    def __str__(self) -> str:
+        return f"{self.name}={self.address}"
+
+    @property
+    def ip(self) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+        """None if the host has a DNS name."""
+        return None if _DNS_NAME.fullmatch(self.address) else ipaddress.ip_address(self.address)
+
+    def url(self, port: int) -> str:
+        return f"https://[{self.address}]:{port}" if ":" in self.address else f"https://{self.address}:{port}"
+
+    def collides_with(self, other: Host) -> bool:
+        return self.name == other.name or self.address == other.address
+
+
+def checked_name(text: str) -> str:
+    """Return the name of a member or a client. Raises ValueError."""
+    if not _NAME.fullmatch(text):
+        raise ValueError(
+            f"{text!r} is not a valid name: use up to 64 letters, digits and the characters . _ @ -, and "
+            "begin with a letter or digit"
+        )
+    return text
+
+
+def _address(text: str) -> str:
+    if text.isascii() and _DNS_NAME.fullmatch(text.lower()):
+        return text.lower()
+    try:
+        ip = ipaddress.ip_address(text.removeprefix("[").removesuffix("]"))
+    except ValueError:
+        raise ValueError(
+            f"{text!r} is not a host name or an IP address: give each host as an argument of its own, "
+            "without a scheme, user or port"
+        ) from None
+    if ip.is_unspecified or ip.is_multicast or "%" in text:
+        raise ValueError(f"other hosts cannot connect to {text!r}")
+    return str(ip)
