@@ -73,6 +73,8 @@ _COMMANDS: Final = {
     "status": ("status",),
     "top": ("top",),
     "doctor": ("doctor",),
+    "configure": ("configure",),
+    "auth.command": ("user", "role", "auth"),
     "members": ("members", "member", "move-leader"),
     "ack": ("ack",),
     "sessions": ("sessions",),

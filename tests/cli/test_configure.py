@@ -1,0 +1,274 @@
+"""`quorumlog configure`: what it writes, what it leaves alone, and what an interruption leaves."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import io
+import itertools
+import json
+import os
+import shutil
+import ssl
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stderr, redirect_stdout, suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+from quorumlog_cli.hosts import certificates, directory
+from quorumlog_cli.hosts.names import Host
+from quorumlog_cli.main import main
+from quorumlog_server.settings import flags
+from tests.cli.helpers import Outcome, assert_one_line
+from tests.support import ROOT
+
+TOP = Path("quorumlog-config")
+THREE = ("n1=10.0.0.1", "DB2.example", "n3=[fd00::3]")
+HOSTS = [Host.parse(each) for each in THREE]
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def quorumlog(*arguments: str) -> Outcome:
+    """Run a command in this process: another one would spend most of its time on imports."""
+    stdout, stderr = io.TextIOWrapper(written := io.BytesIO()), io.StringIO()
+    with redirect_stdout(stdout), redirect_stderr(stderr):
+        status = main(arguments)
+    return Outcome(status, written.getvalue(), stderr.getvalue())
+
+
+def configure(*arguments: str) -> dict[str, str]:
+    """Return the state of each folder."""
+    outcome = quorumlog("configure", "-o", "json", *arguments)
+    assert outcome.status == 0, outcome
+    return {Path(each["folder"]).name: each["state"] for each in json.loads(outcome.stdout)}
+
+
+def refused(*arguments: str) -> Outcome:
+    before = files(Path())
+    outcome = quorumlog("configure", *arguments)
+    assert files(Path()) == before
+    return outcome
+
+
+def files(top: Path = TOP) -> dict[str, bytes]:
+    return {str(path.relative_to(top)): path.read_bytes() for path in top.rglob("*") if path.is_file()}
+
+
+def changed(before: dict[str, bytes]) -> set[str]:
+    now = files()
+    return {name for name in before if now.get(name) != before[name]}
+
+
+def days_left(path: str) -> int:
+    certificate = x509.load_pem_x509_certificate((TOP / path).read_bytes())
+    return round((certificate.not_valid_after_utc - datetime.now(UTC)) / timedelta(days=1))
+
+
+def member(name: str, top: Path = TOP) -> flags.ServeConfig:
+    parser = argparse.ArgumentParser()
+    flags.add_options(parser)
+    file = top / "hosts" / name / "quorumlog.toml"
+    return flags.load(parser.parse_args([f"--config-file={file}", "--data-dir=empty"]), {})
+
+
+def handshake(host: str, address: str, client: str, *, trusted: str) -> None:
+    """Connect to a member in memory, as strictly as Python 3.13 does. Raises SSLError."""
+    folder = TOP / "hosts" / host
+    server_side = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=folder / trusted)
+    server_side.verify_mode = ssl.CERT_REQUIRED
+    server_side.load_cert_chain(folder / "member.crt", folder / "member.key")
+    client_side = ssl.create_default_context(cafile=(TOP / client).with_name("members-ca.crt"))
+    client_side.load_cert_chain(TOP / f"{client}.crt", TOP / f"{client}.key")
+    for context in (server_side, client_side):
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = client_side.wrap_bio(down, up, server_hostname=address), server_side.wrap_bio(up, down, True)
+    for end in ends * 2:
+        with suppress(ssl.SSLWantReadError):
+            end.do_handshake()
+    assert all(end.getpeercert() for end in ends)
+
+
+def test_each_host_gets_a_private_folder_without_the_keys_of_the_cas() -> None:
+    assert configure(*THREE) == dict.fromkeys(("ca", "n1", "db2.example", "n3", "admin"), "created")
+
+    written = files()
+    assert not [path for path in (TOP, *TOP.rglob("*")) if path.stat().st_mode & 0o077]
+    for key in ("ca/members-ca.key", "ca/store-ca.key"):
+        assert [name for name, content in written.items() if written[key] in content] == [key]
+    assert written["hosts/n1/quorumlog.service"] == (ROOT / "deploy/quorumlog.service").read_bytes()
+    assert os.access(TOP / "hosts/n1/install.sh", os.X_OK)
+    assert [days_left(path) for path in ("ca/store-ca.crt", "hosts/n1/member.crt")] == [3653, 365]
+
+
+def test_members_and_clients_connect_but_a_client_is_no_member() -> None:
+    configure(*THREE)
+    for name, address in HOSTS:
+        handshake(name, address, "clients/admin/client", trusted="store-ca.crt")
+        handshake(name, address, "hosts/n1/member", trusted="members-ca.crt")
+    with pytest.raises(ssl.SSLError):
+        handshake("n1", "10.0.0.1", "clients/admin/client", trusted="members-ca.crt")
+    with pytest.raises(ssl.SSLError, match="mismatch"):
+        handshake("n1", "10.0.0.2", "clients/admin/client", trusted="store-ca.crt")
+
+
+def test_serve_accepts_the_settings_and_each_cluster_has_its_own_ids() -> None:
+    configure(*THREE)
+    configure(*THREE, "--dir", "other")
+    configs = [member(host.name) for host in HOSTS]
+    assert all(config.members.keys() == {each.node_id for each in configs} for config in configs)
+    assert member("n1", Path("other")).node_id != configs[0].node_id
+    assert [config.listen_client_urls[0] for config in configs] == [
+        f"https://{address}:2379" for address in ("10.0.0.1", "[::]", "[fd00::3]")
+    ]
+
+
+def test_a_host_and_a_client_are_added_without_a_change_to_the_others() -> None:
+    configure(*THREE)
+    (TOP / "hosts/n1/quorumlog.toml").write_text("edited")
+    shutil.rmtree(TOP / "hosts/n3")
+    before = files()
+
+    states = configure("n1=10.0.0.1", "n4=10.0.0.4", "--client", "app")
+
+    assert states == {"n1": "unchanged", "n4": "created", "admin": "unchanged", "app": "created"}
+    assert not changed(before)
+    handshake("n4", "10.0.0.4", "clients/app/client", trusted="store-ca.crt")
+    assert len(member("n4").members) == 4
+    assert b'initial-cluster-state = "existing"' in files()["hosts/n4/quorumlog.toml"]
+    operator_token = files()["hosts/n4/tokens"].split()[0]
+    assert operator_token in files()["clients/admin/env"] and operator_token not in files()["clients/app/env"]
+
+
+def test_a_founder_that_is_written_again_is_the_same_member() -> None:
+    configure(*THREE)
+    configure("n4=10.0.0.4")
+    before = files()
+    shutil.rmtree(TOP / "hosts/n1")
+    configure("n1=10.0.0.1")
+    assert changed(before) == {"hosts/n1/member.crt", "hosts/n1/member.key"}
+
+
+def test_a_renewal_replaces_only_certificates_even_expired_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(certificates, "_now", lambda: datetime.now(UTC) - timedelta(days=3600))
+        directory.configure(TOP, HOSTS, [], {})
+    before = files()
+
+    assert configure("--renew", "n1") == {"n1": "renewed"}
+    assert changed(before) == {"hosts/n1/member.crt"}
+    assert configure("--renew", *THREE) == {host.name: "renewed" for host in HOSTS}
+    assert len(configure("--renew")) == len(changed(before)) == 4
+    handshake("n3", "fd00::3", "clients/admin/client", trusted="store-ca.crt")
+    assert days_left("hosts/n1/member.crt") == days_left("ca/members-ca.crt") == 53
+
+
+def test_an_expired_ca_issues_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(certificates, "_now", lambda: datetime.now(UTC) - timedelta(days=4000))
+        directory.configure(TOP, HOSTS, [], {})
+    assert_one_line(refused("--renew"), 2, "the CA expired")
+    assert_one_line(refused("n4=10.0.0.4"), 2, "the CA expired")
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "a,b", "a:2379", "https://a", "root@a", "10.0.0.256", "224.0.0.1", "n=::", "n=fe80::1%eth0",
+     "fd00::1", "../x=a", ".=a", "=a", 'a"b', "a\n", "n\n=a", "*.example", "bücher", "\u212a", "a" * 64],
+)  # fmt: skip
+def test_a_host_that_would_need_quoting_or_cannot_be_reached_is_refused(text: str) -> None:
+    with pytest.raises(ValueError):
+        Host.parse(text)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        ("", "name the hosts"),
+        ("n4=10.0.0.4 n5=10.0.0.4", "same name or address"),
+        ("n4=10.0.0.4 n1=10.0.0.9", "same name or address"),
+        ("--client ../x", "not a valid name"),
+        ("--renew n1 n9", "these exist: db2.example=db2.example n1=10.0.0.1"),
+        ("--renew n1=10.0.0.9", "there is no host"),
+        ("--renew --dir missing", "there is no cluster"),
+        ("--client app --dir missing", "there is no cluster"),
+        ("n1=10.0.0.1 --dir .", "is not empty"),
+    ],
+)
+def test_a_mistake_changes_nothing(arguments: str, says: str) -> None:
+    directory.configure(TOP, HOSTS, [], {})
+    assert_one_line(refused(*arguments.split()), 2, says)
+    assert not Path("missing").exists()
+
+
+@pytest.mark.parametrize(
+    ("path", "says"),
+    [("ca/members-ca.key", "does not belong"), ("hosts/n3/member.crt", "another CA")],
+)
+def test_a_damaged_or_foreign_file_is_named(path: str, says: str) -> None:
+    for top in (TOP, Path("other")):
+        directory.configure(top, HOSTS, [], {})
+    shutil.copy(Path("other", path), TOP / path)
+    assert_one_line(refused("--renew"), 2, path[:-4], says)
+    (TOP / path).write_text("damaged")
+    assert_one_line(refused("n4=10.0.0.4"), 2, path[:-4], "damaged")
+
+
+def test_lost_cas_are_not_replaced() -> None:
+    directory.configure(TOP, HOSTS, [], {})
+    shutil.rmtree(TOP / "ca")
+    assert_one_line(refused(*THREE), 2, "has no folder ca")
+
+
+def test_after_a_crash_at_any_sync_each_folder_is_whole_and_a_second_run_finishes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A copy of the directory at each sync is what a killed process would leave."""
+    numbers = itertools.count()
+    with monkeypatch.context() as patch:
+        for name in ("sync_file", "sync_path"):
+            patch.setattr(directory, name, lambda _: shutil.copytree(TOP, f"crashes/{next(numbers)}"))
+        directory.configure(TOP, HOSTS[:1], [], {})
+        directory.renew(TOP, [], [])
+    whole = files().keys()
+    monkeypatch.setattr(directory, "sync_file", lambda _: None)
+    monkeypatch.setattr(directory, "sync_path", lambda _: None)
+
+    assert next(numbers) > 20
+    for left in Path("crashes").iterdir():
+        found = {name: content for name, content in files(left).items() if not name.startswith(".partial")}
+        folders = set(map(os.path.dirname, found))
+        assert found.keys() == {name for name in whole if os.path.dirname(name) in folders}
+        directory.configure(left, HOSTS[:1], [], {})
+        assert files(left).keys() == whole and found.items() <= files(left).items()
+
+
+def test_a_full_disk_leaves_no_key_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_: int) -> None:
+        raise OSError(errno.ENOSPC, "full")
+
+    monkeypatch.setattr(directory, "sync_file", fail)
+    with pytest.raises(OSError, match="full"):
+        directory.configure(TOP, HOSTS, [], {})
+    assert not os.listdir(TOP)
+
+
+def test_runs_at_the_same_time_make_one_cluster() -> None:
+    with ThreadPoolExecutor() as threads:
+        runs = list(threads.map(lambda host: directory.configure(TOP, [host], [], {}), HOSTS))
+    assert sum(change.folder.name == "ca" for run in runs for change in run) == 1
+    assert len({content for name, content in files().items() if name.endswith("members-ca.crt")}) == 1
+
+
+@pytest.mark.parametrize("arguments", [["--help"], ["-oOption"], ["a", "b"]])
+def test_the_script_takes_only_a_host(arguments: list[str]) -> None:
+    done = subprocess.run([ROOT / "deploy/install.sh", *arguments], capture_output=True, text=True)
+    assert done.returncode == 1 and "usage" in done.stderr
