@@ -1,8 +1,10 @@
-"""Tests of the files in deploy/ for Kubernetes and compose. They need no container engine.
+"""Tests of the files in deploy/ for Kubernetes, compose and systemd. They need no container engine.
 
 containers      runs a container's command line in network and mount namespaces
 kubernetes      does with the manifests what the controllers, the kubelet and the cluster's DNS do
 scenarios       the life of a cluster, with writes running
 admission       the real API server and controllers take the manifests
 rollout         with them, a rollout and a change of the replicas keep the majority
+hosts           machines with stand-ins for ssh and systemd
+guide           follows the manual on them
 """

@@ -42,3 +42,7 @@ def test_pods_recover_from_one_volume_and_from_a_backup_of_the_cron_job(tmp_path
 
 def test_a_member_under_compose_rejoins_without_its_volume(tmp_path: Path) -> None:
     run(tmp_path, "scenarios", "compose")
+
+
+def test_the_guide_makes_a_secure_cluster_in_ten_commands_and_keeps_it(tmp_path: Path) -> None:
+    run(tmp_path, "guide")

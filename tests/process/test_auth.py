@@ -1,4 +1,4 @@
-"""Authentication on three members, managed with the original etcdctl as in docs/operations/security.md."""
+"""Authentication on three members, managed with the original etcdctl."""
 
 from __future__ import annotations
 

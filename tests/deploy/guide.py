@@ -1,0 +1,151 @@
+"""Types the commands of docs/operations/deploy.md as they are printed, on a workstation with five hosts."""
+
+from __future__ import annotations
+
+import re
+import socket
+import ssl
+import sys
+import time
+from contextlib import closing
+from pathlib import Path
+
+from quorumlog_cli.console.exits import Exit
+from tests.deploy.containers import Engine, running_engine
+from tests.deploy.hosts import Hosts
+from tests.docs.pages import Page
+from tests.docs.shell import Result, Shell
+from tests.support.cluster import netns
+from tests.support.cluster.cluster import HANG_S
+
+COMMANDS_MAX = 10
+ADDRESSES = [f"10.0.0.{number}" for number in range(1, 6)]
+
+
+def commands(page: str, heading: str) -> list[str]:
+    """Return the commands of a section. Each line is one simple command, so that counting them is honest."""
+    text = Page.read(f"docs/operations/{page}.md").text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    blocks = Page(page, text).blocks()
+    lines = [line.partition("  #")[0].strip() for _, block in blocks for line in block.splitlines()]
+    assert lines and all(re.fullmatch(r"[\w ./=@-]+", line) for line in lines), lines
+    return lines
+
+
+class Workstation:
+    def __init__(self, directory: Path, shell: Shell, hosts: Hosts) -> None:
+        self.directory, self._shell, self._hosts = directory, shell, hosts
+
+    def type(self, line: str) -> str:
+        """Run a command that must succeed. There is no terminal, so passwords come from a file."""
+        result = self._run(f"{line} < password" if line == "quorumlog user add root" else line)
+        assert result.status == 0, f"$ {line}\n{result.output}"
+        self._hosts.start_units()
+        return result.output
+
+    def follow(self, lines: list[str]) -> str:
+        return "".join(map(self.type, lines))
+
+    def is_refused(self, line: str, reason: str) -> None:
+        result = self._run(line, until=reason)
+        assert result.status != 0 and reason in result.output, f"$ {line}\n{result.output}"
+
+    def _run(self, line: str, until: str | None = None) -> Result:
+        """Repeat a command while the members are starting, as the guide says, or electing a leader."""
+        deadline, may_be_applied = time.monotonic() + HANG_S, False
+        while True:
+            status, output = result = self._shell.run(line)
+            if may_be_applied and "already exists" in output:
+                return Result(0, output)
+            may_be_applied |= status == Exit.UNKNOWN
+            is_early = status in (Exit.UNAVAILABLE, Exit.UNKNOWN) or "unhealthy cluster" in output
+            is_early |= status != 0 and line.startswith("quorumlog doctor")
+            if not is_early or (until and until in output) or time.monotonic() > deadline:
+                return result
+            time.sleep(0.2)
+
+    def certificate_at(self, address: str) -> bytes:
+        admin = self.directory / "quorumlog-config/clients/admin"
+        context = ssl.create_default_context(cafile=admin / "members-ca.crt")
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        context.load_cert_chain(admin / "client.crt", admin / "client.key")
+        with (
+            socket.create_connection((address, 2379), HANG_S) as plain,
+            context.wrap_socket(plain, server_hostname=address) as secure,
+        ):
+            return secure.getpeercert(binary_form=True) or b""
+
+
+def set_up(you: Workstation, hosts: Hosts) -> None:
+    lines = commands("deploy", "On three machines")
+    assert len(lines) <= COMMANDS_MAX
+    assert "OK\n" in you.follow(lines)
+
+    you.is_refused("quorumlog get greeting", "permission denied")
+    you.is_refused("quorumlog get greeting --user root --password wrong", "invalid user ID or password")
+    you.is_refused("QUORUMLOG_CERT= QUORUMLOG_KEY= quorumlog get greeting --user root", "certificate")
+    you.is_refused("QUORUMLOG_COORDINATOR_TOKEN= quorumlog tx list", "token")
+    you.type("quorumlog tx list")
+    for name in ("member.key", "tokens"):
+        assert hosts.path(ADDRESSES[0], f"/etc/quorumlog/{name}").stat().st_mode & 0o777 == 0o640
+
+
+def add_an_application(you: Workstation) -> None:
+    you.follow(commands("security", "Users and roles"))
+    you.type("quorumlog put config/colour blue")
+    as_app = (
+        "(unset QUORUMLOG_USER; cp -r quorumlog-config/clients/app 'a b' && source 'a b/env' && cd / && {})"
+    )
+    assert "blue" in you.type(as_app.format("quorumlog get config/colour"))
+    you.is_refused(as_app.format("quorumlog put config/colour red"), "permission denied")
+    you.is_refused(as_app.format("quorumlog tx list"), "token")
+
+
+def add_hosts(you: Workstation, engine: Engine) -> None:
+    you.follow(commands("deploy", "Add a host"))
+    engine.publish([("10.0.0.5", "db5.example")])
+    you.follow(
+        ["quorumlog configure db5.example", "quorumlog-config/hosts/db5.example/install.sh root@10.0.0.5"]
+    )
+    for host in ("10.0.0.4", "db5.example"):  # a learner would refuse this
+        you.type(f"until quorumlog get greeting --endpoints {host}:2379 | grep hello; do sleep 0.5; done")
+
+
+def renew(you: Workstation, hosts: Hosts) -> None:
+    address = ADDRESSES[0]
+    settings = hosts.path(address, "/etc/quorumlog.toml")
+    settings.write_text(edited := f'{settings.read_text()}log-level = "info"\n')
+    before = you.certificate_at(address)
+
+    output = you.follow(commands("deploy", "Renew the certificates"))
+    assert "replaced /etc/quorumlog/member.crt" in output and "kept /etc/quorumlog.toml" in output
+    you.is_refused(f"quorumlog-config/hosts/n2/install.sh root@{address}", "has another member")
+    renewed = ssl.PEM_cert_to_DER_cert((you.directory / "quorumlog-config/hosts/n1/member.crt").read_text())
+    assert before != renewed == you.certificate_at(address) and settings.read_text() == edited
+    assert "hello" in you.type(f"quorumlog get greeting --endpoints {address}:2379")
+
+
+def follow_the_guide(engine: Engine) -> None:
+    hosts = Hosts(engine)
+    for address in ADDRESSES:
+        hosts.add(address)
+    directory = engine.directory / "workstation"
+    directory.mkdir()
+    (directory / "password").write_text("correct horse\n")
+    variables = hosts.environment | {"QUORUMLOG_PASSWORD_FILE": str(directory / "password")}
+    with closing(Shell(directory, variables, logs=directory)) as shell:
+        shell.run(f'quorumlog() {{ command quorumlog --timeout {HANG_S / 2} "$@"; }}')  # for a busy machine
+        you = Workstation(directory, shell, hosts)
+        try:
+            set_up(you, hosts)
+            add_an_application(you)
+            add_hosts(you, engine)
+            renew(you, hosts)
+            assert all(member.poll() is None for member in hosts.members.values())
+        finally:
+            hosts.stop()
+
+
+if __name__ == "__main__":
+    netns.enter()
+    with running_engine(Path(sys.argv[1]).absolute()) as running:
+        follow_the_guide(running)

@@ -1,0 +1,91 @@
+"""Machines on which only the server is installed, each with its own address, /etc, /opt and /var/lib.
+
+Three programs are stand-ins. `ssh` runs its command in the namespaces of a machine. `useradd` gives the new
+user the id of the test. `systemctl` only notes that the unit is enabled, and `Hosts.start_units` runs it.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from quorumlog_cli.cluster.child import start_child
+from tests.deploy.containers import Engine
+
+_PROGRAMS = Path(sys.executable).parent
+_STAND_INS = {
+    "ssh": 'exec "$(dirname "$0")/../${1#root@}/enter" sh -c "$2"',
+    "useradd": 'echo "${!#}:x:0:0::/:/bin/false" >>/etc/passwd; echo "${!#}:x:0:" >>/etc/group',
+    "systemctl": '[[ $* != "enable --now --no-block quorumlog" ]] || : >/etc/enabled',
+}
+
+
+class Hosts:
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._directory = engine.directory / "machines"
+        self.members: dict[str, subprocess.Popen[bytes]] = {}
+        for name, text in _STAND_INS.items():
+            _write_script(self._directory / "bin" / name, text)
+        self.environment = {"PATH": f"{self._directory / 'bin'}:{_PROGRAMS}:{os.environ['PATH']}"}
+        # The interpreter may be in /opt, so a machine has links to what is really there.
+        (self._directory / "opt").mkdir()
+        subprocess.run(["mount", "-n", "--rbind", "/opt", self._directory / "opt"], check=True)
+
+    def add(self, address: str) -> None:
+        """Add a machine. The test reaches all addresses of 10.0.0.0/24."""
+        networks, root = self._engine.networks, self._directory / address
+        prefix = networks.prefix(networks.add())
+        subprocess.run(["ip", "address", "replace", "10.0.0.254/24", "dev", "peers"], check=True)
+        subprocess.run([*prefix, "ip", "address", "add", f"{address}/24", "dev", "peers"], check=True)
+        for path in ("etc/systemd/system", "opt/quorumlog/bin", "var/lib"):
+            (root / path).mkdir(parents=True)
+        (root / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\n")
+        (root / "etc/group").write_text("root:x:0:\n")
+        (root / "etc/hosts").hardlink_to(self._engine.directory / "hosts")
+        shutil.copy("/etc/ld.so.cache", root / "etc")
+        for name in set(os.listdir("/opt")) - {"quorumlog"}:
+            (root / "opt" / name).symlink_to(self._directory / "opt" / name)
+        (root / "opt/quorumlog/bin/quorumlog").symlink_to(_PROGRAMS / "quorumlog")
+        mounts = [
+            shlex.join(["mount", "-n", "--bind", str(root / each), f"/{each}"])
+            for each in ("var/lib", "opt", "etc")
+        ]
+        script = "; ".join([*mounts, "cd /", 'exec "$@"'])
+        _write_script(
+            root / "enter",
+            f'exec {shlex.join([*prefix, "unshare", "--mount", "sh", "-ec", script, "sh"])} "$@"',
+        )
+
+    def path(self, address: str, path: str) -> Path:
+        """Return where the test finds a file of a machine."""
+        return self._directory / address / path.lstrip("/")
+
+    def start_units(self) -> None:
+        """Start each unit that is enabled, and does not run yet."""
+        for enabled in sorted(self._directory.glob("*/etc/enabled")):
+            address = enabled.parents[1].name
+            if address not in self.members:
+                unit = self.path(address, "/etc/systemd/system/quorumlog.service").read_text()
+                [command] = re.findall("^ExecStart=(.*)", unit, re.MULTILINE)
+                self.members[address] = start_child(
+                    [str(self.path(address, "enter")), *command.split()],
+                    self._engine.directory / f"{address}.log",
+                    self.environment,
+                )
+
+    def stop(self) -> None:
+        for member in self.members.values():
+            member.kill()
+            member.wait()
+
+
+def _write_script(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/usr/bin/env bash\n{text}\n")
+    path.chmod(0o755)
