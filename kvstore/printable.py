@@ -32,6 +32,11 @@ def printable_lines(text: str) -> str:
     return text if text.isprintable() else re.sub(_IN_LINES, _escaped, text)
 
 
+def printable_json(line: str) -> str:
+    """Like `printable`, for a line of JSON: the escapes are JSON's, so its meaning stays the same."""
+    return line if line.isprintable() else re.sub(_IN_A_LINE, lambda match: f"\\u{ord(match[0]):04x}", line)
+
+
 def abbreviated(data: bytes, bytes_max: int) -> str:
     """Return the beginning of a key or a value as one printable line. "..." marks a cut."""
     return printable(data[:bytes_max].decode(errors="surrogateescape")) + "..." * (len(data) > bytes_max)

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from quorumlog_cli.console.arguments import add_global_options
 from quorumlog_cli.console.exits import UsageError
+from quorumlog_cli.console.output import JSON_FORMATS
 
 _HELP: Final = """\
 Inject a failure, show what clients see meanwhile, check the result, and clean up. A demo uses a temporary
@@ -79,7 +80,7 @@ def run_demo(args: argparse.Namespace) -> int:
 
     if args.name == "patterns":
         fault = Fault("cut" if args.cut else "crash", args.cut or args.kill or "coordinator", args.step or 3)
-        return run_patterns(fault, args.report, as_json=args.output == "json")
+        return run_patterns(fault, args.report, as_json=args.output in JSON_FORMATS)
     if args.kill or args.cut or args.step:
         raise UsageError(f"--kill, --cut and --step belong to `demo patterns`, not to `demo {args.name}`")
     return run(args.name, args.report, is_short=args.short)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from base64 import b64encode
 from typing import TYPE_CHECKING, Any
 
 from quorumlog_cli.console.arguments import add_command, lease_id, whole_seconds
@@ -86,7 +85,7 @@ def run_status(args: argparse.Namespace) -> Exit:
         if found is None:
             return _ended(args)
         if output.is_json:
-            keys = [b64encode(key).decode() for key in found.keys]
+            keys = list(found.keys)
             output.json({"id": f"{found.id:x}", "ttl_s": found.ttl_s, "left_s": found.left_s, "keys": keys})
             return Exit.OK
         output.line(f"{found.left_s} of {found.ttl_s} s left, {len(found.keys)} keys")

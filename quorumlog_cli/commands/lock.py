@@ -156,8 +156,10 @@ def _say_later(command: str, text: str) -> TimerHandle:
 def _print(output: Output, key: bytes, value: bytes | None, token: int) -> None:
     """Print what is held, and by whom. A lock has no value."""
     if output.is_json:
-        shown = {} if value is None else {"value": value.decode(errors="replace")}
-        output.json({"key": key.decode(errors="replace"), **shown, "token": token})
+        held = {"key": key} if value is None else {"key": key, "value": value}
+        # Here `-o json` has always had text, not base64.
+        lossy = {name: data.decode(errors="replace") for name, data in held.items()}
+        output.json({**(lossy if output.format == "json" else held), "token": token})
     else:
         output.line(output.text(key))
         if value is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import base64
 import os
 import time
 from collections.abc import Iterable, Iterator
@@ -285,16 +284,9 @@ def _losses_text(losses: Losses) -> Iterator[str]:
 
 
 def _losses_json(losses: Losses) -> dict[str, object]:
-    """Keys are in base64, as in all JSON output."""
-
-    def shown(key: bytes) -> str:
-        return base64.b64encode(key).decode()
-
     return {
-        "lost_keys": [{"key": shown(key), "mod_revision": revision} for key, revision in losses.keys],
-        "lost_ranges": [
-            {"key": shown(start), "range_end": shown(end or b"\0")} for start, end in losses.ranges
-        ],
+        "lost_keys": [{"key": key, "mod_revision": revision} for key, revision in losses.keys],
+        "lost_ranges": [{"key": start, "range_end": end or b"\0"} for start, end in losses.ranges],
         "first_lost_index": losses.first_entry,
     }
 

@@ -14,6 +14,7 @@ from kvstore.text.autocorrect import option_meant, quoted_meant
 from kvstore.text.words import plain
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.login import add_login_options
+from quorumlog_cli.console.output import FORMATS
 from quorumlog_cli.console.typos import did_you_mean
 from quorumlog_server.environment import ENV_PREFIX, plain_setting
 
@@ -215,9 +216,10 @@ def add_global_options(
         "-o",
         "--output",
         type=word,
-        choices=("simple", "table", "json"),
+        choices=FORMATS,
         default=default(None),
-        help="simple: plain text; table: for people; json: for programs, in the form of `etcdctl -w json`",
+        help="simple: plain text; table: for people; json: for programs, in the form of `etcdctl -w json`; "
+        "text-json: the same with keys and values as text, not base64",
     )
     # The names of these two options in etcdctl.
     group.add_argument(
@@ -225,7 +227,7 @@ def add_global_options(
         "--write-out",
         dest="output",
         type=word,
-        choices=("simple", "table", "json"),
+        choices=FORMATS,
         default=argparse.SUPPRESS,
         help=argparse.SUPPRESS,
     )

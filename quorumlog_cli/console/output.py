@@ -1,7 +1,8 @@
 """Prints results: plain text, tables for people, JSON for programs.
 
 The JSON has the form of `etcdctl -w json`: field names of etcd's messages, bytes in base64, no fields that
-are zero, and 64-bit numbers as JSON numbers.
+are zero, and 64-bit numbers as JSON numbers. The format text-json has text in place of base64. So the
+functions that build JSON leave keys and values as bytes, and `Output.json` encodes them.
 """
 
 from __future__ import annotations
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
         WatchEvent,
     )
 
+JSON_FORMATS: Final = ("json", "text-json")
+FORMATS: Final = ("simple", "table", *JSON_FORMATS)
+
 _CELL_CHARACTERS_MAX: Final = 60
 """Tables truncate longer keys and values, and mark them. The other formats show them completely."""
 
@@ -54,7 +58,7 @@ class Output:
 
     @property
     def is_json(self) -> bool:
-        return self.format == "json"
+        return self.format in JSON_FORMATS
 
     @property
     def is_table(self) -> bool:
@@ -84,9 +88,15 @@ class Output:
         self.write((text if isinstance(text, bytes) else printable(text).encode()) + b"\n")
 
     def json(self, value: Any) -> None:
+        """Print one line of JSON. Bytes in `value` become base64, or text if the format is text-json."""
         import json  # imported late: it takes 5 ms, and plain text does not need it
 
-        self.line(json.dumps(value, separators=(",", ":")))
+        from quorumlog_cli.console import text_json
+
+        if self.format == "text-json":
+            self.line(text_json.dumps(value))
+        else:
+            self.line(json.dumps(value, separators=(",", ":"), default=_base64))
 
     def table(self, header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
         """Print aligned columns."""
@@ -183,7 +193,7 @@ def print_txn(output: Output, txn: Txn, result: TxnResult) -> None:
 
 
 def _without_zeros(fields: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in fields.items() if value not in (0, "", None, [])}
+    return {name: value for name, value in fields.items() if value not in (0, "", b"", None, [])}
 
 
 def _base64(data: bytes) -> str:
@@ -204,11 +214,11 @@ def header_json(header: Header) -> dict[str, Any]:
 def kv_json(kv: KeyValue) -> dict[str, Any]:
     return _without_zeros(
         {
-            "key": _base64(kv.key),
+            "key": kv.key,
             "create_revision": kv.create_revision,
             "mod_revision": kv.mod_revision,
             "version": kv.version,
-            "value": _base64(kv.value),
+            "value": kv.value,
             "lease": kv.lease,
         }
     )

@@ -20,7 +20,7 @@ from quorumlog_cli.cluster.settings import Settings, settings_of
 from quorumlog_cli.commands.demo import DEMOS
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.login import add_login_options, credentials
-from quorumlog_cli.console.output import Output, OutputError
+from quorumlog_cli.console.output import FORMATS, Output, OutputError
 from quorumlog_cli.console.runner import report_output_failure
 from quorumlog_cli.console.typos import did_you_mean
 
@@ -96,7 +96,7 @@ _IN_WORDS: Final = {
 
 def _status(cluster: Cluster, output: Output, *options: str) -> int:
     if options:
-        chosen = re.fullmatch("(?:-[ow]|--output|--write-out)[ =]?(json|table|simple)", " ".join(options))
+        chosen = re.fullmatch(f"(?:-[ow]|--output|--write-out)[ =]?({'|'.join(FORMATS)})", " ".join(options))
         if chosen is None:
             raise UsageError("status takes nothing but -o json")
         output.format = chosen[1]
