@@ -6,7 +6,8 @@ import argparse
 import os
 import re
 import sys
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, BinaryIO, Final, NoReturn
 
 from kvstore.text import durations
@@ -326,26 +327,33 @@ def to_bytes(text: str, *, is_hex: bool) -> bytes:
 
 def read_input(path: str | None) -> bytes:
     """Read a whole file, or standard input if `path` is None or "-". Raises UsageError."""
+    with opened_input(path) as file:
+        data = file.read(INPUT_BYTES_MAX + 1)
+    if len(data) > INPUT_BYTES_MAX:
+        raise UsageError(f"{input_name(path)} is larger than {INPUT_BYTES_MAX // 2**20} MiB")
+    return data
+
+
+@contextmanager
+def opened_input(path: str | None) -> Iterator[BinaryIO]:
+    """Open a file, or standard input if `path` is None or "-". An OSError becomes a UsageError."""
     try:
         if path is None or path == "-":
-            return _read_standard_input()
-        with open(path, "rb") as file:
-            return _read_bounded(file, path)
+            yield _standard_input()
+        else:
+            with open(path, "rb") as file:
+                yield file
     except OSError as error:
-        name = "standard input" if path in (None, "-") else path
-        raise UsageError(f"cannot read {name}: {error.strerror or error}") from None
+        raise UsageError(f"cannot read {input_name(path)}: {error.strerror or error}") from None
 
 
-def _read_standard_input() -> bytes:
+def input_name(path: str | None) -> str:
+    return "standard input" if path is None or path == "-" else path
+
+
+def _standard_input() -> BinaryIO:
     if sys.stdin is None:
         raise UsageError("standard input is closed")
     if sys.stdin.isatty():
         complain("quorumlog", "reading from the terminal; end with Ctrl-D")
-    return _read_bounded(sys.stdin.buffer, "standard input")
-
-
-def _read_bounded(file: BinaryIO, name: str) -> bytes:
-    data = file.read(INPUT_BYTES_MAX + 1)
-    if len(data) > INPUT_BYTES_MAX:
-        raise UsageError(f"{name} is larger than {INPUT_BYTES_MAX // 2**20} MiB")
-    return data
+    return sys.stdin.buffer

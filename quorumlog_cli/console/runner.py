@@ -17,11 +17,19 @@ if TYPE_CHECKING:
 Action: TypeAlias = "Callable[[Client, Output], Awaitable[Exit]]"
 
 
-def run(args: argparse.Namespace, action: Action, *, is_write: bool, default_output: str = "simple") -> Exit:
+def run(
+    args: argparse.Namespace,
+    action: Action,
+    *,
+    is_write: bool,
+    default_output: str = "simple",
+    response_bytes_max: int | None = None,
+) -> Exit:
     """Run `action` with an open client. Explain a failure in one line, and return the exit status."""
     import asyncio
 
     from kvstore.client import Client, ClientError
+    from kvstore.client.connection import MESSAGE_BYTES_MAX
 
     command = f"quorumlog {args.command}"
     output = Output(args.output or default_output, is_hex=getattr(args, "hex", False))
@@ -37,6 +45,7 @@ def run(args: argparse.Namespace, action: Action, *, is_write: bool, default_out
             key=key,
             user=login.user,
             password=login.password,
+            response_bytes_max=response_bytes_max or MESSAGE_BYTES_MAX,
         )
     except ValueError as error:
         raise UsageError(str(error)) from None

@@ -13,7 +13,7 @@ _OTHER_WORDS: Final = {
     "remove": ("del",),
     "set": ("put",),
     "read": ("get",),
-    "ls": ("get", "list", "status"),
+    "ls": ("list", "status"),
     "ps": ("status",),
     "up": ("start", "cluster start"),
     "down": ("stop", "cluster stop"),

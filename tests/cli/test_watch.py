@@ -37,11 +37,13 @@ def test_changes_as_text_as_json_and_for_a_program(etcd: str, key: str, tmp_path
     with (
         watch(etcd, key, "--rev", start, "--prev-kv") as plain,
         watch(etcd, key, "--rev", start, "-o", "json") as machine,
+        watch(etcd, key, "--rev", start, "-o", "text-json") as text,
         watch(etcd, key, "--rev", start, "--", *program) as running,
     ):
         assert lines(plain, 8) == ["PUT", key, "one", "PUT", key, "one", key, "two"]
         assert lines(plain, 5) == ["DELETE", key, "two", key, ""]
         assert [json.loads(line)["type"] for line in lines(machine, 3)] == ["PUT", "PUT", "DELETE"]
+        assert [json.loads(line)["kv"]["value"] for line in lines(text, 2)] == ["one", "two"]
         assert lines(running, 3) == [f"PUT {key} one", f"PUT {key} two", f"DELETE {key} "]
 
 

@@ -1,0 +1,78 @@
+"""export: prints a range of keys as a file that `import` reads."""
+
+from __future__ import annotations
+
+import argparse
+from typing import TYPE_CHECKING, Any
+
+from quorumlog_cli.commands.key_scan import RESPONSE_BYTES_MAX, KeyScan, add_scan_options, print_hidden
+from quorumlog_cli.commands.kv import bounds
+from quorumlog_cli.console.arguments import add_command
+from quorumlog_cli.console.exits import Exit, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.progress import Progress
+from quorumlog_cli.console.runner import run
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+_HELP = """\
+Print all keys, or KEY, or the keys from KEY up to but excluding RANGE_END, as they are at one revision.
+`quorumlog import` reads the result.
+
+It is text that you can diff and edit: one line of JSON for each key, in the order of the keys. Binary data is
+in base64. A key's lease is given by its id. History, users and the leases themselves are not exported: for a
+backup, use `quorumlog snapshot save`.
+"""
+
+_EXAMPLES = """\
+examples:
+  quorumlog export > all.jsonl
+  quorumlog export users/ --prefix > users.jsonl
+  quorumlog export users/ --prefix --rev 42 | diff - users.jsonl      what has changed since revision 42
+"""
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register export."""
+    parser = add_command(subparsers, "export", run_export, "print keys as an editable file", _HELP, _EXAMPLES)
+    parser.add_argument(
+        "key", metavar="KEY", nargs="?", help="the key, or the beginning of a range (default: all keys)"
+    )
+    parser.add_argument(
+        "range_end", metavar="RANGE_END", nargs="?", help="the end of the range, which is not included"
+    )
+    parser.add_argument("--prefix", action="store_true", help="select all keys that begin with KEY")
+    parser.add_argument("--from-key", action="store_true", help="select all keys from KEY on")
+    add_scan_options(parser)
+    parser.add_argument("--hex", action="store_true", help="KEY and RANGE_END are hexadecimal")
+
+
+def run_export(args: argparse.Namespace) -> Exit:
+    from quorumlog_cli.exports import formats
+
+    if args.key is None:
+        args.key, args.prefix = "", args.prefix or not args.from_key
+    key, range_end = bounds(args, is_hex=args.hex)
+
+    async def action(client: Client, output: Output) -> Exit:
+        found = await client.range(key, range_end, revision=args.rev, count_only=True)
+        revision = args.rev or found.header.revision
+        scan = KeyScan(client, key, range_end, revision=revision, include_reserved=args.include_reserved)
+        output.line(formats.first_line(revision))
+        exported = 0
+        with Progress() as progress:
+            async for kv in scan:
+                output.line(formats.entry_line(kv))
+                exported += 1
+                if not output.is_terminal:
+                    progress.bar("exporting", exported / found.count)
+        output.line(formats.LAST_LINE)
+        if scan.has_hidden:
+            print_hidden(args)
+        elif not exported:
+            hint = "" if range_end else "; --prefix selects all keys that begin with KEY"
+            complain("quorumlog export", f"note: no key was found{hint}")
+        return Exit.OK
+
+    return run(args, action, is_write=False, response_bytes_max=RESPONSE_BYTES_MAX)

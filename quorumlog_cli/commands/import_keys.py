@@ -1,0 +1,157 @@
+"""import: checks a file of keys, and then writes them."""
+
+from __future__ import annotations
+
+import argparse
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+from quorumlog_cli.commands.key_scan import RESERVED_PREFIX
+from quorumlog_cli.commands.reserved_keys import add_repair_option
+from quorumlog_cli.console.ack_options import describe_unmet
+from quorumlog_cli.console.arguments import add_command, input_name, opened_input
+from quorumlog_cli.console.exits import Exit, UsageError, complain, login_hint
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.progress import Progress
+from quorumlog_cli.console.runner import run
+
+if TYPE_CHECKING:
+    from kvstore.client import Client, ClientError
+    from quorumlog_cli.exports.importer import Importer
+    from quorumlog_cli.exports.spool import Spool
+
+_COMMAND = "quorumlog import"
+
+_HELP = """\
+Write the keys of a file from `quorumlog export`, `etcdctl get -w json` or `consul kv export`. Existing keys
+are overwritten, and none is deleted. The whole file is checked first: if it has an error, nothing is written.
+
+Up to 128 keys and 1 MiB are written atomically. A larger import that fails midway says how far it got, and
+exits with 6, or with 4 if the outcome of its last write is unknown. Run it again to finish it.
+
+A key keeps its lease. If the cluster does not have that lease, the key is skipped, unless you pass
+--drop-leases. The coordinator's records are skipped, unless you pass --repair.
+"""
+
+_EXAMPLES = """\
+examples:
+  quorumlog import users.jsonl --dry-run
+  quorumlog import users.jsonl
+  etcdctl --endpoints old:2379 get users/ --prefix -w json | quorumlog import
+  consul kv export users/ | quorumlog import
+"""
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register import."""
+    parser = add_command(subparsers, "import", run_import, "write the keys of a file", _HELP, _EXAMPLES)
+    parser.add_argument("file", metavar="FILE", nargs="?", help="the file (default, or -: standard input)")
+    parser.add_argument(
+        "--dry-run",
+        action="store_true",
+        help="check the file, and count the keys that would be created and overwritten",
+    )
+    parser.add_argument(
+        "--drop-leases", action="store_true", help="write all keys without a lease, so that none expires"
+    )
+    add_repair_option(parser)
+
+
+def run_import(args: argparse.Namespace) -> Exit:
+    import asyncio
+
+    from kvstore.client import ClientError
+    from quorumlog_cli.exports.importer import Importer
+    from quorumlog_cli.exports.spool import Spool
+
+    async def action(client: Client, output: Output) -> Exit:
+        importer = Importer(client, is_dry_run=args.dry_run, repair=args.repair)
+        try:
+            with Progress() as progress:
+                await importer.write(spool, lambda done: progress.bar("importing", done))
+        except ClientError as error:
+            return _report_failure(args, importer, spool, error)
+        except asyncio.CancelledError:
+            if importer.written and not args.dry_run:
+                complain(_COMMAND, _how_far(importer, spool))
+            raise
+        _print_summary(args, output, importer, reserved)
+        return Exit.UNMET if importer.has_failed_policy else Exit.OK
+
+    with closing(Spool()) as spool:
+        reserved = _check(args, spool)
+        return run(args, action, is_write=not args.dry_run)
+
+
+def _check(args: argparse.Namespace, spool: Spool) -> int:
+    """Read the whole file into `spool`. Return how many reserved keys were left out. Raises UsageError."""
+    from quorumlog_cli.exports.formats import Reader
+    from quorumlog_cli.exports.json_stream import InvalidFile
+
+    reserved = 0
+    try:
+        with opened_input(args.file) as file, Progress() as progress:
+            reader = Reader(file)
+            for entry in reader.entries():
+                if entry.key.startswith(RESERVED_PREFIX) and not args.repair:
+                    reserved += 1
+                else:
+                    spool.add(entry._replace(lease=0) if args.drop_leases else entry)
+                progress.tell(f"checking: {spool.count:,} keys")
+    except InvalidFile as error:
+        raise UsageError(f"nothing was written: {input_name(args.file)}: {error}") from None
+    for note in sorted(reader.notes):
+        complain(_COMMAND, f"note: {note}")
+    return reserved
+
+
+def _print_summary(args: argparse.Namespace, output: Output, importer: Importer, reserved: int) -> None:
+    first, last = importer.first_revision, importer.last_revision
+    if args.dry_run:
+        details = {"new": importer.written - importer.existing, "existing": importer.existing}
+        text = f"would import {_keys(importer.written)}: {details['new']} new, {importer.existing} existing"
+    else:
+        details = {"first_revision": first, "last_revision": last} if first else {}
+        revisions = f" in revision {first}" if first == last else f" in revisions {first} to {last}"
+        text = f"imported {_keys(importer.written)}{revisions if first else ''}"
+    if output.is_json:
+        skipped = {"skipped_leased": importer.without_lease, "skipped_reserved": reserved}
+        output.json({"dry_run": args.dry_run, "keys": importer.written, **details, **skipped})
+    else:
+        output.line(text)
+    if importer.without_lease:
+        complain(
+            _COMMAND,
+            f"note: skipped {_keys(importer.without_lease)} whose lease has ended or belongs to another "
+            "cluster; with --drop-leases, such keys are imported and never expire",
+        )
+    if reserved:
+        complain(
+            _COMMAND,
+            f"note: skipped {_keys(reserved)} below {RESERVED_PREFIX.decode()}, the coordinator's records",
+        )
+    if importer.unmet is not None:
+        complain(_COMMAND, describe_unmet(importer.unmet))
+
+
+def _report_failure(args: argparse.Namespace, importer: Importer, spool: Spool, error: ClientError) -> Exit:
+    """Explain where the import has stopped. The statuses 1 and 3 promise that nothing was written."""
+    from kvstore.client import RequestRefused
+
+    is_partial = importer.written > 0 and not args.dry_run
+    if not is_partial and not isinstance(error, RequestRefused):
+        raise error
+    place = f"{input_name(args.file)}: line {importer.line}"
+    if not is_partial:
+        complain(_COMMAND, f"nothing was written: {place}: {error}{login_hint(error)}")
+        return Exit.REFUSED
+    complain(_COMMAND, f"{_how_far(importer, spool)}. The next write ({place}): {error}{login_hint(error)}")
+    return Exit.UNKNOWN if error.applied == "unknown" else Exit.AFTERWARDS
+
+
+def _how_far(importer: Importer, spool: Spool) -> str:
+    return f"imported only {importer.written} of {_keys(spool.count)}; it is safe to import the file again"
+
+
+def _keys(count: int) -> str:
+    return f"{count} key{'' if count == 1 else 's'}"

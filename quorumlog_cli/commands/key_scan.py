@@ -1,0 +1,115 @@
+"""Reads a range of any size at one revision and in bounded memory, for `ls` and `export`.
+
+A request can limit the number of keys in a page, but not its bytes. So each page is sized by the one before,
+and a page that turns out too large is asked for again with fewer keys.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Final
+
+from coordinator import RECORDS_PREFIX
+from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
+from quorumlog_cli.console.arguments import INPUT_BYTES_MAX, count
+from quorumlog_cli.console.exits import complain
+
+if TYPE_CHECKING:
+    from kvstore.client import Client, KeyValue, RangeResult
+
+RESERVED_PREFIX: Final = RECORDS_PREFIX.encode()
+
+RESPONSE_BYTES_MAX: Final = INPUT_BYTES_MAX
+"""The limit for the client of a scan. It has room for the largest value."""
+
+_PAGE_BYTES: Final = 4 * 1024 * 1024
+_PAGE_KEYS_MAX: Final = 1000
+_READ_AHEAD_KEYS: Final = 32
+"""The keys in the first page, and in later ones for each key of the page before that was not skipped. So
+pages grow quickly, but stay small where most keys are skipped."""
+
+
+def add_scan_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--rev", type=count, default=0, metavar="N", help="read the state at revision N")
+    parser.add_argument(
+        "--include-reserved",
+        action="store_true",
+        help=f"include the coordinator's records, the keys that begin with {RECORDS_PREFIX}",
+    )
+
+
+def print_hidden(args: argparse.Namespace) -> None:
+    complain(
+        f"quorumlog {args.command}",
+        f"note: left out the coordinator's records below {RECORDS_PREFIX}; --include-reserved includes them",
+    )
+
+
+class KeyScan:
+    """The keys in [key, range_end) in ascending order: `async for kv in scan`. Raises ClientError."""
+
+    def __init__(
+        self,
+        client: Client,
+        key: bytes,
+        range_end: bytes,
+        *,
+        revision: int = 0,
+        keys_only: bool = False,
+        include_reserved: bool = False,
+    ) -> None:
+        self._client = client
+        self._next: bytes | None = key
+        """The lowest key that is still wanted; None if there is none."""
+        self._range_end = range_end
+        self._revision = revision
+        self._keys_only = keys_only
+        self._include_reserved = include_reserved
+        self.has_hidden = False
+        """Whether any of the coordinator's records were left out."""
+
+    def skip(self, prefix: bytes) -> None:
+        """Skip the remaining keys that begin with `prefix`, as the current one does, without reading them."""
+        end = prefix_range(prefix)[1]
+        is_last = end == EVERY_KEY_FROM or (self._range_end != EVERY_KEY_FROM and end >= self._range_end)
+        self._next = None if is_last else end
+
+    async def __aiter__(self) -> AsyncIterator[KeyValue]:
+        limit = _READ_AHEAD_KEYS
+        while self._next is not None:
+            page = await self._page(self._next, limit)
+            self._revision = self._revision or page.header.revision
+            used = 0
+            for kv in page.kvs:
+                if not self._is_wanted(kv.key):
+                    continue
+                self._next, used = kv.key + b"\0", used + 1
+                if self._include_reserved or not kv.key.startswith(RESERVED_PREFIX):
+                    yield kv
+                else:
+                    self.has_hidden = True
+                    self.skip(RESERVED_PREFIX)
+            if not page.more or not page.kvs:
+                return
+            page_bytes = sum(len(kv.key) + len(kv.value) for kv in page.kvs)
+            fitting = max(1, len(page.kvs) * _PAGE_BYTES // page_bytes)
+            limit = min(fitting, used * _READ_AHEAD_KEYS, _PAGE_KEYS_MAX)
+
+    def _is_wanted(self, key: bytes) -> bool:
+        return self._next is not None and key >= self._next
+
+    async def _page(self, key: bytes, limit: int) -> RangeResult:
+        from kvstore.client import ClientError
+
+        while True:
+            try:
+                return await self._client.range(
+                    key, self._range_end, limit=limit, revision=self._revision, keys_only=self._keys_only
+                )
+            except ClientError as error:
+                # A page may be too large for the client, for the server, or for the timeout.
+                is_slow = error.code == "DEADLINE_EXCEEDED" and limit > _READ_AHEAD_KEYS
+                if limit == 1 or not (error.code == "RESOURCE_EXHAUSTED" or is_slow):
+                    raise
+                limit = max(1, limit // _READ_AHEAD_KEYS)

@@ -1,0 +1,7 @@
+"""The files of `quorumlog export`, and how `quorumlog import` checks them and writes their keys.
+
+json_stream.py  reads JSON of any size, piece by piece
+formats.py      writes an export; reads an export, or the output of etcdctl or Consul
+spool.py        keeps the checked entries until they are written
+importer.py     writes them to the store
+"""

@@ -1,0 +1,231 @@
+"""The format of an export, and the two other formats that can be imported.
+
+An export is JSON Lines, with keys and values as in `quorumlog_cli.console.text_json`:
+
+    {"quorumlog_export":1,"revision":42}
+    {"key":"greeting","value":"hello"}
+    {"key":"photo","value":{"base64":"/9j/4A=="},"lease":"694d8123abcd"}
+    {"end":true}
+
+The first line promises the last, so a truncated export is noticed. There is no count or checksum, which every
+edit would break. A file with neither line, as people and `grep` write it, is valid too.
+
+    {"header":{...},"kvs":[{"key":BASE64,"value":BASE64,...}],"count":1}    etcdctl get -w json
+    [{"key":TEXT,"flags":0,"value":BASE64}]                                 consul kv export
+
+A word can be valid base64, so the content of a value never decides how it is decoded: only the fields around
+it do. An unknown field is an error.
+"""
+
+from __future__ import annotations
+
+import binascii
+import re
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
+
+from quorumlog_cli.console import text_json
+from quorumlog_cli.console.format import short
+from quorumlog_cli.console.typos import did_you_mean
+from quorumlog_cli.exports.json_stream import InvalidFile, JsonStream
+
+if TYPE_CHECKING:
+    from kvstore.client import KeyValue
+
+VERSION: Final = 1
+LAST_LINE: Final = '{"end":true}'
+
+_VERSION_FIELD: Final = "quorumlog_export"
+_ENTRY_FIELDS: Final = ("key", "value", "lease")
+_FIRST_LINE_FIELDS: Final = (_VERSION_FIELD, "revision")
+_ETCDCTL_FIELDS: Final = ("header", "kvs", "more", "count")
+_TOP_FIELDS: Final = (*_ENTRY_FIELDS, *_FIRST_LINE_FIELDS, "end", *_ETCDCTL_FIELDS)
+_ETCDCTL_ENTRY_FIELDS: Final = (*_ENTRY_FIELDS, "create_revision", "mod_revision", "version")
+_CONSUL_ENTRY_FIELDS: Final = ("key", "flags", "value", "namespace", "partition")
+
+_LEASE: Final = re.compile("-?[0-9a-fA-F]{1,16}")
+
+
+class Entry(NamedTuple):
+    """A key to import, and the line of the file where it begins."""
+
+    line: int
+    key: bytes
+    value: bytes
+    lease: int = 0
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.key) + len(self.value)
+
+
+def first_line(revision: int) -> str:
+    return text_json.dumps({_VERSION_FIELD: VERSION, "revision": revision})
+
+
+def entry_line(kv: KeyValue) -> str:
+    lease = {"lease": f"{kv.lease:x}"} if kv.lease else {}
+    return text_json.dumps({"key": kv.key, "value": kv.value, **lease})
+
+
+class Reader:
+    """Reads a file in any of the formats, or several such files in one."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._json = JsonStream(file)
+        self._place = (1, 1)
+        """Where the object begins that is being read."""
+        self._open_exports = 0
+        self.notes: set[str] = set()
+        """What the user should know about the file, although it is valid."""
+
+    def entries(self) -> Iterator[Entry]:
+        """Yield the entries. Raises InvalidFile or OSError, perhaps only after the last one."""
+        stream = self._json
+        if not stream.peek():
+            raise InvalidFile("it is empty")
+        while first := stream.peek():
+            if first == "[":
+                for _ in stream.items():
+                    yield self._consul_entry()
+            elif first == "{":
+                yield from self._top_object()
+            else:
+                raise stream.expected(
+                    "JSON from `quorumlog export`, `etcdctl get -w json` or `consul kv export`"
+                )
+            stream.take(",")
+        if self._open_exports > 0:
+            raise stream.error(f"the export is truncated: its last line, {LAST_LINE}, is missing")
+
+    def _top_object(self) -> Iterator[Entry]:
+        """Read a line of an export, or the whole output of etcdctl."""
+        place = self._place = self._json.place()
+        fields: dict[str, Any] = {}
+        for name in self._json.fields():
+            if name == text_json.ENCODING_FIELD:
+                raise self._error(
+                    "the output of `get -o text-json` cannot be imported: use `quorumlog export`"
+                )
+            self._check_name(name, _TOP_FIELDS, fields)
+            fields[name] = None
+            if name == "kvs":
+                yield from self._etcdctl_entries()
+                self._place = place
+            elif name == "header":
+                self._json.skip()
+            else:
+                fields[name] = self._value(name)
+            if name == _VERSION_FIELD and fields[name] != VERSION:
+                raise self._error(f"this release reads only exports of version {VERSION}")
+        if fields.keys() <= set(_ENTRY_FIELDS):
+            yield self._export_entry(fields)
+        elif _VERSION_FIELD in fields and fields.keys() <= set(_FIRST_LINE_FIELDS):
+            self._open_exports += 1
+        elif fields == {"end": True}:
+            self._open_exports -= 1
+        elif not fields.keys() <= set(_ETCDCTL_FIELDS):
+            raise self._error(f"these fields do not belong together: {', '.join(fields)}")
+        elif fields.get("more"):
+            self.notes.add("the file has only a part of its range: etcdctl was run with --limit")
+
+    def _export_entry(self, fields: dict[str, Any]) -> Entry:
+        lease = fields.get("lease", "0")
+        if not isinstance(lease, str) or not _LEASE.fullmatch(lease):
+            raise self._error('"lease" must be a hexadecimal id in double quotes')
+        return self._entry(self._text(fields, "key"), self._text(fields, "value"), int(lease, 16))
+
+    def _etcdctl_entries(self) -> Iterator[Entry]:
+        has_keys = has_values = False
+        for _ in self._json.items():
+            fields = self._object(_ETCDCTL_ENTRY_FIELDS)
+            has_keys, has_values = True, has_values or "value" in fields
+            lease = fields.get("lease", 0)
+            if type(lease) is not int:
+                raise self._error('"lease" must be a whole number')
+            value = self._base64({"value": ""} | fields, "value")  # etcdctl omits an empty value
+            yield self._entry(self._base64(fields, "key"), value, lease)
+        if has_keys and not has_values:
+            raise self._error(
+                "no key has a value, as after `etcdctl get --keys-only`, so an import would erase them. "
+                'If they really are all empty, add "value":"" to one key'
+            )
+
+    def _consul_entry(self) -> Entry:
+        fields = self._object(_CONSUL_ENTRY_FIELDS)
+        if "flags" not in fields:
+            raise self._error(
+                '"flags" is missing. An array must be from `consul kv export`, with values in base64; for '
+                "values as text, write one object per line without the brackets"
+            )
+        if fields["flags"]:
+            self.notes.add("Consul's flags are not imported: keys have none here")
+        if {fields.get("namespace"), fields.get("partition")} - {None, "", "default"}:
+            self.notes.add("Consul's namespaces and partitions are ignored: all keys share one key space")
+        if fields.get("value", "") is None:
+            fields["value"] = ""
+        return self._entry(self._text(fields, "key"), self._base64(fields, "value"), 0)
+
+    def _entry(self, key: bytes, value: bytes, lease: int) -> Entry:
+        if not key:
+            raise self._error("the key is empty")
+        if not -(2**63) <= lease < 2**63:
+            raise self._error("the lease id has more than 64 bits")
+        return Entry(self._place[0], key, value, lease)
+
+    def _object(self, names: Collection[str]) -> dict[str, Any]:
+        self._json.peek()
+        self._place = self._json.place()
+        fields: dict[str, Any] = {}
+        for name in self._json.fields():
+            self._check_name(name, names, fields)
+            fields[name] = self._value(name)
+        return fields
+
+    def _check_name(self, name: str, names: Collection[str], earlier: Collection[str]) -> None:
+        if name not in names:
+            shown = short(name)
+            raise self._json.error(f'unknown field "{shown}"{did_you_mean(shown, names)}')
+        if name in earlier:
+            raise self._json.error(f'"{name}" occurs twice')
+
+    def _value(self, name: str) -> Any:
+        """Read the value of a field. Binary data, `{"base64":"..."}`, becomes bytes."""
+        if self._json.peek() != "{":
+            return self._json.scalar()
+        fields: dict[str, Any] = {}
+        for inner in self._json.fields():
+            if inner != text_json.BASE64_FIELD or fields:
+                raise self._not_text(name)
+            fields[name] = self._json.scalar()
+        if not fields:
+            raise self._not_text(name)
+        return self._base64(fields, name)
+
+    def _text(self, fields: dict[str, Any], name: str) -> bytes:
+        found = self._required(fields, name)
+        if isinstance(found, bytes):
+            return found
+        if not isinstance(found, str):
+            raise self._not_text(name)
+        try:
+            return found.encode()
+        except UnicodeEncodeError:
+            raise self._error(f'"{name}" is not valid Unicode: save the file as UTF-8') from None
+
+    def _base64(self, fields: dict[str, Any], name: str) -> bytes:
+        try:
+            return binascii.a2b_base64(self._required(fields, name), strict_mode=True)
+        except (ValueError, TypeError):
+            raise self._error(f'"{name}" is not valid base64') from None
+
+    def _required(self, fields: dict[str, Any], name: str) -> Any:
+        if name not in fields:
+            raise self._error(f'"{name}" is missing')
+        return fields[name]
+
+    def _not_text(self, name: str) -> InvalidFile:
+        return self._error(f'"{name}" must be a string in double quotes, or {{"base64":"..."}}')
+
+    def _error(self, reason: str) -> InvalidFile:
+        return self._json.error(reason, self._place)

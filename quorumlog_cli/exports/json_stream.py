@@ -1,0 +1,210 @@
+"""Reads JSON of any size in bounded memory, and knows the line that it has reached.
+
+The caller walks through objects and arrays, and only one string at a time is held. Files are accepted as
+people save them: in UTF-8 or UTF-16, with any line endings, no-break spaces, a comma before a closing
+bracket, and comments that begin with # or //.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from collections.abc import Iterator
+from typing import Any, BinaryIO, Final
+
+from kvstore.text.autocorrect import quoted_meant
+
+PIECE_BYTES: Final = 256 * 1024
+
+STRING_CHARACTERS_MAX: Final = 128 * 1024 * 1024
+"""Room for the largest value that a member can be set to accept, 60 MiB, in base64 or with escapes."""
+
+_DEPTH_MAX: Final = 16
+"""The formats nest three levels deep. Without a limit, a file of brackets would overflow the stack."""
+
+_LOOKAHEAD_CHARACTERS: Final = 64
+"""More than any number, literal or escape has. With these in the buffer, none is cut in two."""
+
+_BLANKS: Final = re.compile("[ \t\r\n\u00a0\u2007\u202f\u3000\ufeff]*")
+_REST_OF_LINE: Final = re.compile(r"[^\r\n]*")
+_LITERAL: Final = re.compile(r"true|false|null|-?[0-9]{1,30}(\.[0-9]{1,20})?([eE][-+]?[0-9]{1,3})?")
+_DECODER: Final = json.JSONDecoder()
+
+
+class InvalidFile(Exception):
+    """A file cannot be imported. The text names the line, and never shows a value."""
+
+
+class JsonStream:
+    """A position in a sequence of JSON values. Methods raise InvalidFile and OSError."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._pieces = _decoded(file)
+        self._text = ""
+        self._at = 0
+        self._line_start = 0
+        """The index in `_text` at which the current line begins. Negative if that part has been dropped."""
+        self._is_after_return = False
+        self.line = 1
+
+    def place(self) -> tuple[int, int]:
+        """Return the current line and column."""
+        return self.line, self._at - self._line_start + 1
+
+    def error(self, reason: str, place: tuple[int, int] | None = None) -> InvalidFile:
+        line, column = place or self.place()
+        return InvalidFile(f"line {line}, column {column}: {reason}")
+
+    def peek(self) -> str:
+        """Skip blanks and comments, and return the next character; "" at the end of the file."""
+        is_comment = False
+        while self._look_ahead():
+            character = self._text[self._at]
+            if not is_comment and "!" <= character <= "~" and character not in "#/":
+                self._is_after_return = False
+                return character
+            if is_comment or self._text.startswith(("#", "//"), self._at):
+                self._is_after_return = False
+                self._at = _end(_REST_OF_LINE, self._text, self._at)
+                is_comment = self._at == len(self._text)
+            elif not self._skip_blanks():
+                return character
+        return ""
+
+    def take(self, character: str) -> bool:
+        """Skip `character` if it comes next, and return whether it did."""
+        if self.peek() != character:
+            return False
+        self._at += 1
+        return True
+
+    def fields(self) -> Iterator[str]:
+        """Yield the names of an object's fields. The caller reads the value of each."""
+        for _ in self._parts("{", "}"):
+            if self.peek() != '"':
+                raise self.expected("the name of a field in double quotes")
+            name = self._string()
+            if not self.take(":"):
+                raise self.expected("':'")
+            yield name
+
+    def items(self) -> Iterator[None]:
+        """Yield before each item of an array. The caller reads the item."""
+        return self._parts("[", "]")
+
+    def scalar(self) -> Any:
+        """Read a string, a number, true, false or null."""
+        if self.peek() == '"':
+            return self._string()
+        found = _LITERAL.match(self._text, self._at)
+        if found is None:
+            raise self.expected("a string in double quotes")
+        self._at = found.end()
+        return json.loads(found[0])
+
+    def skip(self, depth: int = 0) -> None:
+        """Read any value, and drop it."""
+        if depth > _DEPTH_MAX:
+            raise self.error("the JSON is nested too deeply")
+        first = self.peek()
+        if first not in ("{", "["):
+            self.scalar()
+            return
+        for _ in self.fields() if first == "{" else self.items():
+            self.skip(depth + 1)
+
+    def expected(self, what: str) -> InvalidFile:
+        found = self.peek()
+        if not found:
+            return self.error(f"the file is truncated: expected {what}")
+        hint = f", but {found} is a typographic quote" if quoted_meant(found) else ""
+        return self.error(f"expected {what}{hint}")
+
+    def _parts(self, opening: str, closing: str) -> Iterator[None]:
+        if not self.take(opening):
+            raise self.expected(f"'{opening}'")
+        while not self.take(closing):
+            yield
+            line, place = self.line, self.place()
+            if not self.take(",") and self.peek() != closing:
+                if self.line > line and self.peek():  # the mistake is at the end of the earlier line
+                    raise self.error(f"expected ',' or '{closing}'", place)
+                raise self.expected(f"',' or '{closing}'")
+
+    def _string(self) -> str:
+        while True:
+            try:
+                text: str
+                text, self._at = _DECODER.raw_decode(self._text, self._at)
+                return text
+            except json.JSONDecodeError as error:
+                is_cut = error.msg.startswith("Unterminated")
+                held = len(self._text) - self._at
+                may_go_on = is_cut or error.pos > len(self._text) - _LOOKAHEAD_CHARACTERS
+                if may_go_on and held > STRING_CHARACTERS_MAX:
+                    raise self.error("this string is longer than any key or value can be") from None
+                if may_go_on and self._fill(min(2 * held, STRING_CHARACTERS_MAX + 1)):
+                    continue
+                if is_cut:
+                    raise self.error("the file is truncated: it ends within this string") from None
+                self._at = error.pos
+                raise self.error(_string_mistake(error.msg, self._text[error.pos])) from None
+
+    def _skip_blanks(self) -> bool:
+        """Skip the blanks that are in the buffer, and count the lines. Return whether there were any."""
+        start, self._at = self._at, _end(_BLANKS, self._text, self._at)
+        blanks = self._text[start : self._at]
+        self.line += blanks.count("\n") + blanks.count("\r") - blanks.count("\r\n")
+        self.line -= self._is_after_return and blanks.startswith("\n")  # one line end in two pieces
+        self._is_after_return = blanks.endswith("\r")
+        if (last := max(blanks.rfind("\n"), blanks.rfind("\r"))) >= 0:
+            self._line_start = start + last + 1
+        return bool(blanks)
+
+    def _look_ahead(self) -> bool:
+        """Return whether any text is left."""
+        if len(self._text) - self._at < _LOOKAHEAD_CHARACTERS:
+            self._fill(_LOOKAHEAD_CHARACTERS)
+        return self._at < len(self._text)
+
+    def _fill(self, characters: int) -> bool:
+        """Read until the buffer has this many unread characters. Return False if the file had no more."""
+        pieces = [self._text[self._at :]]
+        held = len(pieces[0])
+        for piece in self._pieces:
+            pieces.append(piece)
+            if (held := held + len(piece)) >= characters:
+                break
+        if len(pieces) == 1:
+            return False
+        self._text, self._at, self._line_start = "".join(pieces), 0, self._line_start - self._at
+        return True
+
+
+def _end(pattern: re.Pattern[str], text: str, start: int) -> int:
+    found = pattern.match(text, start)
+    return found.end() if found else start
+
+
+def _string_mistake(message: str, character: str) -> str:
+    if not message.startswith("Invalid control"):
+        return "invalid escape; write a backslash as \\\\"
+    if character in "\r\n":
+        return 'the string is not closed by "; write a line break as \\n'
+    return f"write this control character as {json.dumps(character)[1:-1]}"
+
+
+def _decoded(file: BinaryIO) -> Iterator[str]:
+    """Yield the text of a file. Invalid bytes become surrogates, so that their reader can name the line."""
+    data = file.read(max(PIECE_BYTES, 4))
+    encoding = json.detect_encoding(data)
+    errors = "surrogateescape" if encoding.startswith("utf-8") else "surrogatepass"
+    decoder = codecs.getincrementaldecoder(encoding)(errors)
+    try:
+        while data:
+            yield decoder.decode(data)
+            data = file.read(PIECE_BYTES)
+        yield decoder.decode(b"", final=True)
+    except UnicodeDecodeError:
+        raise InvalidFile(f"it begins as {encoding.upper()}, but is truncated or damaged") from None

@@ -1,0 +1,276 @@
+"""`export`, `import` and `ls`, with a real etcd. The slow tests have a quorumlog, and other limits."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from kvstore.client import Client, OutcomeUnknown, Put, SyncClient, Txn, Unavailable, prefix_range
+from quorumlog_cli.commands.key_scan import KeyScan
+from quorumlog_cli.exports.formats import Entry
+from quorumlog_cli.exports.importer import Importer
+from quorumlog_cli.exports.spool import Spool
+from quorumlog_cli.main import main
+from tests.cli.helpers import assert_one_line, ok, quorumlog
+from tests.support.cluster.cluster import LocalCluster
+from tests.support.etcd import ETCDCTL
+from tests.support.users import APP, require_login
+
+DATA = st.binary() | st.text().map(str.encode)
+
+
+@pytest.fixture
+def client(etcd: str) -> Iterator[SyncClient]:
+    with SyncClient(etcd, timeout_s=60) as opened:
+        yield opened
+
+
+@pytest.fixture
+def run(etcd: str, capsysbinary: pytest.CaptureFixture[bytes]):
+    """Runs a command in this process, which is faster. Returns its status, its output and its errors."""
+
+    def command(*arguments: object) -> tuple[int, str, str]:
+        status = main([*map(str, arguments), "--endpoints", etcd, "--timeout", "60"])
+        out, err = capsysbinary.readouterr()
+        return status, out.decode(errors="replace"), err.decode()
+
+    return command
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "keys.jsonl"
+
+
+def lines(pairs: dict[str, str]) -> bytes:
+    return "".join(json.dumps({"key": k, "value": v}) + "\n" for k, v in pairs.items()).encode()
+
+
+def stored(client: SyncClient, prefix: str) -> dict[bytes, bytes]:
+    return {kv.key: kv.value for kv in client.get_prefix(prefix)}
+
+
+def put_all(client: SyncClient, pairs: dict) -> None:
+    puts = [Put(key, value) for key, value in pairs.items()]
+    for start in range(0, len(puts), 100):
+        client.txn(Txn(success=tuple(puts[start : start + 100])))
+
+
+@contextmanager
+def member(directory: Path, kind: str, *flags: str) -> Iterator[str]:
+    with LocalCluster(directory, kind=kind, size=1, extra_args=flags) as cluster:
+        cluster.start()
+        asyncio.run(cluster.wait_healthy())
+        yield cluster.members[0].endpoint
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
+@given(st.dictionaries(DATA, DATA))
+def test_an_export_and_its_import_give_the_same_keys_and_values(run, client, key, file, pairs) -> None:
+    pairs = {key.encode() + name: value for name, value in pairs.items()}
+    client.delete_prefix(key)
+    put_all(client, pairs)
+    file.write_text(run("export", key, "--prefix")[1])
+    client.delete_prefix(key)
+    assert run("import", file)[0] == 0
+    assert stored(client, key) == pairs
+
+
+def test_an_export_of_an_earlier_revision(run, client, key) -> None:
+    revision = client.put(key, "old").header.revision
+    client.delete(key)
+    expected = (
+        f'{{"quorumlog_export":1,"revision":{revision}}}\n{{"key":"{key}","value":"old"}}\n{{"end":true}}\n'
+    )
+    assert run("export", key, "--rev", revision) == (0, expected, "")
+    assert "--prefix selects" in run("export", key)[2]
+    assert run("export", key, "--rev", 2**60)[:2] == (1, "")
+
+
+async def test_a_scan_stays_at_its_revision(etcd: str, key: str) -> None:
+    async with Client(etcd, timeout_s=60) as client:
+        await client.txn(Txn(success=tuple(Put(f"{key}{n:03}") for n in range(100))))
+        seen = 0
+        async for _ in KeyScan(client, *prefix_range(key)):
+            if (seen := seen + 1) == 1:
+                await client.delete_prefix(key)
+        assert seen == 100
+
+
+async def test_a_page_that_is_too_large_is_read_in_smaller_ones(etcd: str, key: str) -> None:
+    async with Client(etcd, timeout_s=60, response_bytes_max=50_000) as client:
+        await client.txn(Txn(success=tuple(Put(f"{key}{n}", b"v" * 20_000) for n in range(5))))
+        assert len([kv async for kv in KeyScan(client, *prefix_range(key))]) == 5
+
+
+def test_the_output_of_etcdctl_through_a_pipe(etcd: str, client, key) -> None:
+    pairs = {key.encode() + b"\xff": bytes(range(256)), key.encode(): b""}
+    put_all(client, pairs)
+    command = [ETCDCTL, "--endpoints", etcd, "--command-timeout=60s", "get", key, "--prefix", "-w", "json"]
+    printed = subprocess.run(command, capture_output=True, check=True).stdout
+    client.delete_prefix(key)
+    assert ok(quorumlog("import", stdin=printed, endpoints=etcd)).startswith("imported 2 keys in revision ")
+    assert stored(client, key) == pairs
+
+
+def test_the_output_of_get_is_imported_or_refused_but_never_misread(run, client, file) -> None:
+    client.put("text", "json")  # both are valid base64
+    file.write_text(run("get", "text", "-o", "text-json")[1])
+    assert run("import", file)[0] == 2
+    file.write_text(run("get", "text", "-o", "json")[1])
+    client.delete("text")
+    assert run("import", file)[0] == 0 and client.get("text").value == b"json"
+
+
+def test_an_error_in_the_last_line_prevents_every_write(etcd: str, client, key) -> None:
+    data = lines({f"{key}{n}": "v" for n in range(300)}) + b"{"
+    assert_one_line(quorumlog("import", stdin=data, endpoints=etcd), 2, "line 301", "nothing was written")
+    assert not stored(client, key)
+
+
+def test_more_keys_and_bytes_than_a_txn_takes(run, client, key, file) -> None:
+    pairs = {f"{key}{n}": "v" * (600_000 if n < 3 else 1) for n in range(300)}
+    file.write_bytes(lines({f"{key}0": "the later line wins"}) + lines(pairs))
+    assert run("import", file)[0] == 0
+    assert stored(client, key) == {name.encode(): value.encode() for name, value in pairs.items()}
+
+
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+def test_a_value_above_the_limit_of_the_server_prevents_every_write(run, client, key, file, options) -> None:
+    file.write_bytes(lines({f"{key}a": "v", f"{key}b": "v" * 1_600_000}))
+    status, _, errors = run("import", file, *options)
+    assert status == 1 and "line 2" in errors and "nothing was written" in errors
+    assert not stored(client, key)
+
+
+def test_a_dry_run(run, client, key, file) -> None:
+    revision = client.put(f"{key}a", "old").header.revision
+    file.write_bytes(lines({f"{key}{name}": "new" for name in "abc"}))
+    assert run("import", file, "--dry-run") == (0, "would import 3 keys: 2 new, 1 existing\n", "")
+    assert json.loads(run("import", file, "--dry-run", "-o", "json")[1])["new"] == 2
+    assert client.range(key).header.revision == revision
+
+
+def test_a_key_keeps_its_lease_or_is_skipped(run, client, key, file) -> None:
+    lease = client.lease_grant(600)
+    client.put(key, "v", lease=lease)
+    file.write_text(run("export", key)[1])
+    client.delete(key)
+    assert run("import", file)[0] == 0 and client.get(key).lease == lease
+    client.lease_revoke(lease)
+    status, out, errors = run("import", file)
+    assert (status, out) == (0, "imported 0 keys\n") and "skipped 1 key whose lease" in errors
+    assert client.get(key) is None
+    assert run("import", file, "--drop-leases")[0] == 0 and client.get(key).lease == 0
+
+
+async def test_a_lease_that_ends_during_an_import(etcd: str, key: str) -> None:
+    class Revoking(Client):
+        async def lease_status(self, lease_id: int):
+            found = await super().lease_status(lease_id)
+            if found is not None:
+                await self.lease_revoke(lease_id)
+            return found
+
+    async with Revoking(etcd, timeout_s=60) as client:
+        importer = Importer(client, is_dry_run=False, repair=False)
+        with closing(Spool()) as spool:
+            spool.add(Entry(1, f"{key}a".encode(), b"", await client.lease_grant(600)))
+            spool.add(Entry(2, f"{key}b".encode(), b""))
+            await importer.write(spool, lambda done: None)
+        assert (importer.written, importer.without_lease) == (1, 1)
+        assert [kv.key for kv in await client.get_prefix(key)] == [f"{key}b".encode()]
+
+
+@pytest.mark.parametrize(("failure", "status"), [(Unavailable, 6), (OutcomeUnknown, 4)])
+def test_an_import_that_fails_midway(run, client, key, file, monkeypatch, failure, status) -> None:
+    async def failing(self, txn, **options):
+        if any(put.key == f"{key}128".encode() for put in txn.success):
+            raise failure("no leader", code="UNAVAILABLE", is_write=True)
+        return await real(self, txn, **options)
+
+    real = Client.txn
+    file.write_bytes(lines({f"{key}{n}": "v" for n in range(200)}))
+    with monkeypatch.context() as patched:
+        patched.setattr(Client, "txn", failing)
+        found, _, errors = run("import", file)
+    assert found == status and "only 128 of 200 keys" in errors and "line 129" in errors
+    assert len(stored(client, key)) == 128
+    assert run("import", file)[0] == 0 and len(stored(client, key)) == 200
+
+
+def test_ls(run, client, key) -> None:
+    put_all(client, {key + name: "v" for name in ("", "a", "a/1", "a/2/3", "a0", "b:1", "c//d")})
+    revision = client.put(key + "z").header.revision
+    client.delete(key + "z")
+
+    def listed(prefix: str, *options: object) -> list[str]:
+        return [line.removeprefix(key) for line in run("ls", key + prefix, *options)[1].splitlines()]
+
+    assert listed("") == ["", "a", "a/", "a0", "b:1", "c/"]
+    assert listed("a") == ["a", "a/", "a0"]
+    assert listed("a/") == ["a/1", "a/2/"]
+    assert listed("c/") == ["c//"]
+    assert listed("b", "--separator", ":") == ["b:"]
+    assert (listed("z"), listed("z", "--rev", revision)) == ([], ["z"])
+    assert listed("a/", "-o", "text-json") == [f'{{"key":"{key}a/1"}}', f'{{"prefix":"{key}a/2/"}}']
+    assert key in run("ls")[1].splitlines()
+
+
+def test_ls_does_not_read_the_keys_below_its_level(run, client, key, monkeypatch) -> None:
+    async def counting(self, *arguments, **options):
+        found = await real(self, *arguments, **options)
+        read.extend(found)
+        return found
+
+    real, read = Client.range, []
+    put_all(client, {f"{key}{name}/{n}": "v" for name in "ab" for n in range(500)})
+    monkeypatch.setattr(Client, "range", counting)
+    assert run("ls", key)[1] == f"{key}a/\n{key}b/\n"
+    assert len(read) < 100 and not any(kv.value for kv in read)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["etcd", "quorumlog"])
+def test_the_records_of_the_coordinator_and_low_limits(tmp_path: Path, kind: str) -> None:
+    pairs = {f"k{n:02}": "v" * (9000 if n < 10 else 1) for n in range(40)} | {"z": "v"}
+    record = lines({"quorumlog/tx/zz": "v"})
+    with member(tmp_path, kind, "--max-txn-ops", "5", "--max-request-bytes", "20000") as endpoint:
+
+        def run(*arguments: str, stdin: bytes = b""):
+            return quorumlog(*arguments, "--timeout=50", stdin=stdin, endpoints=endpoint)
+
+        assert_one_line(run("import", "--dry-run", stdin=lines(pairs) + record), 0, "skipped 1 key")
+        assert_one_line(run("import", stdin=lines(pairs) + record), 0, "skipped 1 key")
+        assert ok(run("get", "quorumlog/tx/zz")) == ""
+        ok(run("import", "--repair", stdin=record))
+        exported = run("export")
+        assert_one_line(exported, 0, "--include-reserved")
+        assert {
+            each["key"]: each["value"] for each in map(json.loads, exported.text.splitlines()[1:-1])
+        } == pairs
+        assert "quorumlog/tx/zz" in ok(run("export", "--include-reserved"))
+        assert ok(run("ls")).split() == list(pairs)
+        assert "quorumlog/" in ok(run("ls", "--include-reserved")).split()
+        assert_one_line(run("ls", "quorumlog/tx/"), 0, "--include-reserved")
+
+
+@pytest.mark.slow
+def test_a_key_that_the_user_may_not_write(tmp_path: Path) -> None:
+    with member(tmp_path, "etcd") as endpoint:
+        require_login(endpoint)
+        data = lines({"app/a": "the largest", "other": "v", "app/b": "v"})
+        for options in ((), ("--dry-run",)):
+            outcome = quorumlog(
+                "import", *options, "--user", APP, "--timeout=50", stdin=data, endpoints=endpoint
+            )
+            assert_one_line(outcome, 1, "nothing was written", "line 2", "permission denied")
+        assert ok(quorumlog("ls", "app/", "--user", APP, "--timeout=50", endpoints=endpoint)) == ""
