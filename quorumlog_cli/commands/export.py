@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands.key_scan import RESPONSE_BYTES_MAX, KeyScan, add_scan_options, print_hidden
+from quorumlog_cli.commands.key_scan import RESPONSE_BYTES_MAX, KeyScan, add_scan_options
 from quorumlog_cli.commands.kv import bounds
 from quorumlog_cli.console.arguments import add_command
 from quorumlog_cli.console.exits import Exit, complain
@@ -15,6 +15,8 @@ from quorumlog_cli.console.runner import run
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+
+_COMMAND = "quorumlog export"
 
 _HELP = """\
 Print all keys, or KEY, or the keys from KEY up to but excluding RANGE_END, as they are at one revision.
@@ -69,10 +71,10 @@ def run_export(args: argparse.Namespace) -> Exit:
                     progress.bar("exporting", exported / found.count)
         output.line(formats.LAST_LINE)
         if scan.has_hidden:
-            print_hidden(args)
+            complain(_COMMAND, "note: left out the coordinator's records; --include-reserved exports them")
         elif not exported:
             hint = "" if range_end else "; --prefix selects all keys that begin with KEY"
-            complain("quorumlog export", f"note: no key was found{hint}")
+            complain(_COMMAND, f"note: no key was found{hint}")
         return Exit.OK
 
     return run(args, action, is_write=False, response_bytes_max=RESPONSE_BYTES_MAX)

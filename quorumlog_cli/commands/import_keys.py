@@ -27,7 +27,7 @@ Write the keys of a file from `quorumlog export`, `etcdctl get -w json` or `cons
 are overwritten, and none is deleted. The whole file is checked first: if it has an error, nothing is written.
 
 Up to 128 keys and 1 MiB are written atomically. A larger import that fails midway says how far it got, and
-exits with 6, or with 4 if the outcome of its last write is unknown. Run it again to finish it.
+exits with 4. Run it again to finish it.
 
 A key keeps its lease. If the cluster does not have that lease, the key is skipped, unless you pass
 --drop-leases. The coordinator's records are skipped, unless you pass --repair.
@@ -146,7 +146,7 @@ def _report_failure(args: argparse.Namespace, importer: Importer, spool: Spool, 
         complain(_COMMAND, f"nothing was written: {place}: {error}{login_hint(error)}")
         return Exit.REFUSED
     complain(_COMMAND, f"{_how_far(importer, spool)}. The next write ({place}): {error}{login_hint(error)}")
-    return Exit.UNKNOWN if error.applied == "unknown" else Exit.AFTERWARDS
+    return Exit.UNKNOWN
 
 
 def _how_far(importer: Importer, spool: Spool) -> str:

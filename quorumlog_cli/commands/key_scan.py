@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 from coordinator import RECORDS_PREFIX
 from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
 from quorumlog_cli.console.arguments import INPUT_BYTES_MAX, count
-from quorumlog_cli.console.exits import complain
 
 if TYPE_CHECKING:
     from kvstore.client import Client, KeyValue, RangeResult
@@ -39,15 +38,11 @@ def add_scan_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def print_hidden(args: argparse.Namespace) -> None:
-    complain(
-        f"quorumlog {args.command}",
-        f"note: left out the coordinator's records below {RECORDS_PREFIX}; --include-reserved includes them",
-    )
-
-
 class KeyScan:
-    """The keys in [key, range_end) in ascending order: `async for kv in scan`. Raises ClientError."""
+    """The keys in [key, range_end) in ascending order: `async for kv in scan`. Raises ClientError.
+
+    The coordinator's records are left out, unless `include_reserved` is set or the range begins among them.
+    """
 
     def __init__(
         self,
@@ -65,7 +60,7 @@ class KeyScan:
         self._range_end = range_end
         self._revision = revision
         self._keys_only = keys_only
-        self._include_reserved = include_reserved
+        self._include_reserved = include_reserved or key.startswith(RESERVED_PREFIX)
         self.has_hidden = False
         """Whether any of the coordinator's records were left out."""
 

@@ -6,7 +6,7 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from kvstore.key_ranges import prefix_range
-from quorumlog_cli.commands.key_scan import KeyScan, add_scan_options, print_hidden
+from quorumlog_cli.commands.key_scan import KeyScan, add_scan_options
 from quorumlog_cli.console.arguments import add_command, to_bytes
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.output import Output
@@ -54,18 +54,15 @@ def run_ls(args: argparse.Namespace) -> Exit:
             keys_only=True,
             include_reserved=args.include_reserved,
         )
-        is_empty = True
         async for kv in scan:
             name, found, _ = kv.key[len(prefix) :].partition(separator)
-            shown, is_empty = prefix + name + found, False
+            shown = prefix + name + found
             if found:
                 scan.skip(shown)
             if output.is_json:
                 output.json({"prefix" if found else "key": shown})
             else:
                 output.line(output.text(shown))
-        if scan.has_hidden and prefix and is_empty:
-            print_hidden(args)
         return Exit.OK
 
     return run(args, action, is_write=False)

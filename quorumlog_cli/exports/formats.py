@@ -117,7 +117,7 @@ class Reader:
             else:
                 fields[name] = self._value(name)
             if name == _VERSION_FIELD and fields[name] != VERSION:
-                raise self._error(f"this release reads only exports of version {VERSION}")
+                raise self._error(f'"{name}" must be {VERSION}: this release reads no other version')
         if fields.keys() <= set(_ENTRY_FIELDS):
             yield self._export_entry(fields)
         elif _VERSION_FIELD in fields and fields.keys() <= set(_FIRST_LINE_FIELDS):
@@ -178,6 +178,8 @@ class Reader:
         self._place = self._json.place()
         fields: dict[str, Any] = {}
         for name in self._json.fields():
+            if name == _VERSION_FIELD:
+                raise self._error("an export must not be in an array: write one object per line")
             self._check_name(name, names, fields)
             fields[name] = self._value(name)
         return fields

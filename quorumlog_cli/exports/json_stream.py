@@ -2,7 +2,7 @@
 
 The caller walks through objects and arrays, and only one string at a time is held. Files are accepted as
 people save them: in UTF-8 or UTF-16, with any line endings, no-break spaces, a comma before a closing
-bracket, and comments that begin with # or //.
+bracket, comments that begin with # or //, and the fences of a Markdown code block.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ class JsonStream:
         is_comment = False
         while self._look_ahead():
             character = self._text[self._at]
-            if not is_comment and "!" <= character <= "~" and character not in "#/":
+            if not is_comment and "!" <= character <= "~" and character not in "#/`":
                 self._is_after_return = False
                 return character
-            if is_comment or self._text.startswith(("#", "//"), self._at):
+            if is_comment or self._text.startswith(("#", "//", "```"), self._at):
                 self._is_after_return = False
                 self._at = _end(_REST_OF_LINE, self._text, self._at)
                 is_comment = self._at == len(self._text)
@@ -99,7 +99,7 @@ class JsonStream:
             return self._string()
         found = _LITERAL.match(self._text, self._at)
         if found is None:
-            raise self.expected("a string in double quotes")
+            raise self.expected("a string in double quotes, or a number")
         self._at = found.end()
         return json.loads(found[0])
 

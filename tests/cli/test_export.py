@@ -13,7 +13,17 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvstore.client import Client, OutcomeUnknown, Put, SyncClient, Txn, Unavailable, prefix_range
+from kvstore.client import (
+    AckReport,
+    Client,
+    OutcomeUnknown,
+    PolicyUnmet,
+    Put,
+    SyncClient,
+    Txn,
+    Unavailable,
+    prefix_range,
+)
 from quorumlog_cli.commands.key_scan import KeyScan
 from quorumlog_cli.exports.formats import Entry
 from quorumlog_cli.exports.importer import Importer
@@ -190,8 +200,8 @@ async def test_a_lease_that_ends_during_an_import(etcd: str, key: str) -> None:
         assert [kv.key for kv in await client.get_prefix(key)] == [f"{key}b".encode()]
 
 
-@pytest.mark.parametrize(("failure", "status"), [(Unavailable, 6), (OutcomeUnknown, 4)])
-def test_an_import_that_fails_midway(run, client, key, file, monkeypatch, failure, status) -> None:
+@pytest.mark.parametrize("failure", [Unavailable, OutcomeUnknown])
+def test_an_import_that_fails_midway(run, client, key, file, monkeypatch, failure) -> None:
     async def failing(self, txn, **options):
         if any(put.key == f"{key}128".encode() for put in txn.success):
             raise failure("no leader", code="UNAVAILABLE", is_write=True)
@@ -201,10 +211,23 @@ def test_an_import_that_fails_midway(run, client, key, file, monkeypatch, failur
     file.write_bytes(lines({f"{key}{n}": "v" for n in range(200)}))
     with monkeypatch.context() as patched:
         patched.setattr(Client, "txn", failing)
-        found, _, errors = run("import", file)
-    assert found == status and "only 128 of 200 keys" in errors and "line 129" in errors
+        status, _, errors = run("import", file)
+    assert status == 4 and "only 128 of 200 keys" in errors and "line 129" in errors
     assert len(stored(client, key)) == 128
     assert run("import", file)[0] == 0 and len(stored(client, key)) == 200
+
+
+def test_an_unmet_ack_policy_is_reported_after_the_last_key(run, client, key, file, monkeypatch) -> None:
+    async def unmet(self, txn, **options):
+        await real(self, txn, **options)
+        raise PolicyUnmet("not met (revision 9)", code="DEADLINE_EXCEEDED", ack=AckReport("no", 1, 2, "sync"))
+
+    real = Client.txn
+    file.write_bytes(lines({f"{key}{n}": "v" for n in range(200)}))
+    monkeypatch.setattr(Client, "txn", unmet)
+    status, out, errors = run("import", file)
+    assert (status, out) == (7, "imported 200 keys in revision 9\n") and "was not met" in errors
+    assert len(stored(client, key)) == 200
 
 
 def test_ls(run, client, key) -> None:
@@ -260,7 +283,7 @@ def test_the_records_of_the_coordinator_and_low_limits(tmp_path: Path, kind: str
         assert "quorumlog/tx/zz" in ok(run("export", "--include-reserved"))
         assert ok(run("ls")).split() == list(pairs)
         assert "quorumlog/" in ok(run("ls", "--include-reserved")).split()
-        assert_one_line(run("ls", "quorumlog/tx/"), 0, "--include-reserved")
+        assert "quorumlog/tx/zz" in ok(run("ls", "quorumlog/tx/")).split()
 
 
 @pytest.mark.slow

@@ -66,6 +66,7 @@ def test_files_as_people_save_them(text: str) -> None:
         text.replace("\n", "\r"),
         text.replace('":', '":\u00a0'),
         text.replace('"}', '",}').replace("}\n]", "},\n]"),
+        f"```json\n{text}```\n",
         f"# {'a long comment ' * 9}\n{text}// another",
     ]
     for data in (text, text.encode("utf-16-le"), *edited, *(save(text) for save in SAVED.values())):
@@ -115,7 +116,8 @@ def test_a_truncated_export_is_not_completed_by_the_next() -> None:
         (b'{"key":"k","value":"","lease":12}', "hexadecimal"),
         (b'{"key":"k","value":"","lease":"ffffffffffffffff"}', "64 bits"),
         (b'{"key":"k","value":"","end":true}', "do not belong together"),
-        (b'{"quorumlog_export":2,"new":1}', "version 1"),
+        (b'{"quorumlog_export":2,"new":1}', "no other version"),
+        (b'[{"quorumlog_export":1}]', "must not be in an array"),
         (b"k=secret", "expected JSON from"),
         (b'{"header":' + b"[" * 5000, "nested too deeply"),
         # Each of these would be valid, and give other keys or values than were meant.
