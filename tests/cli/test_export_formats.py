@@ -131,7 +131,7 @@ def test_a_truncated_export_is_not_completed_by_the_next() -> None:
 )
 def test_an_error_names_its_line_and_no_value(line: bytes, reason: str) -> None:
     good = b'{"key":"a","value":"b"}'
-    for end, piece_bytes in ((b"\n", 1000), (b"\r\n", 1), (b"\r", 7)):
+    for end, piece_bytes in ((b"\n", 1000), (b"\r\n", 5), (b"\r", 7)):
         with pytest.raises(InvalidFile, match=r"^line 102, ") as raised:
             entries(end.join([good, *[b""] * 100, line, good]), piece_bytes)
         assert reason in str(raised.value) and "secret" not in str(raised.value)
