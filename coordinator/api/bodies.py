@@ -28,6 +28,7 @@ from kvstore.text.words import plain
 from quorumlog._protocol.commands import read_gid as read_gid
 from quorumlog._protocol.headers import check_headers
 from quorumlog._protocol.limits import REQUEST_BYTES_MAX as REQUEST_BYTES_MAX
+from quorumlog._protocol.payload_digests import payload_digest, read_digest
 
 STEPS_MAX: Final = 1_000
 URL_CHARACTERS_MAX: Final = 2_048
@@ -47,6 +48,7 @@ CheckUrl: TypeAlias = Callable[[str], object]
 
 _PROTOCOLS: Final = frozenset({"", "http", "grpc", "json-rpc"})
 _BRANCH_ID: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+_CALL_DIGEST: Final = re.compile(r"[0-9a-z:]{1,24}")
 _NO_CUSTOM_DATA: Final = Fields({}, "custom_data")
 _RARE_OPTIONS: Final = (
     "timeout_to_fail",
@@ -108,6 +110,11 @@ def read_transaction(body: Fields, check_url: CheckUrl) -> Transaction:
         transaction.query_prepared = read_url(body, "query_prepared", check_url, check_back)
     if "tags" in names:
         transaction.tags = _tags(body)
+    if model in TWO_PHASE:
+        transaction.call_digests = _call_digests(body)
+    else:
+        calls = ((each.urls.get("action") or each.urls.get("then", ""), each.payload) for each in branches)
+        transaction.payload_digest = read_digest(body) or payload_digest(gid, calls)
     return transaction
 
 
@@ -292,6 +299,13 @@ def _tags(body: Fields) -> tuple[str, ...]:
         if not 0 < len(tag) <= TAG_CHARACTERS_MAX or not tag.isprintable():
             raise BadRequest(f"tags must have 1 to {TAG_CHARACTERS_MAX} printable characters")
     return tags
+
+
+def _call_digests(body: Fields) -> tuple[str, ...]:
+    digests = tuple(body.texts("call_digests")[:STEPS_MAX])
+    if not all(map(_CALL_DIGEST.fullmatch, digests)):
+        raise BadRequest("call_digests must have 1 to 24 lowercase letters, digits and colons each")
+    return digests
 
 
 def check_new_message(message: Transaction) -> None:

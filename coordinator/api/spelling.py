@@ -36,7 +36,7 @@ def _names(text: str) -> frozenset[str]:
 DTM_FIELDS: Final = _names(
     "gid trans_type steps payloads query_prepared tags timeout_to_fail request_timeout retry_interval"
     " retry_limit branch_headers passthrough_headers wait_result concurrent protocol custom_data"
-    " branch_id confirm cancel url data op status rollback_reason req_extra"
+    " branch_id confirm cancel url data op status rollback_reason req_extra payload_digest call_digests"
 )
 """The fields of all of DTM's requests, since its clients send the same object to each endpoint."""
 _IGNORED: Final = _names("try dtm id retry_count bin_payloads branch_prefix sub_branch_id")
@@ -52,7 +52,7 @@ FIELDS: Final[Mapping[str, frozenset[str]]] = {
             "prepare submit abort registerBranch registerTccBranch registerXaBranch prepareWorkflow"
         )
     },
-    "/v1/workflows/start": _CALL | _names("gid fingerprint"),
+    "/v1/workflows/start": _CALL | _names("gid fingerprint payload_digest"),
     "/v1/workflows/schedule": _CALL | _names("schedule cron zone missed"),
     "/v1/workflows/send": _DELIVERY | _names("event"),
     "/v1/workflows/message": _DELIVERY | _names("name message_id"),

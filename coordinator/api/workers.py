@@ -274,7 +274,9 @@ class _Batch:
         if not self._fits(arguments):
             return {"is": "again"}
         return {
-            **responses.claimed(run, call.function, arguments, transaction.last_error),
+            **responses.claimed(
+                run, call.function, arguments, transaction.last_error, transaction.payload_digest
+            ),
             **trace_fields(transaction.trace),
             **await self._journal(transaction.gid, Appended(run, ()), 0),
         }

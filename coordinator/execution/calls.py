@@ -17,6 +17,7 @@ from coordinator.payloads import MissingResult, fill_in_results
 from coordinator.tools import Tools
 from coordinator.transaction import CallKey, Result, Transaction
 from quorumlog._protocol.answers import NEVER_CAME
+from quorumlog._protocol.payload_digests import branch_digest
 from quorumlog._protocol.trace_context import with_trace
 
 REQUEST_TIMEOUT_S: Final = 3
@@ -186,6 +187,9 @@ class Calls:
             self._epoch.number,
             transaction.calls[key].attempts,
             transaction.protocol,
+            branch_digest(transaction.gid, payload)
+            if transaction.model == "tcc"
+            else transaction.payload_digest,
         )
 
 

@@ -14,10 +14,12 @@ from collections.abc import Collection, Iterable, Sequence
 from random import Random
 from typing import Final
 
+from coordinator.execution import reused_ids
 from coordinator.models import Model
 from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Options, Result, Transaction
 from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
 from quorumlog._protocol.hints import tx_command
+from quorumlog._protocol.payload_digests import is_reuse_refusal
 
 BACKOFF_MS_MAX: Final = 300_000
 """The limit of the exponential backoff. A `retry_interval` above it is used as it is, and does not grow."""
@@ -104,13 +106,16 @@ def record(
     call.running_since = None
     call.is_write_ahead = False
     call.last_result = result
+    is_final_refusal = result is Result.REFUSED and key.op in model.REFUSABLE_OPS
+    if result is Result.REFUSED and is_reuse_refusal(detail, transaction.payload_digest):
+        is_final_refusal = reused_ids.refuse(transaction, key)
     if result is Result.DONE:
         call.status = CallStatus.SUCCEED
         call.failures = 0
         call.ended_unix_ms = now_unix_ms
         if transaction.last_error:
             end_conflict(transaction, key)
-    elif result is Result.REFUSED and key.op in model.REFUSABLE_OPS:
+    elif is_final_refusal:
         if key in model.next_calls(transaction, now):  # otherwise the transaction was already decided
             transaction.rollback_reason = transaction.rollback_reason or detail
         call.status = CallStatus.FAILED

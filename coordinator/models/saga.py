@@ -71,6 +71,8 @@ def deadline(transaction: Transaction, now: int) -> int | None:
 def _reason_to_abort(transaction: Transaction, now: int) -> str:
     """Return why the saga must be rolled back, in the words that DTM's clients know; empty if it need not."""
     options = transaction.options
+    if transaction.last_error:  # only an operator may roll it back (`coordinator.execution.reused_ids`)
+        return ""
     for key, call in transaction.calls.items():
         if call.status is CallStatus.FAILED:
             return f"{key} was refused"

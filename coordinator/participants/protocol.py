@@ -19,6 +19,7 @@ from urllib.parse import parse_qs, parse_qsl, quote, urljoin
 
 from coordinator.participants.target import Target, parse_url
 from coordinator.transaction import Result
+from quorumlog._protocol import payload_digests
 from quorumlog._protocol.answers import result_in
 from quorumlog._protocol.headers import check_headers, merged
 from quorumlog._protocol.signing import Keys, signature_headers
@@ -58,6 +59,8 @@ class Request:
     """The executor's epoch. A participant can use it as a fencing token against a replaced executor."""
     attempt: int
     protocol: str = ""
+    digest: str = ""
+    """Lets a barrier tell two uses of one `gid` apart; "" if there is none."""
 
     def is_post(self) -> bool:
         """DTM's participants expect a POST for XA, although it has no payload."""
@@ -109,6 +112,8 @@ def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
     if keys or not is_rpc:  # JSON-RPC has the ids in its body, but `webhook-id` is made from the query
         call = f"gid={_quote(request.gid)}&"
         call += _call_parameters(request.trans_type, request.branch_id, request.op)
+        if request.digest:
+            call += f"&{payload_digests.PARAMETER}={_quote(request.digest)}"
         if not target.query.endswith(call):  # after a redirect, it may be there
             path += f"{'&' if target.query else '?'}{call}"
     method, length = ("POST", f"Content-Length: {len(body)}\r\n") if request.is_post() else ("GET", "")

@@ -125,6 +125,10 @@ def state_fields(transaction: Transaction, timeline: Sequence[Any]) -> dict[str,
         state["created_steady"] = transaction.created_steady_ms
     if transaction.finished_steady_ms:
         state["finished_steady"] = transaction.finished_steady_ms
+    if transaction.payload_digest:
+        state["payload_digest"] = transaction.payload_digest
+    if transaction.call_digests:
+        state["call_digests"] = transaction.call_digests
     if transaction.tags:
         state["tags"] = transaction.tags
     if transaction.rollback_reason:
@@ -209,7 +213,7 @@ def encode_reading(reading: Reading) -> bytes:
 
 def encode_tombstone(transaction: Transaction, result: str) -> bytes:
     """Return the `state` of a removed transaction. `result` is that of a workflow as JSON, or ""."""
-    fields = {
+    fields: dict[str, Any] = {
         "v": V_PLAIN,
         "model": transaction.model,
         "status": transaction.status,
@@ -223,6 +227,8 @@ def encode_tombstone(transaction: Transaction, result: str) -> bytes:
         fields["service"] = transaction.service
     if transaction.started_by:
         fields["started_by"] = transaction.started_by
+    if transaction.call_digests:
+        fields["call_digests"] = transaction.call_digests
     if result:
         fields["result"] = result
     return encode(fields)
@@ -320,6 +326,8 @@ def transaction_from(
         started_by=request.get("started_by", ""),
         service=request.get("service") or (_service_in_call(request) if state["model"] == "workflow" else ""),
         trace=read_trace(request) if TRACEPARENT in request else None,
+        payload_digest=state.get("payload_digest", ""),
+        call_digests=tuple(state.get("call_digests", ())),
     )
 
 
@@ -387,4 +395,5 @@ def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
         service=fields.get("service", ""),
         started_by=fields.get("started_by", ""),
         results={WORKFLOW: fields["result"]} if "result" in fields else {},
+        call_digests=tuple(fields.get("call_digests", ())),
     )

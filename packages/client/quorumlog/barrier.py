@@ -29,6 +29,11 @@ commit, or neither does.
     check-back          transaction done            says yes
                         refused or blocked          says no
                         nothing                     says no                         transaction blocked
+    any                 rows with another digest    see below                       nothing
+
+The cluster forgets an id sooner than a barrier does. So a call has a digest of its transaction's payloads,
+which its rows keep (ADR 0048). Rows with another digest belong to an earlier use of the id: a compensation
+then succeeds without the work, a message's check-back says no, and every other call is refused.
 
 A branch gets both a confirm and a cancel only from a coordinator that was restored from a backup. A cancel
 also inserts the row of the confirm, as blocked, so only one of the two can commit even if they race.
@@ -53,6 +58,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from . import recent_tries
+from ._protocol import payload_digests
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
@@ -90,6 +96,10 @@ _FORGET_ROWS: Final = 500
 """Rows to delete per transaction, so that calls do not wait long for its locks."""
 
 
+class IdReused(Refused):
+    """Internal: the barrier has rows of an earlier transaction with the same id and another payload."""
+
+
 class _Row(NamedTuple):
     """The recorded outcome of an operation."""
 
@@ -109,6 +119,7 @@ class Barrier:
     * An action that arrives after its compensation is refused.
     * A cancel after a confirm is refused, and so is a confirm after a cancel.
     * A confirm is refused if the database is known to have lost its try.
+    * A call is refused if its id was used before with another payload, and its compensation does nothing.
 
     The records are rows of the table `dtm_barrier` in your own database, which `create_table` creates.
     Decorators such as `flask_participant` use a barrier for you. To use one directly:
@@ -120,7 +131,14 @@ class Barrier:
     """
 
     def __init__(
-        self, gid: str, trans_type: str, branch_id: str, op: str, *, action_done: bool = False
+        self,
+        gid: str,
+        trans_type: str,
+        branch_id: str,
+        op: str,
+        *,
+        action_done: bool = False,
+        digest: str = "",
     ) -> None:
         """Create the barrier of one request.
 
@@ -132,12 +150,16 @@ class Barrier:
                 characters.
             action_done: Whether the caller knows that the action has succeeded. Then a compensation runs even
                 if `forget` has deleted the action's row, and the action itself never runs again.
+            digest: The query parameter `quorumlog_digest`, which tells two uses of one `gid` apart. By
+                default, every call with this `gid` belongs to the same transaction.
 
         Raises:
             ValueError: An argument is empty or too long, or contains spaces or control characters.
         """
         self._gid = check_name("gid", gid, 128)
-        self._trans_type = check_name("trans_type", trans_type, 45)
+        self._trans_type = check_name("trans_type", trans_type, 36 if digest else 45)
+        self._digest = digest and check_name(payload_digests.PARAMETER, digest, 8)
+        """It shares the column `trans_type`, so that existing tables need no migration."""
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
         self._is_action_done = action_done
@@ -166,7 +188,11 @@ class Barrier:
         gid, trans_type, branch_id, op = (
             parameter(query, name) for name in ("gid", "trans_type", "branch_id", "op")
         )
-        barrier = cls(gid, trans_type, branch_id, op, action_done=parameter(query, ACTION_DONE) == "1")
+        action_done, digest = (
+            parameter(query, ACTION_DONE) == "1",
+            parameter(query, payload_digests.PARAMETER),
+        )
+        barrier = cls(gid, trans_type, branch_id, op, action_done=action_done, digest=digest)
         barrier._requires_try = parameter(query, REQUIRE_TRY) == "1"
         return barrier
 
@@ -187,7 +213,8 @@ class Barrier:
 
         Raises:
             Refused: `work` refused, now or the first time, or the compensation or the opposite decision
-                arrived first, or the try is lost. Respond with 409, and the message in the body.
+                arrived first, or the try is lost, or the id was used before with another payload. Respond
+                with 409, and the message in the body.
             Exception: Anything else that `work` or the database raises. Respond with 500: the coordinator
                 retries, and nothing takes effect twice.
         """
@@ -230,8 +257,11 @@ class Barrier:
         """Internal: `was_committed` on an open `Database`."""
 
         async def look(database: Database) -> bool:
-            message = Barrier(self._gid, "msg", "00", "msg")
-            row = (await message._rows(database)).get("msg")
+            message = Barrier(self._gid, "msg", "00", "msg", digest=self._digest)
+            try:
+                row = (await message._rows(database)).get("msg")
+            except IdReused:
+                return False
             if row is None:
                 await message._insert(database, "msg", _Row("rollback"))
             else:
@@ -309,11 +339,16 @@ class Barrier:
 
     async def _apply(self, database: Database, work: Work, returns: Any) -> _Row:
         self.has_worked = False
-        rows = await self._rows(database)
+        try:
+            rows = await self._rows(database)
+        except IdReused:
+            if self._op in _COMPENSATES:
+                return _Row(self._op)  # its action was refused too
+            raise
         if row := self._recorded(rows):
             await self.rewrite(database)
             return row
-        if self._op == "action" and self._is_action_done:
+        if self._op in ("action", "try") and self._is_action_done:
             raise Refused(NO_RECORD)
         await database.restart()  # if one of these rows appears meanwhile, it cannot be inserted
         await database.limit_lock_waits()
@@ -377,10 +412,11 @@ class Barrier:
         return self._gid, self._branch_id, op, f"{self._calls + 1:02}"
 
     async def _rows(self, database: Database) -> dict[str, _Row]:
+        """Return the rows of this branch by their operation. Raises IdReused."""
         gid, branch_id, _, barrier_id = self._key("")
         try:
             found = await database.select(
-                "SELECT op, reason, answer FROM dtm_barrier"
+                "SELECT op, reason, answer, trans_type FROM dtm_barrier"
                 " WHERE gid = ? AND branch_id = ? AND barrier_id = ?",
                 *(gid, branch_id, barrier_id),
             )
@@ -388,7 +424,9 @@ class Barrier:
             if may_be_missing(database, error):
                 error.add_note(_CREATE_TABLE)
             raise
-        rows = {op: _Row(reason, answer) for op, reason, answer in found}
+        if self._digest and {kind.partition(" ")[2] for *_, kind in found} - {"", self._digest}:
+            raise IdReused(payload_digests.reuse_refusal(self._digest))
+        rows = {op: _Row(reason, answer) for op, reason, answer, _ in found}
         for op, row in rows.items():
             if row.reason == _UNFINISHED:
                 raise RuntimeError(
@@ -402,7 +440,7 @@ class Barrier:
             "INSERT INTO dtm_barrier"  # noqa: S608 - only a constant
             " (gid, branch_id, op, barrier_id, trans_type, reason, answer, created_unix_s)"
             f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){on_conflict}",
-            *(*self._key(op), self._trans_type, *row, int(time.time())),
+            *(*self._key(op), f"{self._trans_type} {self._digest}".rstrip(), *row, int(time.time())),
         )
 
 

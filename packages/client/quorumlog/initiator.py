@@ -12,13 +12,15 @@ import sys
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 from urllib.parse import urlsplit
 
+from ._protocol import payload_digests
 from ._protocol.headers import check_headers, given_headers
 from ._protocol.signing import Secrets, configured_keys
 from .acks import Ack, read_ack
-from .barrier import Barrier, Json
+from .barrier import Barrier, IdReused, Json
 from .databases import Source, Work, use
 from .errors import (
     AlreadyCommitted,
@@ -34,6 +36,7 @@ from .errors import (
 )
 from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
 from .nodes import Nodes, ack_field_of, content_of, message_of
+from .repeated_blocks import RepeatedBlock, has_other_calls, other_calls
 from .tls import ClientTls, File, TlsFiles
 from .transactions import Message, Saga, Tcc, Transaction, Xa
 from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries
@@ -184,7 +187,8 @@ class Coordinator:
         Raises:
             RolledBack: A try did not succeed, or the transaction timed out. Usually the subclass
                 `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. The
+                block has run again up to its last call, only to compare the payloads.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
@@ -211,7 +215,8 @@ class Coordinator:
         Raises:
             RolledBack: A branch was not prepared, or the transaction timed out. Usually the subclass
                 `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. The
+                block has run again up to its last call, only to compare the payloads.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
@@ -224,26 +229,38 @@ class Coordinator:
     @asynccontextmanager
     async def _decided(self, transaction: Tcc | Xa, phase: Phase) -> AsyncIterator[Phase]:
         """Begin a two-phase transaction. Submit it if all branches vote yes in the block, or abort it."""
-        async with self._checking_earlier_commit(transaction):
-            await self._prepare("prepare", transaction.to_wire())
+        try:
+            async with self._checking_earlier_commit(transaction, phase):
+                await self._prepare("prepare", transaction.to_wire())
+        except AlreadyCommitted as committed:
+            if not committed._call_digests:
+                raise
+            phase.repeated = RepeatedBlock(committed)
+        if phase.repeated:
+            with phase.repeated.comparing():
+                yield phase
         try:
             yield phase
             if phase.pending:  # the block did not await a call, or swallowed its error
                 raise RollingBack(transaction.gid, ", ".join(one.reason for one in phase.pending.values()))
         except BaseException as error:
-            async with self._checking_earlier_commit(transaction):
+            async with self._checking_earlier_commit(transaction, phase):
                 await self._abort(
                     transaction, error, ", ".join(one.for_operators for one in phase.pending.values())
                 )
             raise
-        phase.ack = await self._post("submit", transaction.to_wire())
+        calls = [call.to_wire() for call in phase.calls.values()]
+        phase.ack = await self._post("submit", transaction.to_wire() | {"call_digests": calls})
 
     @asynccontextmanager
-    async def _checking_earlier_commit(self, transaction: Tcc | Xa) -> AsyncIterator[None]:
-        """Let AlreadyCommitted pass only if the decision meets the ack policy, as any success must."""
+    async def _checking_earlier_commit(self, transaction: Tcc | Xa, phase: FirstPhase) -> AsyncIterator[None]:
+        """Let AlreadyCommitted pass only if the decision covers the calls made so far, and meets the ack
+        policy, as any success must."""
         try:
             yield
-        except AlreadyCommitted:
+        except AlreadyCommitted as committed:
+            if has_other_calls(committed, phase.calls.values()):
+                raise other_calls(transaction.gid) from None
             try:
                 await self._post("submit", transaction.to_wire())  # a duplicate, which only waits
             except (Unavailable, Rejected) as error:  # either would say that the work is not done
@@ -286,19 +303,24 @@ class Coordinator:
                 delivered. Only if the database stops responding, or the caller is interrupted, is the outcome
                 open until the coordinator checks back.
         """
+        digest = message._digest()
+        barrier = partial(Barrier, message.gid, message.KIND, "00", "msg", digest=digest)
         try:
-            await self._prepare("prepare", message.to_wire())
+            await self._prepare("prepare", message.to_wire() | {payload_digests.FIELD: digest})
         except AlreadyCommitted:
             return await self._earlier_result(message, connect, work)
 
         def commit() -> Json:
-            return Barrier(message.gid, message.KIND, "00", "msg").call(connect, work)
+            return barrier().call(connect, work)
 
         def was_committed() -> Any:
-            return Barrier(message.gid, message.KIND, "00", "msg").was_committed(connect)
+            return barrier().was_committed(connect)
 
         try:
             answer = await self._use(connect, commit)
+        except IdReused as error:
+            await self._abort(message, error)
+            raise Rejected(message.gid, str(error)) from None
         except Exception as error:
             # If the connection breaks during the commit, it is unknown whether it succeeded.
             if not await self._use(connect, was_committed):
@@ -386,7 +408,11 @@ class Coordinator:
             if isinstance(content, dict) and content.get("stopped"):
                 raise Stopped(body["gid"], reason or "by an operator")
             if status in ("submitted", "succeed"):
-                raise AlreadyCommitted(body["gid"], f"it has already committed (current status '{status}')")
+                done = AlreadyCommitted(body["gid"], f"it has already committed (current status '{status}')")
+                done._call_digests = (
+                    tuple(content.get("call_digests", ())) if isinstance(content, dict) else ()
+                )
+                raise done
             if status in _GOES_BACK:
                 raise _GOES_BACK[status](body["gid"], reason or f"its status was {status}")
         raise Rejected(body["gid"], f"{reply.status}: {text}")
@@ -523,7 +549,8 @@ class SyncCoordinator:
         Raises:
             RolledBack: A try did not succeed, or the transaction timed out. Usually the subclass
                 `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. The
+                block has run again up to its last call, only to compare the payloads.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
@@ -548,7 +575,8 @@ class SyncCoordinator:
         Raises:
             RolledBack: A branch was not prepared, or the transaction timed out. Usually the subclass
                 `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. The
+                block has run again up to its last call, only to compare the payloads.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Self
 
+from ._protocol.payload_digests import payload_digest
 from .values import to_json
 
 
@@ -257,3 +258,9 @@ class Message(Transaction):
 
     def to_wire(self) -> dict[str, Any]:
         return super().to_wire() | {"query_prepared": self.check_back}
+
+    def _digest(self) -> str:
+        """Return the digest with which the sender's barrier records its local transaction."""
+        return payload_digest(
+            self.gid, zip((step["action"] for step in self._steps), self._payloads, strict=True)
+        )

@@ -21,6 +21,7 @@ _SECRET_NAME: Final = re.compile(
     re.I,
 )
 """Names of credentials. It does not match `author`, `credit` or `passenger`."""
+_SECRET_KEY: Final = re.compile(r"(api|access|private|signing|encryption|subscription|master).?key", re.I)
 _SECRET_CHARACTERS_MIN: Final = 4
 """Shorter values would match everywhere."""
 _PUBLIC_NAME: Final = re.compile(r"(\b|_)(?i:id)$|[a-z]I[dD]$|(?i:^(accept|content-|idempotency|trace))")
@@ -46,6 +47,11 @@ def redact(text: str, secrets: Sequence[str] = ()) -> str:
 def is_secret_name(name: str) -> bool:
     """Return whether a field or a parameter is named like a credential."""
     return _SECRET_NAME.search(name) is not None
+
+
+def is_credential_name(name: str) -> bool:
+    """Like `is_secret_name`, but `key` alone is not enough: it usually names a row or an item."""
+    return is_secret_name(name if _SECRET_KEY.search(name) else name.lower().replace("key", ""))
 
 
 def redact_json(text: str) -> str:

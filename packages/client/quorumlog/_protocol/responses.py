@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
+from . import payload_digests
 from .state import Run, Status
 
 Json: TypeAlias = dict[str, Any]
 
 
-def claimed(run: Run, function: str, arguments: str, attention: str) -> Json:
+def claimed(run: Run, function: str, arguments: str, attention: str, digest: str) -> Json:
     """The worker owns the workflow. The fields of `journal` and those of a trace context complete this."""
     return {
         "is": "claimed",
@@ -22,6 +23,7 @@ def claimed(run: Run, function: str, arguments: str, attention: str) -> Json:
         "arguments": arguments,
         "generation": run.generation,
         "attention": attention,
+        **({payload_digests.FIELD: digest} if digest else {}),
         **({"holds": [*run.holds]} if run.holds else {}),
     }
 

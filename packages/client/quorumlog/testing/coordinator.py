@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from itertools import count
 from math import inf
 
-from .._protocol import commands, machine, responses
+from .._protocol import commands, machine, payload_digests, responses
 from .._protocol.entries import FORMAT
 from .._protocol.errors import HTTP_STATUSES, BadRequest, Conflict, CoordinatorError, IdTaken, NotFound
 from .._protocol.fields import Fields
@@ -198,8 +198,9 @@ class Coordinator:
         run = record.run
         if record.has_ended or run.process != worker:
             return _result(record)
+        digest = record.start.get(payload_digests.FIELD, "")
         return {
-            **responses.claimed(run, run.function, record.arguments, record.attention),
+            **responses.claimed(run, run.function, record.arguments, record.attention, digest),
             **trace_fields(read_trace(record.start)),
             **self._journal(record, 0),
         }

@@ -11,6 +11,7 @@ from itertools import chain, repeat
 from typing import Any
 
 from .._protocol.limits import EVENT_NAME_CHARACTERS_MAX, PROGRESS_BYTES_MAX
+from .._protocol.payload_digests import is_left_out, payload_digest
 from ..values import (
     from_stored,
     has_model,
@@ -134,12 +135,24 @@ def decode_arguments(function: Callable[..., Any], text: str) -> tuple[list[Any]
 
 def fingerprint(function: Callable[..., Any], text: str) -> str:
     """Return a hash of encoded arguments that does not depend on the order of keys, or on which are named."""
+    return sha256(json.dumps(_normalized(function, text), sort_keys=True).encode()).hexdigest()[:32]
+
+
+def digest_of_start(gid: str, name: str, function: Callable[..., Any], text: str) -> str:
+    """Return the digest of encoded arguments for barriers. Unlike the coordinator, this knows their names."""
+    args, kwargs = _normalized(function, text)
+    names = chain(parameters_of(function).positional[1:], repeat(""))
+    args = [None if is_left_out(each) else value for value, each in zip(args, names, strict=False)]
+    return payload_digest(gid, [(name, json.dumps([args, kwargs]))])
+
+
+def _normalized(function: Callable[..., Any], text: str) -> tuple[Sequence[Any], Mapping[str, Any]]:
     args, kwargs, *_ = json.loads(text)
     if kwargs:  # positional where possible, as a caller who has only the name passes them
         with suppress(TypeError):
             bound = signature_of(function).bind(None, *args, **kwargs)
             args, kwargs = bound.args[1:], bound.kwargs
-    return sha256(json.dumps([args, kwargs], sort_keys=True).encode()).hexdigest()[:32]
+    return args, kwargs
 
 
 def are_equal_arguments(function: Callable[..., Any], first: str, second: str) -> bool:

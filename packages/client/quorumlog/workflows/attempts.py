@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._protocol.entries import Entry
 from .._protocol.hints import tx_command
+from .._protocol.payload_digests import is_reuse_refusal
 from .._protocol.redaction import redact
 from ..databases import WrongUse
 from ..errors import Refused, RolledBack, Stopped
@@ -25,7 +26,7 @@ from .outcomes import stopped_fields
 from .refusals import encode_class, failure_fields, text_of
 from .restores import check_refusal
 from .scopes import Operation, Work
-from .signals import Gone, Halted, ResultLost
+from .signals import Gone, Halted, Held, ResultLost
 from .tasks import start_task
 from .timeouts import Timeout
 
@@ -38,6 +39,10 @@ OVERDUE_MAX: Final = 10
 """Attempts of one step that have timed out, and are still running in threads. The next waits for one."""
 _TRACED: Final = ("step", "transaction", "post")
 """The others, such as `run.now`, execute no code of the user."""
+_ID_REUSED: Final = (
+    "its id was used before by a workflow with other arguments, so the {step} in step {id} was not executed."
+    " Start it under a new id. Check its earlier steps, and run `{stop}`, or `tx rollback` to compensate them"
+)
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -213,6 +218,10 @@ class Attempts:
                 raise
             if isinstance(error, Stopped):  # nothing was compensated, so this is no refusal
                 return stopped_fields(error)
+            if is_reuse_refusal(str(error), self.execution.payload_digest):
+                # A rollback could undo the first use's work, through steps that took this for a duplicate.
+                stop = tx_command("stop", self.execution.gid, options="--reason TEXT")
+                raise Held(_ID_REUSED.format(step=redact(step), id=self.operation.id, stop=stop)) from None
             check_refusal(self.execution, self.operation.entry, error)
             is_child = is_call_of_workflow(self.operation.entry)  # all attempts have asked the same one
             is_unsure = (is_unsure and not is_child) or self._is_interrupted

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
+from .._protocol import payload_digests
 from .._protocol.answers import verdict
 from .._protocol.entries import Entry
 from .._protocol.redaction import redact, redact_url, secrets_of
@@ -54,10 +55,16 @@ class Step(NamedTuple):
         entry, coded = self._of_code("transaction", work, arguments, undo, partial(self._transact, connect))
 
         def look_up() -> Awaitable[object]:
-            key = self.execution.gid, KIND, self.execution.branch_id(entry), "action"
-            return self._transact(connect, lambda _: None, partial(Barrier, *key, action_done=True), UNKNOWN)
+            barrier = self._barrier(entry, "action", action_done=True)
+            return self._transact(connect, lambda _: None, barrier, UNKNOWN)
 
         return entry, coded._replace(look_up=look_up)
+
+    def _barrier(self, entry: Entry, op: str, *, action_done: bool = False) -> Callable[[], Barrier]:
+        """Return a function that creates the barrier of a step's action or compensation."""
+        execution = self.execution
+        key = execution.gid, KIND, execution.branch_id(entry), op
+        return partial(Barrier, *key, action_done=action_done, digest=execution.payload_digest)
 
     def _of_code(
         self,
@@ -68,17 +75,14 @@ class Step(NamedTuple):
         call: Callable[[Any, Callable[[], Barrier], Any], Awaitable[Any]],
     ) -> tuple[Entry, Work]:
         """`call(function, barrier, returns)` invokes the function or its compensation."""
-        gid, options, returns = self.execution.gid, self.options, step_result_type(function)
+        options, returns = self.options, step_result_type(function)
         bind = partial if kind == "step" else _after_handle
         entry = Entry(
             "begun", self.id, kind, *identify(function, options.name), undo=identify(undo)[0] if undo else ""
         )
-        branch_id = partial(self.execution.branch_id, entry)
 
         def act() -> Awaitable[Any]:
-            return call(
-                bind(function, *arguments), partial(Barrier, gid, KIND, branch_id(), "action"), returns
-            )
+            return call(bind(function, *arguments), self._barrier(entry, "action"), returns)
 
         invocation = Invocation(self.execution, entry.name, function, arguments, act)
         if undo is not None:
@@ -87,7 +91,7 @@ class Step(NamedTuple):
                 invocation.keep_result(returns)
 
         def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
-            barrier = Barrier(gid, KIND, branch_id(), "compensate", action_done=is_done)
+            barrier = self._barrier(entry, "compensate", action_done=is_done)()
             kept = invocation.arguments_for(undo)
 
             def named(late_result: str) -> dict[str, Any]:
@@ -136,6 +140,8 @@ class Step(NamedTuple):
             branch_id = self.execution.branch_id(entry)
             params = {"gid": self.execution.gid, "trans_type": KIND, "branch_id": branch_id, "op": op}
             params |= {ACTION_DONE: "1"} if action_done else {}
+            if digest := self.execution.payload_digest:
+                params[payload_digests.PARAMETER] = digest
             reply = await self.execution.world.post(url, params, content, timeout_s)
             found = verdict(reply.status, reply.text)
             if found != "SUCCESS":

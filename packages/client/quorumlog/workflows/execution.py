@@ -22,6 +22,7 @@ from math import inf
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 from weakref import proxy
 
+from .._protocol import payload_digests
 from .._protocol.entries import Entry
 from .._protocol.holds import UNCHECKED
 from .._protocol.limits import AWAITED_MAX
@@ -97,6 +98,8 @@ class Execution:
         """After `attempts_max` failures of a step, the workflow needs attention. Retries continue."""
         self.gid = gid
         self.claimed = claimed
+        self.payload_digest: str = claimed.get(payload_digests.FIELD, "")
+        """Identifies the request that started it, for barriers. "" if an earlier release has stored it."""
         self.world = world
         self.loop = asyncio.get_running_loop()
         self.began_s = self.loop.time()

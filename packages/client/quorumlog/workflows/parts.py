@@ -5,7 +5,6 @@ This evaluates no property and no lazy proxy, since either could query a databas
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum
@@ -16,7 +15,7 @@ from types import FunctionType, MemberDescriptorType
 from typing import Any, Final, TypeAlias
 from urllib.parse import unquote
 
-from .._protocol.redaction import is_secret_name
+from .._protocol.redaction import is_credential_name
 from ..values import parameters_of
 from .digests import field_names
 from .sharing import package_of
@@ -30,7 +29,6 @@ PARTS_MAX: Final = 64
 VISITS_MAX: Final = 10_000
 """The most values that are read of a part that stays whole, since reading blocks the event loop."""
 
-_SECRET_KEY: Final = re.compile(r"(api|access|private|signing|encryption|subscription|master).?key", re.I)
 _WITH_TEXT: Final = frozenset(
     ("datetime", "decimal", "fractions", "ipaddress", "pathlib", "pydantic", "pydantic_core", "uuid", "yarl")
 )
@@ -66,7 +64,7 @@ def is_described_fully(part: Any) -> bool:
 @lru_cache(1_024)
 def is_credential(name: str) -> bool:
     """Return whether a name is that of a credential. Unlike in a digest, `key` alone is not enough."""
-    return is_secret_name(name if _SECRET_KEY.search(name) else name.lower().replace("key", ""))
+    return is_credential_name(name)
 
 
 def bound_with_names(function: Any) -> list[tuple[str, Any]]:

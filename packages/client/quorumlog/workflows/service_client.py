@@ -30,7 +30,15 @@ from ..errors import (
 from ..initiator import TIMEOUT_S, urls_of
 from ..tracing import current_trace
 from ..values import to_json
-from .arguments import are_equal_arguments, check_name, decode_result, encode_arguments, fingerprint, untyped
+from .arguments import (
+    are_equal_arguments,
+    check_name,
+    decode_result,
+    digest_of_start,
+    encode_arguments,
+    fingerprint,
+    untyped,
+)
 from .branches import Branch
 from .callers import current_caller
 from .child_calls import ChildCall
@@ -183,6 +191,7 @@ class ServiceClient:
             "function": call.name,
             "arguments": call.arguments,
             "fingerprint": fingerprint(call.function, call.arguments),
+            "payload_digest": digest_of_start(call.gid, call.name, call.function, call.arguments),
             "parent": parent,
             **call.limits._asdict(),
             **trace_fields(current_trace()),

@@ -28,7 +28,7 @@ class Halted(Exception):
 
 
 class Held(Halted):
-    """After a restore from a backup, only an operator can say how the workflow goes on."""
+    """Only an operator can say how the workflow goes on: after a restore, or if its id was used before."""
 
 
 class ResultLost(Halted):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, overload
 from ..databases import AsyncSource
 from ..outbox.table import store
 from ..outbox.workflows import MESSAGE_URL, START_URL
-from .arguments import check_name, fingerprint, function_of
+from .arguments import check_name, digest_of_start, fingerprint, function_of
 from .execution import DATA_BYTES_MAX
 from .service_client import Call, check_gid, message_fields
 
@@ -88,6 +88,7 @@ class Transactional:
             "function": call.name,
             "arguments": call.arguments,
             "fingerprint": fingerprint(call.function, call.arguments),
+            "payload_digest": digest_of_start(str(gid), call.name, call.function, call.arguments),
         }
         return self._store(connection, START_URL, gid, fields)
 

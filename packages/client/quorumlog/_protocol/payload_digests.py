@@ -1,0 +1,103 @@
+"""Digests of payloads, which tell a retry from another use of the same id (ADR 0048).
+
+Payloads are compared as JSON, without what may differ in a retry or must not be stored in any form:
+
+    credentials   fields and query parameters that are named like one, and the secrets of URLs in a payload
+    timestamps    ISO dates with a time of day, and Unix times from 2017 to 2049. A date alone counts
+    hosts         that of a participant's URL
+
+Services keep these digests for months, and compare them with those of later releases. So the rules are fixed.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from hashlib import blake2s
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+from .errors import BadRequest
+from .fields import Fields
+from .redaction import is_credential_name, is_secret_name, redact
+
+PARAMETER: Final = "quorumlog_digest"
+"""The query parameter with which a call carries its digest."""
+FIELD: Final = "payload_digest"
+"""The field that has it in requests, records and claims."""
+FORMAT: Final = re.compile(r"[0-9a-f]{8}")
+ID_REUSED: Final = "id was used before"
+"""Part of each message about a second use, by which `tx show` recognizes it."""
+
+_ONE_TIME_NAME: Final = re.compile(r"(\b|_)(nonce|otp|pin|cv[cv])(\b|_)", re.I)
+_ORIGIN: Final = re.compile(r"\Ahttps?://[^/?]*", re.I)
+_TIMESTAMP: Final = re.compile(
+    r"""(?<=[:,\[])("?)  # a whole value, as a number or a string
+    (?:\d{4}-\d\d-\d\d[T\ ]\d\d:\d\d[\d:.+Z-]* | (?:1[5-9]|2[0-4])\d{8}(?:\d{3}){0,3}(?:\.\d+)?)
+    \1(?=[,\]}])""",
+    re.X,
+)
+_to_json: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
+
+
+def payload_digest(gid: str, calls: Iterable[tuple[str, str]]) -> str:
+    """Return the digest of a request. Each call is a URL or a function's name, and a payload."""
+    parts = [gid, *(text for target, payload in calls for text in (_target(target), _comparable(payload)))]
+    return blake2s(_to_json(parts).encode(), digest_size=4).hexdigest()
+
+
+def branch_digest(gid: str, payload: str) -> str:
+    """Return the digest of a TCC branch. It has no URL, since the coordinator does not know that of a try."""
+    return payload_digest(gid, [("", payload)])
+
+
+def read_digest(fields: Fields) -> str:
+    """Return the digest that the sender of a request has computed, or "". Raises BadRequest."""
+    digest = fields.text(FIELD)
+    if digest and not FORMAT.fullmatch(digest):
+        raise BadRequest(f"{FIELD} must be eight hexadecimal digits")
+    return digest
+
+
+def reuse_refusal(digest: str) -> str:
+    """Return the message with which a barrier refuses a call whose id it knows with another digest.
+
+    It quotes the call's digest, so it is not mistaken for a refusal that a nested transaction has passed on.
+    """
+    return f"this {ID_REUSED} with another payload than {digest}: use a new id"
+
+
+def is_reuse_refusal(text: str, digest: str) -> bool:
+    """Return whether a participant's message is that refusal, for a call with this digest."""
+    return bool(digest) and reuse_refusal(digest) in text
+
+
+def is_left_out(name: str) -> bool:
+    """Return whether the value of a field or a parameter with this name does not count."""
+    return is_credential_name(name) or _ONE_TIME_NAME.search(name) is not None
+
+
+def _target(url: str) -> str:
+    path, _, query = _ORIGIN.sub("", url).partition("?")
+    if not query:
+        return path
+    return path + _without_timestamps(sorted(pair for pair in parse_qsl(query) if not is_left_out(pair[0])))
+
+
+def _comparable(payload: str) -> str:
+    try:
+        return redact(_without_timestamps(_from_json(payload)))
+    except (ValueError, RecursionError):  # not JSON, so nothing says where a credential ends
+        return "" if is_secret_name(payload) else payload
+
+
+def _without_credentials(fields: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if not is_left_out(name)}
+
+
+def _without_timestamps(value: Any) -> str:
+    return _TIMESTAMP.sub("time", _to_json([value]))
+
+
+_from_json: Final = json.JSONDecoder(object_hook=_without_credentials).decode

@@ -1,0 +1,86 @@
+"""Which differences between two payloads count."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from quorumlog._protocol.payload_digests import branch_digest, payload_digest
+from quorumlog.workflows.arguments import digest_of_start, untyped
+
+
+def digest(payload: object, url: str = "http://shop/pay") -> str:
+    return payload_digest("g", [(url, json.dumps(payload))])
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({"a": 1, "b": 2}, {"b": 2, "a": 1}),
+        ({"euros": 1, "token": "a"}, {"euros": 1, "token": "b"}),
+        ([{"user": {"password": "a", "apiKey": 1}}], [{"user": {"password": "b", "apiKey": 2}}]),
+        ({"card_pin": 1234, "cvv": "123", "nonce": "a"}, {"card_pin": 4321, "cvv": "321", "nonce": "b"}),
+        ("https://ann:a@files/1?sig=a", "https://ann:b@files/1?sig=b"),
+        ("2026-03-01T10:00:00Z", "2026-04-02 11:30:00.5+02:00"),
+        ([1_800_000_000, 1_800_000_000.25], [1_800_000_001, 1_800_000_007.5]),
+        ({"at": 1_800_000_000_000, "t": "1800000000"}, {"at": 1_800_000_000_001, "t": "1800000001"}),
+    ],
+)
+def test_order_credentials_and_timestamps_do_not_count(first: object, second: object) -> None:
+    assert digest(first) == digest(second)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (10, 25),
+        ({"euros": 10, "token": "a"}, {"euros": 25, "token": "a"}),
+        ({"key": "apples", "amount": 3}, {"key": "pears", "amount": 3}),
+        ({"shipping": 1}, {"shipping": 2}),
+        ("2026-03-01", "2026-04-01"),
+        ("order-1800000000", "order-1800000001"),
+        (18_000_000_000, 18_000_000_001),
+        ([1, 2], [2, 1]),
+        ("\ud800", "\ud801"),
+    ],
+)
+def test_other_values_count(first: object, second: object) -> None:
+    assert digest(first) != digest(second)
+
+
+def test_a_url_counts_without_its_host_and_credentials() -> None:
+    assert digest(1, "http://a/pay?to=7&token=a") == digest(1, "https://ann:pw@b:81/pay?token=b&to=7")
+    urls = (
+        "http://a/pay",
+        "http://a/refund",
+        "http://a/pay?to=7",
+        "http://a/pay?to=8",
+        "topic://a",
+        "topic://b",
+    )
+    assert len({digest(1, url) for url in urls}) == len(urls)
+
+
+def test_text_that_is_not_json_counts_unless_it_names_a_credential() -> None:
+    assert branch_digest("g", "euros=10") != branch_digest("g", "euros=25")
+    assert branch_digest("g", "password=a") == branch_digest("g", "password=b")
+    assert branch_digest("g", "[" * 100_000) != branch_digest("g", "")
+
+
+def test_the_arguments_of_a_workflow_count_by_their_parameters() -> None:
+    def sign_up(run, name: str, password: str = "") -> None: ...
+
+    def of(*args: object, **kwargs: object) -> str:
+        return digest_of_start("g", "sign_up", sign_up, json.dumps([args, kwargs]))
+
+    assert of("ann", "a") == of("ann", "b") == of(password="c", name="ann") != of("bob", "a")
+    by_name = '[["ann"], {}]'
+    assert of("ann") == digest_of_start("g", "sign_up", untyped, by_name)
+    assert of("ann") == payload_digest("g", [("sign_up", by_name)])  # as the coordinator computes it
+
+
+def test_digests_never_change() -> None:
+    """Barriers keep them for months."""
+    payload = {"euros": 2.5, "to": ["é", None], "token": "a", "at": 1_800_000_000, "url": "http://a/b?c=d"}
+    assert (digest(payload, "http://a/pay?to=7"), branch_digest("g", "{}")) == ("97db9838", "b7d765f5")

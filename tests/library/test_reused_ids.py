@@ -1,0 +1,306 @@
+"""A second use of an id is told from a retry: by the cluster, and by the barriers once it has forgotten."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing, suppress
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from coordinator.models import MODELS
+from coordinator.storage import encoding
+from coordinator.transaction import Transaction
+from quorumlog import (
+    AlreadyCommitted,
+    Barrier,
+    Coordinator,
+    Message,
+    Refused,
+    Rejected,
+    RolledBack,
+    Saga,
+    Tcc,
+    Xa,
+    answer_check_back,
+    outcomes,
+)
+from tests.library.bank import START, Bank
+from tests.library.town import Town
+
+FIRST, SECOND = "11111111", "22222222"
+
+
+class Village(Town):
+    """It also has a participant without our barrier, which answers with the payload."""
+
+    def __init__(self, bank: Bank) -> None:
+        super().__init__(bank)
+        self.plain_calls: list[str] = []
+
+    def app(self) -> web.Application:
+        async def plain(request: web.Request) -> web.Response:
+            self.plain_calls.append(request.query["op"])
+            return web.Response(text=await request.text())
+
+        app = super().app()
+        app.router.add_post("/plain", plain)
+        return app
+
+    def paying(self, *amounts: int, **options: Any) -> Saga:
+        saga = Saga(gid="g", **options)
+        for amount in amounts:
+            urls = ("take", "give") if amount else ("plain", "plain")
+            saga.step(f"{self.url}/{urls[0]}", compensate=f"{self.url}/{urls[1]}", payload=amount)
+        return saga
+
+    def message(self, amount: int) -> Message:
+        return Message(gid="g", check_back=f"{self.url}/check").step(f"{self.url}/take", payload=amount)
+
+    async def block(self, kind: Any, body: Callable[[Any], object]) -> type[Exception] | None:
+        """Run a block with the id "g", and return the class of its error once the transaction has ended."""
+
+        def run() -> None:
+            with getattr(self.client, kind.KIND)(kind(gid="g")) as phase:
+                body(phase)
+
+        try:
+            return await asyncio.to_thread(run)
+        except (Rejected, RolledBack) as error:
+            return type(error)
+        finally:
+            await self.coordinator.wait("g", 60)
+
+    def reserve(self, tries: Any, amount: int) -> Any:
+        return tries.call(*(f"{self.url}/{path}" for path in ("take", "keep", "give")), amount)
+
+    def calling(self, *payloads: object) -> Callable[[Any], object]:
+        return lambda phase: [phase.call(f"{self.url}/plain", payload=each) for each in payloads]
+
+    async def flagged(self) -> Transaction:
+        async with asyncio.timeout(60):
+            while not (found := await self.coordinator.get("g")).attention():  # noqa: ASYNC110 - no event tells
+                await asyncio.sleep(0.01)
+        return found
+
+
+@pytest.fixture
+def new_cluster(bank: Bank, tmp_path: Path) -> Callable[[], Any]:
+    """Each has the same bank, and knows no id."""
+    numbers = count()
+
+    @asynccontextmanager
+    async def start() -> AsyncIterator[Village]:
+        village = Village(bank)
+        async with village.running(tmp_path / f"state-{next(numbers)}"):
+            yield village
+
+    return start
+
+
+@pytest.fixture
+async def village(new_cluster) -> AsyncIterator[Village]:
+    async with new_cluster() as village:
+        yield village
+
+
+# --- the barrier ---
+
+
+def call(bank: Bank, op: str, digest: str) -> str:
+    try:
+        return Barrier("g", "saga", "01", op, digest=digest).call(bank.connect, lambda _: f"{op} {digest}")
+    except Refused as refusal:
+        return str(refusal)
+
+
+@pytest.mark.parametrize(("do", "undo"), [("action", "compensate"), ("try", "cancel")])
+def test_a_second_use_is_refused_and_undoes_nothing(bank: Bank, do: str, undo: str) -> None:
+    call(bank, do, FIRST)
+    assert "used before with another payload" in call(bank, do, SECOND)
+    assert (call(bank, undo, SECOND), bank.rows()) == (None, {do})
+    assert (call(bank, do, FIRST), call(bank, undo, FIRST)) == (f"{do} {FIRST}", f"{undo} {FIRST}")
+
+
+@pytest.mark.parametrize(("first", "second"), [("", SECOND), (FIRST, "")])
+def test_a_row_or_a_call_without_a_digest_matches_any(bank: Bank, first: str, second: str) -> None:
+    assert call(bank, "action", first) == call(bank, "action", second)
+    assert call(bank, "compensate", second) == f"compensate {second}"
+    assert [each.state for each in outcomes(bank.connect)] == ["done", "done"]
+
+
+@pytest.mark.parametrize(("kind", "branch_id", "op"), [("saga", "01", "action"), ("msg", "00", "msg")])
+def test_a_check_back_answers_only_for_its_own_use(bank: Bank, kind: str, branch_id: str, op: str) -> None:
+    query = {"gid": "g", "trans_type": kind, "branch_id": branch_id, "op": op}
+    uses = [query | {"quorumlog_digest": digest} for digest in (FIRST, SECOND, "too long for it")]
+    Barrier.from_query(uses[0]).call(bank.connect, lambda _: None)
+    assert [answer_check_back(bank.connect, each).status for each in uses] == [200, 409, 400]
+
+
+def test_a_try_that_is_only_looked_up_never_runs(bank: Bank) -> None:
+    with pytest.raises(Refused, match="no record"):
+        Barrier("g", "tcc", "01", "try", action_done=True).call(bank.connect, pytest.fail)
+
+
+# --- once the cluster has forgotten the id ---
+
+
+async def test_a_saga_is_rolled_back_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
+    for _ in range(2):
+        async with new_cluster() as village:
+            await asyncio.to_thread(village.client.run, village.paying(10, 20))
+    async with new_cluster() as village:
+        with pytest.raises(RolledBack, match="used before with another payload"):
+            await asyncio.to_thread(village.client.run, village.paying(10, 25))
+        await village.coordinator.wait("g", 60)
+        assert [each.op for each in await village.coordinator.timeline("g")] == ["action"]
+    assert bank.balance() == START - 30
+
+
+@pytest.mark.parametrize("concurrent", [False, True])
+async def test_only_an_operator_compensates_what_may_be_the_first_use(new_cluster, concurrent: bool) -> None:
+    async with new_cluster() as village:
+        await asyncio.to_thread(village.client.run, village.paying(0, 10))
+    async with new_cluster() as village:
+        saga = village.paying(0, 25, concurrent=concurrent)
+        await asyncio.to_thread(village.client.submit, saga)
+        assert "02/action: its id was used before" in (await village.flagged()).attention()
+        await village.coordinator.retry("g", "ada")
+        found = await village.coordinator.get("g")
+        found.options = replace(found.options, timeout_to_fail_s=1)
+        MODELS["saga"].advance(found, found.began + 5_000)
+        assert (found.status, "compensate" in village.plain_calls) == ("submitted", False)
+        await village.coordinator.roll_back("g", "ada")
+        assert (await village.coordinator.wait("g", 60)).status == "failed"
+        assert not (await village.coordinator.get("g")).attention()
+        assert (village.plain_calls, village.bank.balance()) == (["action", "compensate"], START - 10)
+
+
+@pytest.mark.slow
+async def test_a_message_is_rejected_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
+    async def send(village: Village, amount: int) -> int:
+        return await asyncio.to_thread(
+            village.client.send, village.message(amount), bank.connect, lambda _: amount
+        )
+
+    for _ in range(2):
+        async with new_cluster() as village:
+            assert await send(village, 10) == 10
+            assert (await village.coordinator.wait("g", 60)).has_succeeded
+    async with new_cluster() as village:
+        with pytest.raises(Rejected, match="used before with another payload"):
+            await send(village, 25)
+        assert (await village.coordinator.get("g")).status == "failed"
+    async with new_cluster() as village:  # without a local transaction, only its receiver notices
+        await asyncio.to_thread(village.client.submit, village.message(25))
+        assert "01/action: its id was used before" in (await village.flagged()).attention()
+    assert bank.balance() == START - 10
+
+
+@pytest.mark.slow
+async def test_a_block_is_rolled_back_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
+    for amount, status in ((10, "succeed"), (10, "succeed"), (25, "failed")):
+        async with new_cluster() as village:
+            await village.block(Tcc, lambda tries: village.reserve(tries, amount))  # noqa: B023
+            assert (await village.coordinator.get("g")).status == status
+    assert bank.balance() == START - 10
+
+
+async def test_no_credential_reaches_a_row(new_cluster, bank: Bank) -> None:
+    rows = []
+    for password in ("a", "b"):
+        async with new_cluster() as village:
+            saga = village.paying(10).step(f"{village.url}/plain", payload={"password": password})
+            await asyncio.to_thread(village.client.run, saga)
+        with closing(bank.connect()) as connection:
+            cursor = connection.cursor()
+            cursor.execute("SELECT trans_type FROM dtm_barrier")
+            rows += cursor.fetchall()
+            cursor.execute("DELETE FROM dtm_barrier")
+            connection.commit()
+    assert rows[0] == rows[1] != ("saga",)
+
+
+# --- a block that has committed ---
+
+
+@pytest.mark.parametrize("kind", [Tcc, Xa])
+async def test_a_committed_block_is_compared_without_any_effect(village: Village, kind: Any) -> None:
+    first, second = {"euros": 10, "token": "a", "at": "2026-03-01T10:00:00"}, {"seat": 7}
+    await village.block(kind, village.calling(first, second))
+    village.plain_calls.clear()
+    for payloads, raised in [
+        ((first, second), AlreadyCommitted),
+        ((second, first), AlreadyCommitted),
+        ((first | {"token": "b", "at": "2026-03-01T10:00:07"}, second), AlreadyCommitted),
+        ((), AlreadyCommitted),
+        ((first | {"euros": 25}, second), Rejected),
+        ((first, {"seat": 8}), Rejected),
+        ((first, first), Rejected),
+        ((first,), Rejected),
+    ]:
+        assert await village.block(kind, village.calling(*payloads)) is raised, payloads
+    assert (village.plain_calls, (await village.coordinator.get("g")).status) == ([], "succeed")
+
+
+async def test_a_repeated_block_gets_the_responses_from_the_barriers(village: Village) -> None:
+    ends = []
+
+    def book(extra: int) -> Callable[[Any], None]:
+        def body(tries: Any) -> None:
+            with suppress(Exception):
+                village.reserve(tries, village.reserve(tries, 10) + extra)
+            ends.append(extra)
+
+        return body
+
+    assert [await village.block(Tcc, book(extra)) for extra in (1, 1, 2)] == [
+        None,
+        AlreadyCommitted,
+        Rejected,
+    ]
+    assert (ends, village.bank.balance()) == ([1], START - 21)
+
+
+async def test_a_block_that_needs_an_unrecorded_response_has_committed(village: Village, caplog) -> None:
+    def book(branches: Any) -> None:
+        branches.call(f"{village.url}/plain", branches.call(f"{village.url}/plain", [7])[0])
+
+    assert [await village.block(Xa, book) for _ in range(2)] == [None, AlreadyCommitted]
+    assert "1 of its calls could not be compared" in caplog.text
+
+
+async def test_concurrent_calls_are_compared(village: Village) -> None:
+    async def book(*amounts: int) -> None:
+        urls = village.client._coordinator._nodes.api.removesuffix("/api/dtmsvr")
+        async with Coordinator(urls) as client, client.xa(Xa(gid="g")) as xa, asyncio.TaskGroup() as calls:
+            for amount in amounts:
+                calls.create_task(xa.call(f"{village.url}/plain", amount))
+
+    await book(1, 2)
+    with pytest.raises(AlreadyCommitted):
+        await book(2, 1)
+    with pytest.raises(Rejected, match="with other calls"):
+        await book(1, 3)
+
+
+@pytest.mark.parametrize(("amount", "raised"), [(10, None), (25, Rejected)])
+async def test_another_block_commits_meanwhile(village: Village, amount: int, raised: Any) -> None:
+    def book(tries: Any) -> None:
+        with village.client.tcc(Tcc(gid="g")) as other:
+            village.calling(10)(other)
+        village.calling(amount)(tries)
+
+    assert await village.block(Tcc, book) is raised
+
+
+async def test_a_tombstone_keeps_the_calls(village: Village) -> None:
+    await village.block(Xa, village.calling(10))
+    found = await village.coordinator.get("g")
+    tombstone = encoding.tombstone_from("g", encoding.decode(encoding.encode_tombstone(found, "")))
+    assert tombstone.call_digests == found.call_digests != ()
