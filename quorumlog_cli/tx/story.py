@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from kvstore.printable import printable
 from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
 from quorumlog._protocol.holds import CONTRADICTED, ROLLBACK_HELD, UNCHECKED
+from quorumlog._protocol.payload_digests import ID_REUSED
 from quorumlog_cli.console.format import ago, clock, columns, duration, parse_time, short, until
 from quorumlog_cli.tx import workflow_story
 from quorumlog_cli.tx.client import Json
@@ -221,6 +222,8 @@ def who_acts(transaction: Json, cluster: Json | None) -> str:
         return "nobody: the service continues by itself"
     if CONFLICT in transaction["attention"]:
         return "an operator: no retry can resolve the conflict"
+    if ID_REUSED in transaction["attention"]:
+        return "an operator: no retry can make the participant do the work"
     if LOST_BRANCH in transaction["attention"]:
         return "whoever runs the participant's database: no retry can bring the branch back"
     if transaction["attention"]:
