@@ -28,7 +28,7 @@ from kvstore.text.words import plain
 from quorumlog._protocol.commands import read_gid as read_gid
 from quorumlog._protocol.headers import check_headers
 from quorumlog._protocol.limits import REQUEST_BYTES_MAX as REQUEST_BYTES_MAX
-from quorumlog._protocol.payload_digests import payload_digest, read_digest
+from quorumlog._protocol.payload_digests import read_digest
 
 STEPS_MAX: Final = 1_000
 URL_CHARACTERS_MAX: Final = 2_048
@@ -114,7 +114,7 @@ def read_transaction(body: Fields, check_url: CheckUrl) -> Transaction:
         transaction.call_digests = _call_digests(body)
     else:
         calls = ((each.urls.get("action") or each.urls.get("then", ""), each.payload) for each in branches)
-        transaction.payload_digest = read_digest(body) or payload_digest(gid, calls)
+        transaction.payload_digest = read_digest(body, gid, calls)
     return transaction
 
 

@@ -32,7 +32,7 @@ from quorumlog._protocol.commands import (
     read_name,
 )
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
-from quorumlog._protocol.payload_digests import payload_digest, read_digest
+from quorumlog._protocol.payload_digests import read_digest
 from quorumlog._protocol.trace_context import read_trace
 
 PATIENCE_MS_MAX: Final = 3_600_000
@@ -110,7 +110,7 @@ def read_start(body: Fields, service: str) -> Start:
     if fingerprint := body.text("fingerprint"):
         digest = sha256(encoding.encode([service, run.function, fingerprint])).hexdigest()[:DIGEST_CHARACTERS]
     new = workflows.new(bodies.read_gid(body), service, run.function, arguments)
-    new.payload_digest = read_digest(body) or payload_digest(new.gid, [(run.function, arguments)])
+    new.payload_digest = read_digest(body, new.gid, [(run.function, arguments)])
     return Start(new, run, digest)
 
 

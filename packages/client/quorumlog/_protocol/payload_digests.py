@@ -52,12 +52,12 @@ def branch_digest(gid: str, payload: str) -> str:
     return payload_digest(gid, [("", payload)])
 
 
-def read_digest(fields: Fields) -> str:
-    """Return the digest that the sender of a request has computed, or "". Raises BadRequest."""
+def read_digest(fields: Fields, gid: str, calls: Iterable[tuple[str, str]]) -> str:
+    """Return the digest that the sender of a request has given, or else compute it. Raises BadRequest."""
     digest = fields.text(FIELD)
     if digest and not FORMAT.fullmatch(digest):
         raise BadRequest(f"{FIELD} must be eight hexadecimal digits")
-    return digest
+    return digest or payload_digest(gid, calls)
 
 
 def reuse_refusal(digest: str) -> str:

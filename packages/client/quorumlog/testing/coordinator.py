@@ -198,7 +198,9 @@ class Coordinator:
         run = record.run
         if record.has_ended or run.process != worker:
             return _result(record)
-        digest = record.start.get(payload_digests.FIELD, "")
+        digest = payload_digests.read_digest(
+            Fields(record.start, "command"), record.gid, [(run.function, record.start["arguments"])]
+        )
         return {
             **responses.claimed(run, run.function, record.arguments, record.attention, digest),
             **trace_fields(read_trace(record.start)),
