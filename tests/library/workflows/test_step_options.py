@@ -449,7 +449,8 @@ async def test_a_post_that_fails(world: World, reply: Reply, cause: str) -> None
 
     assert await outcome(world, order) == f"rolled back: pay has failed after 3 attempts: {cause}"
     assert [url for url, *_ in world.posts] == ["http://bank/pay"] * 3 + ["http://bank/refund"]
-    assert world.posts[-1][1] == {"gid": "1", "trans_type": "workflow", "branch_id": "01", "op": "compensate"}
+    assert world.posts[-1][1] == {**world.posts[0][1], "op": "compensate"}
+    assert [*world.posts[0][1].values()][:4] == ["1", "workflow", "01", "action"]
 
 
 @virtually
