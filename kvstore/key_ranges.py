@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, TypeAlias
 
 EVERY_KEY_FROM: Final = b"\0"
 """A range end that means no upper bound."""
+
+RESERVED_PREFIX: Final = b"quorumlog/tx/"
+"""The prefix of the coordinator's records, which clients hide and spare."""
+
+KeyRange: TypeAlias = tuple[bytes, bytes]
+"""A key and a range end."""
 
 
 def prefix_range(prefix: bytes) -> tuple[bytes, bytes]:

@@ -16,6 +16,9 @@
     acks            semi-sync: acknowledgements beyond a majority
     lease, lock     leases, locks with fencing tokens, and leader elections
     watch           changes, as they happen
+    history         the versions and deletes of keys
+    undo            reverses what a revision did; changed_keys finds its keys, and readable the user's ranges
+    changes         the changes between two revisions: a watch that ends
     service         services that are registered, and found by name
     failover        which endpoint gets a request, and when it is retried
     sessions        retries of writes that may have been applied
@@ -53,6 +56,7 @@ from kvstore.client.errors import (
     RequestRefused,
     Unavailable,
 )
+from kvstore.client.history import HistoryEvent
 from kvstore.client.lease import Lease, LeaseLost
 from kvstore.client.lock import Lock, LockTimeout
 from kvstore.client.operations import (
@@ -85,6 +89,7 @@ from kvstore.client.results import (
 from kvstore.client.service import Registration
 from kvstore.client.sync import SyncClient
 from kvstore.client.sync_lock import SyncLock
+from kvstore.client.undo import UndoConflict, UndoIncomplete, UndoKeys, UndoResult
 from kvstore.client.watch import HistoryCompacted, WatchEvent
 from kvstore.key_ranges import EVERY_KEY_FROM
 from kvstore.registry import ServiceInstance
@@ -112,6 +117,7 @@ __all__ = [
     "HashKVResult",
     "Header",
     "HistoryCompacted",
+    "HistoryEvent",
     "KeyValue",
     "LeaderAck",
     "Lease",
@@ -144,6 +150,10 @@ __all__ = [
     "Txn",
     "TxnResult",
     "Unavailable",
+    "UndoConflict",
+    "UndoIncomplete",
+    "UndoKeys",
+    "UndoResult",
     "WatchEvent",
     "prefix_range",
 ]

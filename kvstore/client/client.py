@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from types import TracebackType
 from typing import TypeVar
 
@@ -17,15 +17,18 @@ from kvstore.client import acks, results
 from kvstore.client import connection as wire
 from kvstore.client.arguments import StrOrBytes, build, to_bytes, to_urls
 from kvstore.client.auth import Auth
+from kvstore.client.changes import Past
 from kvstore.client.connection import Method
 from kvstore.client.endpoints import TLS_PREFIX, check_endpoints
 from kvstore.client.errors import FUTURE_REVISION_TEXT, AppliedWithFault, ClientError, RequestRefused
 from kvstore.client.failover import Failover
-from kvstore.client.lease import Lease
+from kvstore.client.history import HistoryEvent, history
+from kvstore.client.lease import Lease, lease_for_put
 from kvstore.client.lock import LOCK_TTL_S, Lock, follow_leader
 from kvstore.client.login import Login
 from kvstore.client.operations import Delete, Put, Range, SortOrder, SortTarget, Txn, prefix_range
 from kvstore.client.service import SERVICE_TTL_S, Registration, follow
+from kvstore.client.undo import Undo, UndoProgress, UndoResult
 from kvstore.client.watch import WatchEvent, follow_prefix, watch
 from kvstore.lock_leases import new_lease
 from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2, session_pb2, storage_pb2
@@ -149,6 +152,7 @@ class Client:
         value: StrOrBytes = b"",
         *,
         lease: int = 0,
+        ttl_s: int | None = None,
         prev_kv: bool = False,
         ignore_value: bool = False,
         ignore_lease: bool = False,
@@ -158,11 +162,22 @@ class Client:
     ) -> results.PutResult:
         """Set `key` to `value`. See Put for the options.
 
+        With `ttl_s`, the key is deleted after that many seconds, unless it is put again. It gets a lease of
+        its own, so this excludes `lease` and `ignore_lease`, and takes two requests. The server may raise a
+        very short TTL.
+
         `ack` asks for semi-sync acknowledgements beyond a majority (see AckWish). `repair` allows the write
         to change the coordinator's records, which are otherwise reserved. `delete` and `txn` take both too.
         """
         operation = Put(key, value, lease, prev_kv, ignore_value, ignore_lease)
-        response, report, _ = await self._write_keys(wire.PUT, operation.to_request(), ack, repair, timeout_s)
+        request = operation.to_request()
+        if ttl_s is None:
+            response, report, _ = await self._write_keys(wire.PUT, request, ack, repair, timeout_s)
+        elif lease or ignore_lease:
+            raise ValueError("ttl_s excludes lease and ignore_lease")
+        else:
+            async with lease_for_put(self, ttl_s, timeout_s) as request.lease:
+                response, report, _ = await self._write_keys(wire.PUT, request, ack, repair, timeout_s)
         return results.put_from(response, report)
 
     async def put_leader_acked(
@@ -413,6 +428,74 @@ class Client:
         result holds all keys, so this is meant for a few thousand at most. Ends when the client closes.
         """
         return self._calls.until_closed(follow_prefix(self, prefix))
+
+    # History
+
+    def history(
+        self,
+        key: StrOrBytes,
+        range_end: StrOrBytes = b"",
+        *,
+        include_reserved: bool = False,
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[HistoryEvent, None]:
+        """Yield the versions and deletes of the keys in [key, range_end), oldest first, and end with the
+        newest: `async for event in client.history("greeting")`.
+
+        If older changes are compacted, a COMPACTED event says up to which revision. The coordinator's records
+        are left out, unless `key` is among them or you pass `include_reserved`. The timeout applies to each
+        request.
+        """
+        low, end = to_bytes("key", key), to_bytes("range_end", range_end)
+        return history(self._past(timeout_s), low, end, include_reserved=include_reserved)
+
+    def history_prefix(
+        self, prefix: StrOrBytes, *, include_reserved: bool = False, timeout_s: float | None = None
+    ) -> AsyncGenerator[HistoryEvent, None]:
+        """Yield the history of the keys that begin with `prefix`. See `history`."""
+        return self.history(*prefix_range(prefix), include_reserved=include_reserved, timeout_s=timeout_s)
+
+    async def undo(
+        self,
+        revision: int,
+        *,
+        prefix: StrOrBytes = b"",
+        skip_changed: bool = False,
+        dry_run: bool = False,
+        progress: UndoProgress | None = None,
+        timeout_s: float | None = None,
+    ) -> UndoResult:
+        """Reverse the put, delete or txn of `revision` by a new write: `await
+        client.undo(deleted.header.revision)`. A write that changed nothing has no revision of its own, so
+        check `deleted.deleted` first.
+
+        A key that has changed since is never overwritten. If there is one, this raises UndoConflict and
+        writes nothing, unless you pass `skip_changed`. Keys whose former lease has ended, and the
+        coordinator's records, are left alone and reported. Only keys that begin with `prefix`, and that the
+        user may read, are considered. `dry_run` returns or raises the same, but writes nothing.
+
+        Up to 128 keys and 1.5 MiB are undone atomically. More take several txns, and a failure among them
+        raises UndoIncomplete. It is always safe to call this again, which finishes the job. `progress` is
+        called now and then, as `progress(stage, keys_done, keys_total)`. The timeout applies to each request,
+        but a read of a range may take at least 60 s.
+
+        Raises RequestRefused (OUT_OF_RANGE) if the revision does not exist yet, or the state before it is
+        compacted.
+        """
+        undo = Undo(
+            self._past(timeout_s), self._calls, revision, skip_changed=skip_changed, progress=progress
+        )
+        return await undo.run(to_bytes("prefix", prefix), self._identity["user"], dry_run=dry_run)
+
+    def _past(self, timeout_s: float | None) -> Past:
+        return Past(self, self._limited_calls, self._timeout_s if timeout_s is None else timeout_s)
+
+    @asynccontextmanager
+    async def _limited_calls(self, response_bytes_max: int) -> AsyncGenerator[Failover, None]:
+        """Open further connections, which refuse larger responses."""
+        limit = min(response_bytes_max, self._response_bytes_max)
+        async with self.elsewhere(self.endpoints, response_bytes_max=limit) as other:
+            yield other._calls
 
     # Leases and locks
 

@@ -34,6 +34,10 @@ those of `Applied`. etcd has no equivalent."""
 
 SESSION_EXPIRED_TEXT = "etcdserver: the session has expired"
 FUTURE_REVISION_TEXT = "etcdserver: mvcc: required revision is a future revision"
+COMPACTED_TEXT = "etcdserver: mvcc: required revision has been compacted"
+LEASE_NOT_FOUND_TEXT = "etcdserver: requested lease not found"
+_REQUEST_TOO_LARGE_TEXT = "etcdserver: request is too large"
+_TOO_MANY_OPERATIONS_TEXT = "etcdserver: too many operations in txn request"
 
 _NO_USER_TEXT = "etcdserver: user name is empty"
 LOGIN_FAILED_TEXT = "etcdserver: authentication failed, invalid user ID or password"
@@ -151,7 +155,7 @@ def _reason(text: str, code: str, endpoint: str) -> str:
         return f"{text}{where}: no quorum, or an election is in progress"
     if RESPONSE_TOO_LARGE in text:
         return f"the response is larger than this client accepts: {text}{where}"
-    if "larger than max" in text or text == "etcdserver: request is too large":
+    if "larger than max" in text or text == _REQUEST_TOO_LARGE_TEXT:
         return f"the request is larger than the server takes: {text}{where}"
     if code == "UNIMPLEMENTED":
         return f"{text}{where}: does that address speak the etcd v3 API?"
@@ -235,6 +239,14 @@ def refusal_for(message: str) -> type[RequestRefused]:
     if message == LOGIN_FAILED_TEXT or message in TOKEN_REJECTED_TEXTS:
         return AuthenticationFailed
     return RequestRefused
+
+
+def is_too_large(error: RequestRefused) -> bool:
+    """Return whether a request or its response was refused for its size, or a txn for its operations."""
+    text = error.message
+    if RESPONSE_TOO_LARGE in text:
+        return True
+    return text in (_REQUEST_TOO_LARGE_TEXT, _TOO_MANY_OPERATIONS_TEXT) or _MESSAGE_TOO_LARGE in text.lower()
 
 
 def _classify_read(code: str, message: str) -> type[ClientError]:

@@ -10,19 +10,22 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from types import TracebackType
-from typing import ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from kvstore.client import connection as wire
 from kvstore.client.arguments import build, check_seconds
-from kvstore.client.errors import ClientError, Fault, RequestRefused
+from kvstore.client.errors import ClientError, Fault, RequestRefused, Unavailable
 from kvstore.client.failover import Failover
 from kvstore.client.renewal_streams import RenewalStreams
 from kvstore.lock_leases import new_lease
 from kvstore.pb import rpc_pb2
+
+if TYPE_CHECKING:
+    from kvstore.client.client import Client
 
 logger = logging.getLogger(__name__)
 
@@ -199,3 +202,24 @@ class Lease:
         except ClientError as error:
             logger.info("the lease %x is not revoked yet: %s", self.id, error)
             self._calls.write_soon(wire.LEASE_REVOKE, request)
+
+
+@asynccontextmanager
+async def lease_for_put(client: Client, ttl_s: int, timeout_s: float | None) -> AsyncGenerator[int, None]:
+    """Grant a lease for the put in the block, and revoke it if the put is refused. Nobody renews it."""
+    check_seconds("ttl_s", ttl_s)
+    if not isinstance(ttl_s, int):
+        raise TypeError(f"ttl_s must be a whole number of seconds, not {type(ttl_s).__name__}")
+    try:
+        lease_id = await client.lease_grant(ttl_s, timeout_s=timeout_s)
+    except ClientError as error:
+        if error.applied == "no":
+            raise
+        # The caller asks about the put, which was not sent. A lease without keys does no harm.
+        raise Unavailable(error.message, code=error.code, endpoint=error.endpoint, is_write=True) from error
+    try:
+        yield lease_id
+    except RequestRefused:
+        with suppress(ClientError):  # then it expires
+            await client.lease_revoke(lease_id, timeout_s=timeout_s)
+        raise

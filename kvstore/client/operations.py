@@ -22,6 +22,9 @@ CompareOperator = Literal["=", "!=", "<", ">"]
 
 LARGEST_INT64 = 2**63 - 1
 
+TXN_OPERATIONS_MAX: Final = 128
+"""The default of --max-txn-ops, here and in etcd."""
+
 
 def prefix_range(prefix: StrOrBytes) -> tuple[bytes, bytes]:
     """Return (key, range_end) of all keys that begin with `prefix`; an empty one means all keys."""

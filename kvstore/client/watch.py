@@ -57,13 +57,15 @@ class HistoryCompacted(RequestRefused):
     """The changes that the watch needs next have been compacted. Read the keys again, and watch from the
     revision after that read."""
 
-    def __init__(self, compact_revision: int) -> None:
+    def __init__(self, compact_revision: int, reason: str = "") -> None:
         super().__init__(
             f"the history before revision {compact_revision} is compacted, so this watch has missed changes",
             code="OUT_OF_RANGE",
         )
         self.compact_revision = compact_revision
         """The oldest revision from which a watch can start."""
+        self.reason = reason
+        """Why the server cannot send the changes, if it is not a compaction."""
 
 
 async def watch(
@@ -101,7 +103,7 @@ async def watch(
                     gap.is_open = True
                     yield _notice("STALE", wanted.start_revision - 1)
                 continue
-            _raise_if_canceled(response)
+            raise_if_canceled(response)
             if response.created:
                 wanted.start_revision = wanted.start_revision or response.header.revision + 1
                 continue
@@ -194,9 +196,10 @@ def _notice(kind: Literal["STALE", "CURRENT"], revision: int) -> WatchEvent:
     return WatchEvent(kind, KeyValue(b"", b"", 0, revision, 0, 0), None, False)
 
 
-def _raise_if_canceled(response: rpc_pb2.WatchResponse) -> None:
+def raise_if_canceled(response: rpc_pb2.WatchResponse) -> None:
+    """Raise HistoryCompacted or RequestRefused if the server has ended the watch."""
     if response.compact_revision:
-        raise HistoryCompacted(response.compact_revision)
+        raise HistoryCompacted(response.compact_revision, response.cancel_reason)
     if response.canceled:
         # etcd formats some reasons as "rpc error: code = ... desc = REASON".
         reason = response.cancel_reason.rpartition(" desc = ")[2] or "the server cancelled the watch"

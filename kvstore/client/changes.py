@@ -1,0 +1,238 @@
+"""The changes between two revisions: a watch that ends.
+
+A watch never says that it has nothing more to send, and silence proves nothing. So this one ends only on one
+of these proofs:
+
+    an event of the last revision, or of a later one
+    a progress notification for such a revision     from etcd 3.4.31 and 3.5.13 on, and from quorumlog
+    a batch of fewer than 1000 revisions            from earlier releases of etcd, whose notifications can
+                                                    overtake events. It is complete up to its header
+    reads that find the range's last change         from any server. Slow if that change is long ago
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AbstractAsyncContextManager, aclosing, suppress
+from typing import TYPE_CHECKING, Final
+
+from kvstore.client import connection as wire
+from kvstore.client.connection import Connection, Deadline
+from kvstore.client.errors import COMPACTED_TEXT, ClientError, RequestRefused, is_too_large
+from kvstore.client.failover import Failover
+from kvstore.client.operations import TXN_OPERATIONS_MAX, Range, Txn
+from kvstore.client.results import KeyValue, RangeResult, key_value_from
+from kvstore.client.watch import PROGRESS_ID, raise_if_canceled
+from kvstore.key_ranges import KeyRange
+from kvstore.pb import rpc_pb2
+
+if TYPE_CHECKING:
+    from kvstore.client.client import Client
+
+SCAN_TIMEOUT_S: Final = 60.0
+"""The least timeout for reading a range at an old revision. However small the page, the server counts all
+keys of the range, which takes seconds for a million."""
+
+SCAN_PAGE_KEYS: Final = 10_000
+"""Keys in a page without values. etcd counts the rest of the range again for each page."""
+
+_PROGRESS_S: Final = 0.1
+"""The interval between progress requests. etcd drops those that come while a watch catches up."""
+
+_READS_AFTER_S: Final = 0.15
+"""How long the costly proof waits for a cheaper one. etcd sends a batch of history every 100 ms."""
+
+_OLD_BATCH_REVISIONS_MAX: Final = 1000
+"""`watchBatchMaxRevs` in the releases of etcd whose progress notifications come too early."""
+
+_COUNTED_KEYS_MAX: Final = 1_000_000
+"""How many keys the server is asked to count in one request."""
+
+
+class Past:
+    """Reads what the store held at earlier revisions."""
+
+    def __init__(
+        self,
+        client: Client,
+        connect: Callable[[int], AbstractAsyncContextManager[Failover]],
+        timeout_s: float,
+    ) -> None:
+        """`connect` opens connections for a watch, with a limit for the bytes of a response."""
+        self.client = client
+        self._connect = connect
+        self.timeout_s = timeout_s
+        self._scan_timeout_s = max(timeout_s, SCAN_TIMEOUT_S)
+
+    async def newest_revision(self, key: bytes) -> int:
+        """`key`: any key that the user may read."""
+        return (await self.client.range(key, count_only=True, timeout_s=self.timeout_s)).header.revision
+
+    async def is_kept(self, key: bytes, revision: int) -> bool:
+        """Return whether the store can still be read at `revision`. `key`: any key that the user may read."""
+        try:
+            await self.client.range(key, revision=revision, count_only=True, timeout_s=self.timeout_s)
+        except RequestRefused as error:
+            if error.message != COMPACTED_TEXT:
+                raise
+            return False
+        return True
+
+    async def kvs(
+        self, key: bytes, range_end: bytes, revision: int, *, keys_only: bool = False
+    ) -> AsyncGenerator[KeyValue, None]:
+        """Yield the keys of a range at `revision` (0: now), in ascending order."""
+        async for page in self.client.range_pages(
+            key,
+            range_end,
+            page_keys=SCAN_PAGE_KEYS if keys_only else TXN_OPERATIONS_MAX,
+            revision=revision,
+            keys_only=keys_only,
+            timeout_s=self._scan_timeout_s,
+        ):
+            for kv in page.kvs:
+                yield kv
+
+    async def changes(
+        self, keys: KeyRange, after: int, through: int, *, response_bytes_max: int, fragment: bool = False
+    ) -> AsyncGenerator[KeyValue, None]:
+        """Yield the changes of a range above the revision `after` and up to `through`, in order. A delete has
+        version 0. Raises HistoryCompacted, or RequestRefused with COMPACTED_TEXT or for a response that is
+        too large.
+
+        `fragment` lets the server split large responses. It is a last resort: etcd's work for that is
+        quadratic in the events of a fragment, and takes about a minute for 100,000 deletes.
+        """
+        wanted = rpc_pb2.WatchCreateRequest(key=keys[0], range_end=keys[1], fragment=fragment)
+        async with (
+            self._connect(response_bytes_max) as calls,
+            aclosing(self._watch(calls, wanted, after, through)) as changes,
+        ):
+            async for kv in changes:
+                yield kv
+
+    async def _watch(
+        self, calls: Failover, wanted: rpc_pb2.WatchCreateRequest, after: int, through: int
+    ) -> AsyncGenerator[KeyValue, None]:
+        yielded = 0  # of the revision that follows `after`. The next stream sends these again
+        while after < through:
+            wanted.start_revision = after + 1
+            end, received = _End(self, wanted, through), 0
+            stream = calls.subscribe(wire.WATCH, end.watch_request, self.timeout_s, end.ask_progress)
+            async with aclosing(stream):
+                async for response in stream:
+                    if response is None:
+                        break  # `subscribe` would wait for a member forever
+                    raise_if_canceled(response)
+                    for event in response.events:
+                        if event.kv.mod_revision > through:
+                            return
+                        if event.kv.mod_revision > after + 1:
+                            after, received, yielded = event.kv.mod_revision - 1, 0, 0
+                        received += 1
+                        if received > yielded:
+                            yielded = received
+                            yield key_value_from(event.kv)
+                    if response.events and not response.fragment:
+                        after, received, yielded = after + 1, 0, 0
+                    if end.is_reached(response, after):
+                        return
+            await asyncio.sleep(_PROGRESS_S)
+
+    async def last_change(self, key: bytes, range_end: bytes, after: int, through: int) -> int:
+        """Return the last revision up to `through` that has changed a range, but at least `after`.
+
+        If it has put a key, that key still has its revision. Otherwise it has lowered the number of keys.
+        """
+        count = 0
+        async for kv in self.kvs(key, range_end, through, keys_only=True):
+            count, after = count + 1, max(after, kv.mod_revision)
+        step = max(1, min(TXN_OPERATIONS_MAX, _COUNTED_KEYS_MAX // (count + 1)))
+        while through > after:
+            revisions = range(through - 1, after - 1, -1)[:step]
+            counts = Txn().then(
+                *(Range(key, range_end, revision=each, count_only=True) for each in revisions)
+            )
+            try:
+                found = await self.client.txn(counts, timeout_s=self._scan_timeout_s)
+            except RequestRefused as error:
+                if step == 1 or not is_too_large(error):
+                    raise
+                step //= 2
+                continue
+            for earlier in found.responses:
+                assert isinstance(earlier, RangeResult)
+                if earlier.count != count:
+                    return through
+                through -= 1
+        return after
+
+
+class _End:
+    """Decides when one stream has sent all changes up to a revision."""
+
+    def __init__(self, past: Past, wanted: rpc_pb2.WatchCreateRequest, through: int) -> None:
+        self._past = past
+        self._wanted = wanted
+        self._through = through
+        """Lowered once the range's last change is known."""
+        self._notifies_in_order: bool | None = None
+        """None while the server's version is unknown."""
+        self._failure: ClientError | None = None
+        self._batch_revisions: set[int] = set()
+        self._batch_through = 0
+        """The revision in the header of the last batch that was not full."""
+
+    def watch_request(self) -> rpc_pb2.WatchRequest:
+        return rpc_pb2.WatchRequest(create_request=self._wanted)
+
+    def is_reached(self, response: rpc_pb2.WatchResponse, delivered: int) -> bool:
+        """Take the next response, with which all changes up to the revision `delivered` have come."""
+        self._batch_revisions.update(event.kv.mod_revision for event in response.events)
+        if response.events and not response.fragment:
+            if len(self._batch_revisions) < _OLD_BATCH_REVISIONS_MAX:
+                self._batch_through = response.header.revision
+            self._batch_revisions.clear()
+        if self._notifies_in_order and response.watch_id == PROGRESS_ID:
+            delivered = max(delivered, response.header.revision)
+        elif self._notifies_in_order is False:
+            delivered = max(delivered, self._batch_through)
+        if delivered >= self._through:
+            return True
+        if self._failure is not None:
+            raise self._failure
+        return False
+
+    async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest, None]:
+        """Yield progress requests. Even a notification that proves nothing makes the reader check again."""
+        request = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
+        self._notifies_in_order = None
+        with suppress(ClientError):  # not every user may ask
+            deadline = Deadline(self._past.timeout_s)
+            status = await connection.call(wire.STATUS, rpc_pb2.StatusRequest(), deadline)
+            self._notifies_in_order = notifies_in_order(status.version)
+        if not self._notifies_in_order:
+            yield request
+            await asyncio.sleep(_READS_AFTER_S)
+            wanted = self._wanted
+            try:
+                self._through = await self._past.last_change(
+                    wanted.key, wanted.range_end, wanted.start_revision - 1, self._through
+                )
+            except ClientError as error:
+                self._failure = error
+        while True:
+            yield request
+            await asyncio.sleep(_PROGRESS_S)
+
+
+def notifies_in_order(version: str) -> bool | None:
+    """Return whether this version of etcd sends a requested progress notification only after all events up to
+    its revision. None if it is not a version of etcd."""
+    numbers = re.match(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", version)
+    if numbers is None:
+        return None
+    release = tuple(map(int, numbers.groups()))
+    return release >= (3, 5, 13) or (3, 4, 31) <= release < (3, 5, 0)

@@ -1,0 +1,288 @@
+"""Undo, and puts with a TTL, on etcd and on our server."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore import ApiSettings
+from kvstore.client import (
+    Client,
+    Delete,
+    OutcomeUnknown,
+    PermissionDenied,
+    Put,
+    RequestRefused,
+    SyncClient,
+    Txn,
+    Unavailable,
+    UndoConflict,
+    UndoIncomplete,
+    changed_keys,
+    prefix_range,
+)
+from kvstore.key_ranges import RESERVED_PREFIX
+from tests.support.cluster.cluster import LocalCluster
+from tests.support.kvstore.replicas import LocalServer
+from tests.support.users import APP_PASSWORD, ROOT_PASSWORD, etcdctl, require_login
+
+PATIENT = {"timeout_s": 60, "connect_timeout_s": 60}
+
+
+@pytest.fixture
+async def client(endpoint: str) -> AsyncIterator[Client]:
+    async with Client(endpoint, **PATIENT) as opened:
+        yield opened
+
+
+async def contents(client: Client, prefix: str) -> dict[str, bytes]:
+    return {kv.key.decode().removeprefix(prefix): kv.value for kv in await client.get_prefix(prefix)}
+
+
+async def filled_and_deleted(client: Client, prefix: str, count: int, value: bytes = b"v") -> int:
+    """Return the revision of the delete."""
+    step = 1 if len(value) > 1000 else 8
+    for start in range(0, count, step):
+        puts = (Put(f"{prefix}{number:03}", value) for number in range(start, min(count, start + step)))
+        await client.txn(Txn().then(*puts))
+    return (await client.delete_prefix(prefix)).header.revision
+
+
+def before_write(client: Client, number: int, action: Callable[[], Awaitable[object]]) -> None:
+    """Run `action` just before the client sends its txn with this number, counted from 1."""
+    send, numbers = client.txn, iter(range(1, 1000))
+
+    async def txn(request: Txn, **options):
+        if request.is_write and next(numbers) == number:
+            await action()
+        return await send(request, **options)
+
+    client.txn = txn
+
+
+NAMES = st.sampled_from([b"a", b"a\0", b"ab", b"b", b"c", b"\xff"])
+VALUES = st.binary(max_size=2)
+
+
+@pytest.mark.parametrize("is_narrowed", [pytest.param(True, marks=pytest.mark.slow), False])
+def test_any_write_and_its_undo_leave_the_same_keys_and_values(
+    endpoint: str, key: str, is_narrowed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not is_narrowed:
+        monkeypatch.setattr(changed_keys, "NARROWING_S_MAX", 0)
+    prefix = key.encode()
+
+    def state() -> list[tuple]:
+        return [(kv.key, kv.value, kv.lease) for kv in client.get_prefix(prefix)]
+
+    def puts(pairs: dict[bytes, tuple[bytes, bool]]) -> list[Put]:
+        return [Put(prefix + name, value, lease * is_leased) for name, (value, is_leased) in pairs.items()]
+
+    pairs = st.dictionaries(NAMES, st.tuples(VALUES, st.booleans()))
+
+    @given(pairs, pairs, st.lists(st.tuples(NAMES, NAMES), max_size=2))
+    def check(first: dict, written: dict, deleted: list) -> None:
+        client.delete_prefix(prefix)
+        start = client.txn(Txn().then(*puts(first))).header.revision
+        before = state()
+        spans = [(min(span), max(span) + b"\0") for span in deleted]
+        written = {name: put for name, put in written.items() if not any(a <= name < b for a, b in spans)}
+        write = Txn().then(*puts(written), *(Delete(prefix + low, prefix + end) for low, end in spans))
+        revision, after = client.txn(write).header.revision, state()
+        if revision == start:
+            return
+        undone = client.undo(revision, prefix=prefix)
+        assert state() == before
+        assert undone.txns == (after != before)
+        if undone.txns:
+            client.undo(undone.revision, prefix=prefix)
+            assert state() == after
+
+    with SyncClient(endpoint, **PATIENT) as client:
+        lease = client.lease_grant(3600)
+        check()
+        client.lease_revoke(lease)
+
+
+async def test_a_key_that_has_changed_since_is_never_overwritten(client: Client, key: str) -> None:
+    await client.txn(Txn().then(*(Put(key + name, "old") for name in "abcd")))
+    write = Txn().then(Put(key + "a", "new"), Put(key + "b", "new"), Delete(key + "c"), Delete(key + "d"))
+    revision = (await client.txn(write.then(Put(key + "e", "new")))).header.revision
+    await client.txn(Txn().then(Put(key + "a", "new"), Delete(key + "b"), Put(key + "c", "later")))
+    later = await contents(client, key)
+    with pytest.raises(UndoConflict, match="3 keys have changed") as conflict:
+        await client.undo(revision)
+    assert conflict.value.result.changed.keys == [(key + name).encode() for name in "abc"]
+    planned = await client.undo(revision, skip_changed=True, dry_run=True)
+    assert (planned.restored.count, planned.deleted.count, planned.txns) == (1, 1, 0)
+    assert await contents(client, key) == later
+    done = await client.undo(revision, skip_changed=True)
+    assert (done.restored, done.deleted, done.changed.count) == (planned.restored, planned.deleted, 3)
+    assert await contents(client, key) == {"a": b"new", "c": b"later", "d": b"old"}
+
+
+@pytest.mark.parametrize("skip_changed", [False, True])
+async def test_nor_is_one_that_changes_after_the_check(client: Client, key: str, skip_changed: bool) -> None:
+    revision = await filled_and_deleted(client, key, 2)
+    before_write(client, 1, lambda: client.put(key + "001", "raced"))
+    if skip_changed:
+        assert (await client.undo(revision, skip_changed=True)).changed.count == 1
+    else:
+        with pytest.raises(UndoConflict):
+            await client.undo(revision)
+    assert await contents(client, key) == {"001": b"raced"} | ({"000": b"v"} if skip_changed else {})
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "txns"), [(128, 1, 1), (129, 1, 2), (3, 500_000, 1), (4, 500_000, 2)]
+)
+async def test_it_is_atomic_if_it_fits(client: Client, key: str, count: int, size: int, txns: int) -> None:
+    revision = await filled_and_deleted(client, key, count, b"v" * size)
+    done = await client.undo(revision)
+    assert (done.restored.count, done.txns, done.revision) == (count, txns, revision + txns)
+    assert list((await contents(client, key)).values()) == [b"v" * size] * count
+
+
+async def test_a_revision_that_is_too_large_for_a_watch(
+    client: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changed_keys, "NARROWING_BYTES_MAX", 200)
+    monkeypatch.setattr(changed_keys, "NARROWING_S_MAX", 60)
+    assert (await client.undo(await filled_and_deleted(client, key, 20))).restored.count == 20
+
+
+async def test_a_conflict_on_a_later_page_prevents_every_write(client: Client, key: str) -> None:
+    revision = await filled_and_deleted(client, key, 300)
+    await client.put(key + "299", "later")
+    with pytest.raises(UndoConflict):
+        await client.undo(revision)
+    assert await contents(client, key) == {"299": b"later"}
+
+
+async def test_a_second_run_finishes_the_job(client: Client, key: str) -> None:
+    async def fail() -> None:
+        raise Unavailable("no leader", code="UNAVAILABLE", is_write=True)
+
+    revision = await filled_and_deleted(client, key, 300)
+    before_write(client, 2, fail)
+    with pytest.raises(UndoIncomplete, match="at least 128 keys are undone") as stopped:
+        await client.undo(revision)
+    assert stopped.value.applied != "no"
+    told = []
+    done = await client.undo(revision, progress=lambda *progress: told.append(progress))
+    assert (done.already_undone.count, done.restored.count) == (128, 172)
+    assert told[-2:] == [("writing", 128, 172), ("writing", 172, 172)]
+    assert len(await contents(client, key)) == 300
+
+
+async def test_a_server_with_lower_limits_gets_smaller_txns(tmp_path: Path) -> None:
+    server = LocalServer(str(tmp_path), ApiSettings(max_txn_ops=8))
+    try:
+        async with Client(f"127.0.0.1:{server.port}", **PATIENT) as client:
+            done = await client.undo(await filled_and_deleted(client, "k", 30))
+            assert (done.restored.count, done.txns, len(await contents(client, "k"))) == (30, 4, 30)
+    finally:
+        server.stop()
+
+
+@pytest.mark.parametrize("ends_after_the_check", [False, True])
+async def test_a_key_whose_lease_has_ended_is_reported(
+    client: Client, key: str, ends_after_the_check: bool
+) -> None:
+    lease = await client.lease_grant(3600)
+    await client.txn(Txn().then(Put(key + "leased", lease=lease), Put(key + "plain")))
+    revision = (await client.delete_prefix(key)).header.revision
+    if ends_after_the_check:
+        before_write(client, 1, lambda: client.lease_revoke(lease))
+    else:
+        await client.lease_revoke(lease)
+    assert (await client.undo(revision)).lease_ended.keys == [f"{key}leased".encode()]
+    assert await contents(client, key) == {"plain": b""}
+
+
+async def test_the_coordinators_records_are_spared(client: Client, key: str) -> None:
+    record = RESERVED_PREFIX + key.encode()
+    revision = (await client.txn(Txn().then(Put(record), Put(key)), repair=True)).header.revision
+    done = await client.undo(revision)
+    assert (done.reserved.keys, done.deleted.keys) == ([record], [key.encode()])
+    assert (await client.delete(record, repair=True)).deleted == 1
+
+
+async def test_revisions_that_cannot_be_undone(client: Client, key: str) -> None:
+    revision = (await client.put(key)).header.revision
+    with pytest.raises(RequestRefused, match=f"the newest is {revision}"):
+        await client.undo(revision + 1)
+    await client.compact(revision)
+    with pytest.raises(RequestRefused, match="only a backup"):
+        await client.undo(revision)
+    assert (await client.undo(1)).undone == 0
+    with pytest.raises(ValueError, match="at least 1"):
+        await client.undo(0)
+    with pytest.raises(TypeError, match="must be int"):
+        await client.undo(str(revision))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["etcd", "quorumlog"])
+def test_a_user_who_may_read_only_some_ranges(tmp_path: Path, kind: str) -> None:
+    with LocalCluster(tmp_path, kind=kind, size=1) as cluster:
+        cluster.start()
+        asyncio.run(cluster.wait_healthy())
+        endpoint = cluster.endpoints[0]
+        require_login(endpoint)
+        for grant in (("readwrite", "one"), ("--prefix", "read", "app/a"), ("--prefix", "read", "shown/")):
+            etcdctl(endpoint, "role", "grant-permission", "app", *grant)
+        with (
+            SyncClient(endpoint, user="root", password=ROOT_PASSWORD, **PATIENT) as root,
+            SyncClient(endpoint, user="app", password=APP_PASSWORD, **PATIENT) as app,
+        ):
+            root.txn(Txn().then(Put("app/a"), Put("app/b"), Put("one"), Put("secret")))
+            revision = root.delete(*prefix_range("")).header.revision
+            shown = root.txn(Txn().then(Put("shown/k"), Put("app/c"))).header.revision
+            hidden = root.put("secret2").header.revision
+            assert [each.kind for each in app.history("app/a")] == ["PUT", "DELETE"]
+            assert list(app.history_prefix("app/never")) == []
+            for denied in (lambda: list(app.history("secret")), lambda: app.undo(revision, prefix="s")):
+                with pytest.raises(PermissionDenied):
+                    denied()
+            with pytest.raises(PermissionDenied):
+                app.undo(shown)
+            assert app.undo(hidden).undone == 0
+            done = app.undo(revision)
+            assert done.is_restricted and done.restored.keys == [b"app/a", b"app/b", b"one"]
+            done = root.undo(revision)
+            assert not done.is_restricted and done.restored.keys == [b"secret"]
+            assert root.get("app/c")
+
+
+async def test_a_put_with_a_ttl_gets_a_lease_of_its_own(client: Client, key: str) -> None:
+    await client.put(key, "v", ttl_s=3600)
+    lease = (await client.get(key)).lease
+    status = await client.lease_status(lease, keys=True)
+    assert (status.ttl_s, status.keys) == (3600, (key.encode(),))
+    await client.lease_revoke(lease)
+
+
+async def test_a_refused_put_with_a_ttl_leaves_no_lease(client: Client, key: str) -> None:
+    leases = set(await client.lease_list())
+    with pytest.raises(RequestRefused, match="key not found"):
+        await client.put(key, ttl_s=3600, ignore_value=True)
+    for wrong in ({"ttl_s": 0}, {"ttl_s": 1.5}, {"ttl_s": 9, "lease": 1}, {"ttl_s": 9, "ignore_lease": True}):
+        with pytest.raises((ValueError, TypeError), match="ttl_s"):
+            await client.put(key, **wrong)
+    assert set(await client.lease_list()) <= leases
+
+
+async def test_a_put_whose_lease_is_in_doubt_is_not_applied(ours: str, key: str) -> None:
+    async def grant(*_, **__) -> int:
+        raise OutcomeUnknown("timed out", code="UNAVAILABLE", is_write=True)
+
+    async with Client(ours) as client:
+        client.lease_grant = grant
+        with pytest.raises(Unavailable, match="nothing was applied"):
+            await client.put(key, ttl_s=9)
