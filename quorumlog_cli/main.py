@@ -64,6 +64,8 @@ _COMMANDS: Final = {
     "ls": ("ls",),
     "txn": ("txn",),
     "watch": ("watch",),
+    "history": ("history",),
+    "undo": ("undo",),
     "export": ("export",),
     "import_keys": ("import",),
     "lease": ("lease",),

@@ -7,10 +7,19 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
 from quorumlog_cli.commands.quick_get import quick_get
+from quorumlog_cli.commands.range_delete import preview_delete, report_delete
 from quorumlog_cli.commands.reserved_keys import add_repair_option, print_spared
 from quorumlog_cli.console import output as out
 from quorumlog_cli.console.ack_options import ack_wish, add_ack_options, or_unmet_json, print_ack
-from quorumlog_cli.console.arguments import add_command, count, lease_id, read_input, to_bytes, word
+from quorumlog_cli.console.arguments import (
+    add_command,
+    count,
+    lease_id,
+    read_input,
+    to_bytes,
+    whole_seconds,
+    word,
+)
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally, run
@@ -28,6 +37,7 @@ _PUT_EXAMPLES = """\
 examples:
   quorumlog put greeting hello
   quorumlog put photo --from-file photo.jpg
+  quorumlog put session/7 ada --ttl 10m  deleted after ten minutes
   date | quorumlog put now
   quorumlog put --hex 00ff 6869          key 00 ff, value "hi"
   quorumlog put -- --dashes value        a key that begins with a dash
@@ -51,12 +61,15 @@ examples:
 
 _DELETE_HELP = """\
 Delete KEY, or the keys from KEY up to but excluding RANGE_END. Print the number of deleted keys.
-A range spares the coordinator's records, unless you pass --repair.
+
+Two arguments are the ends of a range, not two keys. For a range, a line on standard error says what was
+deleted, and how to undo it. A range spares the coordinator's records, unless you pass --repair.
 """
 
 _DELETE_EXAMPLES = """\
 examples:
   quorumlog del greeting
+  quorumlog del users/ --prefix --dry-run      only say what would be deleted
   quorumlog del users/ --prefix
   quorumlog del a m --prev-kv
 """
@@ -67,6 +80,12 @@ def add_arguments(subparsers: Any) -> None:
     put = add_command(subparsers, "put", run_put, "set a key", _PUT_HELP, _PUT_EXAMPLES)
     define_put(put)
     put.add_argument("--from-file", metavar="FILE", help="read the value from FILE")
+    put.add_argument(
+        "--ttl",
+        metavar="TIME",
+        type=whole_seconds,
+        help="delete KEY after this time, e.g. 30, 30s or 10m, unless it is put again",
+    )
     add_repair_option(put)
     add_ack_options(put)
     put.add_argument(
@@ -102,6 +121,7 @@ def add_arguments(subparsers: Any) -> None:
         subparsers, "del", run_delete, "delete a key or a range", _DELETE_HELP, _DELETE_EXAMPLES
     )
     define_delete(delete)
+    delete.add_argument("--dry-run", action="store_true", help="print the same, but delete nothing")
     add_repair_option(delete)
     add_ack_options(delete)
     for parser in (put, get, delete):
@@ -238,6 +258,10 @@ def bounds(args: argparse.Namespace, *, is_hex: bool) -> tuple[bytes, bytes]:
 def run_put(args: argparse.Namespace) -> Exit:
     operation = put_operation(args, _value(args), is_hex=args.hex)
     wish = ack_wish(args)
+    if args.ttl == 0:
+        raise UsageError("--ttl must be at least 1 s")
+    if args.ttl and (args.lease or args.ignore_lease):
+        raise UsageError("--ttl excludes --lease and --ignore-lease")
     if args.ack is not None:
         return _put_leader_acked(args, operation)
 
@@ -246,6 +270,7 @@ def run_put(args: argparse.Namespace) -> Exit:
             operation.key,
             operation.value,
             lease=operation.lease,
+            ttl_s=args.ttl,
             prev_kv=operation.prev_kv,
             ignore_value=operation.ignore_value,
             ignore_lease=operation.ignore_lease,
@@ -265,7 +290,7 @@ def run_put(args: argparse.Namespace) -> Exit:
 
 def _put_leader_acked(args: argparse.Namespace, operation: Put) -> Exit:
     """Print the term and index that `ack confirm` takes."""
-    if operation != type(operation)(operation.key, operation.value) or args.repair:
+    if operation != type(operation)(operation.key, operation.value) or args.repair or args.ttl:
         raise UsageError("with --ack leader, a put takes only KEY and VALUE")
     if args.ack_replicas is not None or args.ack_stage or args.ack_timeout:
         raise UsageError("--ack leader asks for less than a majority; the other --ack options ask for more")
@@ -382,16 +407,23 @@ def run_delete(args: argparse.Namespace) -> Exit:
     wish = ack_wish(args)
 
     async def action(client: Client, output: Output) -> Exit:
-        write = client.delete(
-            operation.key, operation.range_end, prev_kv=operation.prev_kv, ack=wish, repair=args.repair
-        )
-        result = await or_unmet_json(output, write)
-        print_spared(args, result.spared)
-        if output.is_json:
-            output.json(out.delete_json(result))
+        if args.dry_run:
+            result = await preview_delete(client, operation, repair=args.repair)
         else:
-            out.print_result(output, operation, result)
-            print_ack(args, output, result.ack)
+            write = client.delete(
+                operation.key, operation.range_end, prev_kv=operation.prev_kv, ack=wish, repair=args.repair
+            )
+            result = await or_unmet_json(output, write)
+        try:
+            print_spared(args, result.spared)
+            if output.is_json:
+                output.json(out.delete_json(result))
+            else:
+                out.print_result(output, operation, result)
+                print_ack(args, output, result.ack)
+            output.flush()
+        finally:  # last, where it is seen, and even if the output fails
+            report_delete(args, operation, result)
         return Exit.OK
 
-    return run(args, action, is_write=True)
+    return run(args, action, is_write=not args.dry_run)

@@ -1,4 +1,4 @@
-"""The option --repair of writes, and what a command says when a delete has spared reserved keys."""
+"""The options --repair and --include-reserved, and what a command says when it has spared reserved keys."""
 
 from __future__ import annotations
 
@@ -13,6 +13,14 @@ def add_repair_option(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="allow changes to the coordinator's records, the keys that begin with quorumlog/tx/. The member "
         "logs this. Read `quorumlog manual stuck-transactions` first",
+    )
+
+
+def add_include_reserved_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--include-reserved",
+        action="store_true",
+        help="include the coordinator's records, the keys that begin with quorumlog/tx/",
     )
 
 

@@ -92,8 +92,8 @@ def test_ranges(etcd: str, key: str, five: list[str]) -> None:
     assert ok(quorumlog("get", key, "--prefix", "--count-only", endpoints=etcd)) == "5\n"
     values = ok(quorumlog("get", key, "--prefix", "--print-value-only", endpoints=etcd))
     assert values == "5\n4\n3\n2\n1\n"
-    assert ok(quorumlog("del", five[1], five[3], endpoints=etcd)) == "2\n"
-    assert ok(quorumlog("del", key, "--prefix", "-o", "table", endpoints=etcd)) == "3\n"
+    assert quorumlog("del", five[1], five[3], endpoints=etcd).text == "2\n"
+    assert quorumlog("del", key, "--prefix", "-o", "table", endpoints=etcd).text == "3\n"
     assert ok(quorumlog("get", key, "--prefix", endpoints=etcd)) == ""
 
 

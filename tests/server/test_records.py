@@ -72,7 +72,7 @@ async def test_a_member_starts_with_damaged_records_and_doctor_names_them(tmp_pa
         spared = (
             f"quorumlog del: note: spared the coordinator's records, the keys that begin with {keys.PREFIX}"
         )
-        assert {*(await command("del", "", "--prefix"))[1].splitlines()} == {spared, "1"}
+        assert {*(await command("del", "", "--prefix"))[1].splitlines()} > {spared, "1"}
         assert "spared" in (await command("txn", "--then", "del q --prefix"))[1]
         status, said = await command("doctor", "-o", "json")
         found = {each["where"]: each for each in json.loads(said)}

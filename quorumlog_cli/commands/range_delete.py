@@ -1,0 +1,104 @@
+"""What `del` says about a range, and what it finds with --dry-run."""
+
+from __future__ import annotations
+
+import argparse
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from kvstore.key_ranges import EVERY_KEY_FROM, RESERVED_PREFIX, prefix_range
+from kvstore.printable import abbreviated
+from quorumlog_cli.console.arguments import TLS_OPTIONS, to_bytes
+from quorumlog_cli.console.exits import complain
+
+if TYPE_CHECKING:
+    from kvstore.client import Client, Delete, DeleteResult
+
+_KEY_BYTES_MAX = 200
+"""A longer key is cut, so that the command at the end of the line stays in sight."""
+
+
+def report_delete(args: argparse.Namespace, operation: Delete, result: DeleteResult) -> None:
+    """Say on standard error what a range delete or a dry run has done."""
+    if not (operation.range_end or args.dry_run):
+        return
+    what = f"{number_of_keys(result.deleted)} {_selection(args)}"
+    if args.dry_run:
+        complain("quorumlog del", f"dry run: would delete {what}")
+    elif not result.deleted:  # then the revision is that of somebody else's write
+        complain("quorumlog del", f"deleted {what}")
+    else:
+        but = " (but not the coordinator's records)" if args.repair else ""
+        command = _undo_command(args, result.header.revision)
+        complain("quorumlog del", f"deleted {what}; to undo{but}: {command}")
+
+
+def number_of_keys(count: int) -> str:
+    return "1 key" if count == 1 else f"{count} keys"
+
+
+def _selection(args: argparse.Namespace) -> str:
+    def shown(text: str) -> str:
+        key = to_bytes(text, is_hex=args.hex)
+        return f"'{abbreviated(key.hex().encode() if args.hex else key, _KEY_BYTES_MAX)}'"
+
+    if not to_bytes(args.key, is_hex=args.hex):
+        return "in the range of all keys"
+    if args.prefix:
+        return f"in the range with the prefix {shown(args.key)}"
+    if args.from_key:
+        return f"in the range from {shown(args.key)} on"
+    if args.range_end is None:
+        return f"named {shown(args.key)}"
+    return f"in the range from {shown(args.key)} up to but excluding {shown(args.range_end)}"
+
+
+def _undo_command(args: argparse.Namespace, revision: int) -> str:
+    """Return a command for the same cluster and user, since a revision means something else in another
+    cluster. It has no password."""
+    import shlex
+
+    user = args.login_user
+    if user and args.login_password is None and args.login_password_file is None:
+        user = user.partition(":")[0]
+    options = {
+        "endpoints": args.endpoints,
+        **{name: getattr(args, f"tls_{name}") for name in TLS_OPTIONS},
+        "user": user,
+        "password-file": args.login_password_file,
+    }
+    given = (f"--{name}={value}" for name, value in options.items() if value is not None)
+    return shlex.join(("quorumlog", "undo", str(revision), *given))
+
+
+async def preview_delete(client: Client, operation: Delete, *, repair: bool) -> DeleteResult:
+    """Return the result that a delete would have now."""
+    from kvstore.client import DeleteResult, PermissionDenied
+    from kvstore.client.arguments import to_bytes as encoded
+
+    key, range_end = encoded("key", operation.key), encoded("range_end", operation.range_end)
+    found = await client.range(key, range_end, count_only=not operation.prev_kv)
+    low, high = prefix_range(RESERVED_PREFIX)
+    low = max(low, key)
+    if range_end != EVERY_KEY_FROM:
+        high = min(high, range_end or key + b"\0")
+    if repair or low >= high or not await _spares_records(client):
+        return DeleteResult(found.header, found.count, found.kvs)
+    spared = 0
+    with suppress(PermissionDenied):  # then the server has hidden them from the first read too
+        spared = (await client.range(low, high, revision=found.header.revision, count_only=True)).count
+    kvs = tuple(kv for kv in found if not kv.key.startswith(RESERVED_PREFIX))
+    return DeleteResult(found.header, found.count - spared, kvs, spared=RESERVED_PREFIX)
+
+
+async def _spares_records(client: Client) -> bool:
+    """Return whether the server is quorumlog. etcd deletes the coordinator's records like any other key."""
+    from kvstore.client import RequestRefused
+
+    try:
+        await client.sessions_enabled()
+    except RequestRefused as error:
+        if error.code != "UNIMPLEMENTED":
+            raise
+        return False
+    return True

@@ -1,0 +1,161 @@
+"""undo: reverses what a revision did."""
+
+from __future__ import annotations
+
+import argparse
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.key_ranges import RESERVED_PREFIX
+from quorumlog_cli.commands.range_delete import number_of_keys
+from quorumlog_cli.console.ack_options import describe_unmet
+from quorumlog_cli.console.arguments import add_command, count, to_bytes
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.output import Output, kv_json
+from quorumlog_cli.console.progress import Progress
+from quorumlog_cli.console.runner import run
+
+if TYPE_CHECKING:
+    from kvstore.client import Client, UndoKeys, UndoResult
+
+_HELP = """\
+Reverse the put, delete or txn of REVISION by a new write. `quorumlog history` shows the revisions.
+
+A key that has changed since is never overwritten. If there is one, the command lists it, changes nothing and
+exits with 1, unless you pass --skip-changed. Keys whose lease has ended, keys that you may not read, and the
+coordinator's records are left alone.
+
+Up to 128 keys and 1.5 MiB are undone atomically, and more in several txns. After an interruption, run the
+command again: it finishes the job. A compacted revision cannot be undone.
+
+In a store with millions of keys, one read can take long. Each may take 60 s, or --timeout if that is longer.
+"""
+
+_EXAMPLES = """\
+examples:
+  quorumlog undo 42 --dry-run              list what would be restored or deleted
+  quorumlog undo 42
+  quorumlog undo 42 --skip-changed
+  quorumlog undo 42 --prefix users/        only a part of what the revision did
+"""
+
+_COMMAND: Final = "quorumlog undo"
+_AGAIN: Final = "to finish, run the command again"
+
+_OUTCOMES: Final = {
+    "restored": "restore",
+    "deleted": "delete",
+    "already_undone": "already undone",
+    "changed": "changed since",
+    "lease_ended": "lease has ended",
+    "reserved": "coordinator's record",
+}
+"""The fields of a result that list keys, and the label of each key in the output."""
+
+
+def add_arguments(subparsers: Any) -> None:
+    """Register undo."""
+    parser = add_command(subparsers, "undo", run_undo, "reverse a put, delete or txn", _HELP, _EXAMPLES)
+    parser.add_argument("revision", metavar="REVISION", type=count, help="the revision of the write")
+    parser.add_argument(
+        "--skip-changed", action="store_true", help="leave keys that have changed since, and undo the rest"
+    )
+    parser.add_argument("--prefix", default="", help="undo only the keys that begin with PREFIX")
+    parser.add_argument("--dry-run", action="store_true", help="list what would be done, and write nothing")
+    parser.add_argument("--hex", action="store_true", help="keys are hexadecimal")
+
+
+def run_undo(args: argparse.Namespace) -> Exit:
+    if not args.revision:
+        raise UsageError("REVISION must be at least 1")
+    prefix = to_bytes(args.prefix, is_hex=args.hex)
+
+    async def action(client: Client, output: Output) -> Exit:
+        from kvstore.client import UndoConflict, UndoIncomplete
+
+        try:
+            result = await _undo(args, client, prefix)
+        except UndoConflict as conflict:
+            _print(args, output, conflict.result)
+            complain(_COMMAND, f"{conflict}, so nothing was undone; --skip-changed undoes the rest")
+            return Exit.REFUSED
+        except UndoIncomplete as error:
+            option = " with --skip-changed" if isinstance(error.__cause__, UndoConflict) else ""
+            is_compacted = error.code == "OUT_OF_RANGE"
+            complain(_COMMAND, str(error) if is_compacted else f"{error}; {_AGAIN}{option}")
+            return Exit.UNKNOWN
+        _print(args, output, result)
+        if result.ack is not None and result.ack.met != "yes":
+            complain(_COMMAND, describe_unmet(result.ack))
+        return Exit.OK
+
+    status = run(args, action, is_write=not args.dry_run)
+    if status == Exit.INTERRUPTED and not args.dry_run:
+        complain(_COMMAND, _AGAIN)
+    return status
+
+
+async def _undo(args: argparse.Namespace, client: Client, prefix: bytes) -> UndoResult:
+    with Progress() as line:
+
+        def progress(stage: str, done: int, total: int) -> None:
+            line.tell(f"{stage}: {done}{f' of {total}' if total else ''} keys")
+
+        return await client.undo(
+            args.revision,
+            prefix=prefix,
+            skip_changed=args.skip_changed,
+            dry_run=args.dry_run,
+            progress=progress,
+        )
+
+
+def _print(args: argparse.Namespace, output: Output, result: UndoResult) -> None:
+    outcomes: dict[str, UndoKeys] = {name: getattr(result, name) for name in _OUTCOMES}
+    if output.is_json:
+        fields = {"dry_run": args.dry_run, "revision": result.revision, "txns": result.txns}
+        lists = {name: _keys_json(keys) for name, keys in outcomes.items()}
+        output.json(fields | {"restricted": result.is_restricted} | lists)
+    else:
+        is_refused = result.changed.count and not args.skip_changed
+        shows_all = args.dry_run or output.is_table
+        for name, keys in outcomes.items():
+            if shows_all or name in ("changed", "lease_ended"):
+                _print_keys(output, _OUTCOMES[name], keys)
+        if not is_refused:
+            output.line(_summary(args, result))
+    output.flush()
+    if result.is_restricted:
+        complain(_COMMAND, "note: only the keys that this user may read were considered")
+
+
+def _keys_json(found: UndoKeys) -> dict[str, Any]:
+    from kvstore.client import KeyValue
+
+    return {"count": found.count, "kvs": [kv_json(KeyValue(key, b"", 0, 0, 0, 0)) for key in found.keys]}
+
+
+def _print_keys(output: Output, outcome: str, found: UndoKeys) -> None:
+    for key in found.keys:
+        shown = key.hex() if output.is_hex else key.decode(errors="surrogateescape")
+        output.line(f"{outcome}: {shown}")
+    if found.count > len(found.keys):
+        output.line(f"{outcome}: and {found.count - len(found.keys)} more")
+
+
+def _summary(args: argparse.Namespace, result: UndoResult) -> str:
+    restored, deleted = ("would restore", "would delete") if args.dry_run else ("restored", "deleted")
+    phrases = {
+        f"{restored} {{}}": result.restored,
+        f"{deleted} {{}}": result.deleted,
+        "{} already undone": result.already_undone,
+        "skipped {} changed since": result.changed,
+        "skipped {} whose lease has ended": result.lease_ended,
+        f"spared {{}} below {RESERVED_PREFIX.decode()}": result.reserved,
+    }
+    parts = [phrase.format(number_of_keys(keys.count)) for phrase, keys in phrases.items() if keys.count]
+    text = ", ".join(parts) or f"nothing to undo: found no key that revision {args.revision} has changed"
+    if args.dry_run:
+        return f"dry run: {text}"
+    if result.txns > 1:
+        return f"{text} ({result.txns} txns, up to revision {result.revision})"
+    return f"{text} (revision {result.revision})" if result.txns else text

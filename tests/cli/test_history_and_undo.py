@@ -1,0 +1,114 @@
+"""history, undo, put --ttl, and what del says about a range."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kvstore import ApiSettings
+from kvstore.client import SyncClient
+from kvstore.key_ranges import RESERVED_PREFIX
+from tests.cli.helpers import assert_one_line, ok, quorumlog
+from tests.support.kvstore.replicas import LocalServer
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[str]:
+    """The endpoint of a store with the keys a, b and c, at revision 4."""
+    server = LocalServer(str(tmp_path), ApiSettings(reserved_prefix=RESERVED_PREFIX))
+    with SyncClient(f"127.0.0.1:{server.port}", timeout_s=60) as client:
+        for key in "abc":
+            client.put(key, key.upper())
+    yield client.endpoints[0]
+    server.stop()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "count", "words"),
+    [
+        (("a", "c"), 2, "2 keys in the range from 'a' up to but excluding 'c'"),
+        (("a", "--prefix"), 1, "1 key in the range with the prefix 'a'"),
+        (("62", "--from-key", "--hex"), 2, "2 keys in the range from '62' on"),
+        (("", "--prefix"), 3, "3 keys in the range of all keys"),
+    ],
+)
+def test_a_range_delete_says_what_it_did(store: str, arguments: tuple, count: int, words: str) -> None:
+    planned = quorumlog("del", *arguments, "--dry-run", "--prev-kv", endpoints=store)
+    assert planned.stderr.endswith(f"dry run: would delete {words}\n")
+    done = quorumlog("del", *arguments, "--prev-kv", endpoints=store)
+    assert (done.status, done.text) == (planned.status, planned.text) and done.text.startswith(f"{count}\n")
+    assert done.stderr.endswith(f"deleted {words}; to undo: quorumlog undo 5\n")
+
+
+def test_the_suggested_command_undoes_it_in_the_same_cluster(store: str) -> None:
+    done = quorumlog("del", "a", "c", "--endpoints", store, "--user", "a $(b):s3cret")
+    _, *command = shlex.split(done.stderr.partition("to undo: ")[2])
+    assert command == ["undo", "5", f"--endpoints={store}", "--user=a $(b)"]
+    assert ok(quorumlog(*command, "--password", "s3cret")) == "restored 2 keys (revision 6)\n"
+
+
+def test_no_undo_is_suggested_if_nothing_was_deleted(store: str) -> None:
+    said = quorumlog("del", "x\x1b", "--prefix", endpoints=store).stderr
+    assert said == "quorumlog del: deleted 0 keys in the range with the prefix 'x\\x1b'\n"
+
+
+def test_a_dry_run_counts_the_coordinators_records_only_if_they_would_be_deleted(
+    store: str, etcd: str
+) -> None:
+    record = RESERVED_PREFIX.decode() + "dry-run"
+    for endpoint, options, count in ((store, (), 0), (store, ("--repair",), 1), (etcd, (), 1)):
+        with SyncClient(endpoint, timeout_s=60) as client:
+            client.put(record, repair=True)
+            arguments = ("quorumlog/tx/dry", "quorumlog/u", "--dry-run", *options)
+            later = client.range(record + "\0", "quorumlog/u").count  # of other tests
+            assert quorumlog("del", *arguments, endpoints=endpoint).text == f"{count + later}\n"
+            client.delete(record, repair=True)
+
+
+def test_history_in_each_format(store: str) -> None:
+    ok(quorumlog("del", "a", endpoints=store))
+    table = ok(quorumlog("history", "a", endpoints=store))
+    assert table == "REVISION  CHANGE  KEY  VALUE\n2         PUT     a    A\n5         DELETE  a\n"
+    assert ok(quorumlog("history", "a", "-o", "simple", endpoints=store)) == "2 PUT\na\nA\n5 DELETE\na\n\n"
+    ok(quorumlog("compact", "3", endpoints=store))
+    compacted = quorumlog("history", "a", "--prefix", "-o", "json", endpoints=store)
+    assert_one_line(compacted, 0, "changes up to revision 3 are compacted")
+    events = [(each["type"], each["kv"]["mod_revision"]) for each in map(json.loads, compacted.text.split())]
+    assert events == [("COMPACTED", 3), ("PUT", 2), ("DELETE", 5)]
+
+
+def test_undo_lists_the_keys_that_have_changed(store: str) -> None:
+    with SyncClient(store, timeout_s=60) as client:
+        client.delete("a", "c")
+        client.put("b", "later")
+    refused = quorumlog("undo", "5", endpoints=store)
+    assert_one_line(refused, 1, "1 key has changed since revision 5", "nothing was undone", "--skip-changed")
+    assert refused.text == "changed since: b\n"
+    assert ok(quorumlog("undo", "5", "--skip-changed", "--dry-run", endpoints=store)) == (
+        "restore: a\nchanged since: b\ndry run: would restore 1 key, skipped 1 key changed since\n"
+    )
+    done = json.loads(ok(quorumlog("undo", "5", "--skip-changed", "-o", "json", endpoints=store)))
+    assert (done["revision"], done["restored"]) == (7, {"count": 1, "kvs": [{"key": "YQ=="}]})
+
+
+def test_put_with_a_ttl(store: str) -> None:
+    assert ok(quorumlog("put", "k", "v", "--ttl", "1h", endpoints=store)) == "OK\n"
+    with SyncClient(store, timeout_s=60) as client:
+        assert client.lease_status(client.get("k").lease).ttl_s == 3600
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        (("put", "k", "v", "--ttl", "0"), "at least 1 s"),
+        (("put", "k", "v", "--ttl", "5", "--lease", "1"), "excludes --lease"),
+        (("put", "k", "v", "--ttl", "5", "--ack", "leader"), "only KEY and VALUE"),
+        (("undo", "0"), "at least 1"),
+    ],
+)
+def test_bad_arguments(arguments: tuple, text: str) -> None:
+    assert_one_line(quorumlog(*arguments), 2, text)
