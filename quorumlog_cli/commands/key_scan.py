@@ -10,14 +10,12 @@ import argparse
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Final
 
-from coordinator import RECORDS_PREFIX
-from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
+from kvstore.key_ranges import EVERY_KEY_FROM, RESERVED_PREFIX, prefix_range
+from quorumlog_cli.commands.reserved_keys import add_include_reserved_option
 from quorumlog_cli.console.arguments import INPUT_BYTES_MAX, count
 
 if TYPE_CHECKING:
     from kvstore.client import Client, KeyValue, RangeResult
-
-RESERVED_PREFIX: Final = RECORDS_PREFIX.encode()
 
 RESPONSE_BYTES_MAX: Final = INPUT_BYTES_MAX
 """The limit for the client of a scan. It has room for the largest value."""
@@ -31,11 +29,7 @@ pages grow quickly, but stay small where most keys are skipped."""
 
 def add_scan_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rev", type=count, default=0, metavar="N", help="read the state at revision N")
-    parser.add_argument(
-        "--include-reserved",
-        action="store_true",
-        help=f"include the coordinator's records, the keys that begin with {RECORDS_PREFIX}",
-    )
+    add_include_reserved_option(parser)
 
 
 class KeyScan:

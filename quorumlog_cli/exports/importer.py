@@ -26,6 +26,7 @@ from kvstore.client import (
     Unavailable,
 )
 from kvstore.client.acks import revision_in
+from kvstore.client.errors import is_too_large
 from kvstore.client.results import AckReport
 from quorumlog_cli.exports.formats import Entry
 from quorumlog_cli.exports.spool import Spool
@@ -33,9 +34,6 @@ from quorumlog_cli.exports.spool import Spool
 BATCH_KEYS_MAX: Final = 128
 BATCH_BYTES_MAX: Final = 1024 * 1024
 """By default, etcd accepts 128 operations and 1.5 MiB in a txn. A server that accepts less gets halves."""
-
-_OVER_A_LIMIT: Final = ("too many operations", "request is too large", "larger than max")
-"""Parts of the messages with which a server refuses a txn for its size."""
 
 _LEASES_MAX: Final = 4096
 """How many leases are remembered as existing or not. Every key may have its own."""
@@ -77,7 +75,7 @@ class Importer:
             if kept:
                 await (self._count_existing(kept) if self._is_dry_run else self._put(kept))
         except RequestRefused as error:
-            if len(batch) > 1 and any(text in error.message for text in _OVER_A_LIMIT):
+            if len(batch) > 1 and is_too_large(error):
                 await self._write_batch(batch[: len(batch) // 2])
                 await self._write_batch(batch[len(batch) // 2 :])
                 return
