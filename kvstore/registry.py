@@ -50,10 +50,12 @@ class ServiceInstance:
 
     @property
     def key(self) -> bytes:
+        """The key of the registration."""
         return prefix_of(self.name) + self.address.encode()
 
     @property
     def value(self) -> bytes:
+        """The value of that key: the address and the labels as JSON."""
         return json.dumps({"Op": 0, "Addr": self.address, "Metadata": self.labels}).encode()
 
 

@@ -43,6 +43,7 @@ from kvstore.client.acks import (
     LeaderAck,
     Recovery,
 )
+from kvstore.client.auth import Access, Auth, AuthStatus, Names, Permission, Role
 from kvstore.client.client import CONNECT_TIMEOUT_S, PAGE_KEYS, TIMEOUT_S, Client
 from kvstore.client.connection import NoConnection
 from kvstore.client.errors import (
@@ -99,6 +100,7 @@ __all__ = [
     "EVERY_KEY_FROM",
     "PAGE_KEYS",
     "TIMEOUT_S",
+    "Access",
     "AckHealth",
     "AckMember",
     "AckReport",
@@ -108,6 +110,8 @@ __all__ = [
     "AckWish",
     "Applied",
     "AppliedWithFault",
+    "Auth",
+    "AuthStatus",
     "AuthenticationFailed",
     "Client",
     "ClientError",
@@ -129,10 +133,12 @@ __all__ = [
     "MemberAddResult",
     "MemberListResult",
     "MemberStatus",
+    "Names",
     "NoConnection",
     "OpResult",
     "Operation",
     "OutcomeUnknown",
+    "Permission",
     "PermissionDenied",
     "PolicyUnmet",
     "Put",
@@ -142,6 +148,7 @@ __all__ = [
     "Recovery",
     "Registration",
     "RequestRefused",
+    "Role",
     "ServiceInstance",
     "SortOrder",
     "SortTarget",

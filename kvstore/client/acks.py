@@ -78,11 +78,14 @@ class AckSettings:
 
     @property
     def is_on(self) -> bool:
+        """Whether writes wait for more than a majority."""
         return bool(self.replicas or self.rules)
 
 
 @dataclass(frozen=True, slots=True)
 class AckMember:
+    """One member, as the ack policy sees it."""
+
     member_id: int
     name: str
     is_learner: bool

@@ -24,6 +24,8 @@ class Permission(NamedTuple):
 
 
 class AuthStatus(NamedTuple):
+    """Whether authentication is on."""
+
     header: Header
     is_enabled: bool
     revision: int
@@ -38,12 +40,14 @@ class Names(NamedTuple):
 
 
 class Role(NamedTuple):
+    """The permissions of a role."""
+
     header: Header
     permissions: tuple[Permission, ...]
 
 
 class Auth:
-    """The requests of etcd's Auth service. With authentication on, a change needs the role root.
+    """Manages users and roles, as `Client.auth`. With authentication on, a change needs the role root.
 
     A change is not retried once it may have been applied: it raises OutcomeUnknown.
     """
@@ -60,6 +64,7 @@ class Auth:
         return await self._change("AuthDisable")
 
     async def status(self) -> AuthStatus:
+        """Return whether authentication is on."""
         response = await self._read("AuthStatus")
         return AuthStatus(header_from(response.header), response.enabled, response.authRevision)
 
@@ -69,9 +74,11 @@ class Auth:
         return await self._change("UserAdd", name=user, password=password or "", options=options)
 
     async def user_change_password(self, user: str, password: str) -> Header:
+        """Change the password of a user."""
         return await self._change("UserChangePassword", name=user, password=password)
 
     async def user_delete(self, user: str) -> Header:
+        """Delete a user."""
         return await self._change("UserDelete", name=user)
 
     async def user_get(self, user: str) -> Names:
@@ -80,27 +87,34 @@ class Auth:
         return Names(header_from(response.header), tuple(response.roles))
 
     async def user_list(self) -> Names:
+        """Return the names of all users."""
         response = await self._read("UserList")
         return Names(header_from(response.header), tuple(response.users))
 
     async def user_grant_role(self, user: str, role: str) -> Header:
+        """Grant a role to a user."""
         return await self._change("UserGrantRole", user=user, role=role)
 
     async def user_revoke_role(self, user: str, role: str) -> Header:
+        """Revoke a role from a user."""
         return await self._change("UserRevokeRole", name=user, role=role)
 
     async def role_add(self, role: str) -> Header:
+        """Add a role without permissions."""
         return await self._change("RoleAdd", name=role)
 
     async def role_delete(self, role: str) -> Header:
+        """Delete a role, and revoke it from all users."""
         return await self._change("RoleDelete", role=role)
 
     async def role_get(self, role: str) -> Role:
+        """Return the permissions of a role."""
         response = await self._read("RoleGet", role=role)
         permissions = (Permission(ACCESSES[p.permType], p.key, p.range_end) for p in response.perm)
         return Role(header_from(response.header), tuple(permissions))
 
     async def role_list(self) -> Names:
+        """Return the names of all roles."""
         response = await self._read("RoleList")
         return Names(header_from(response.header), tuple(response.roles))
 

@@ -64,19 +64,19 @@ class Client:
     missing file. Files that change later are read again for the next connection.
 
     `user` and `password` are for a cluster with authentication. The client logs in at its first call, and
-    again when its token expires (see kvstore.client.login). They do no harm while authentication is off.
+    again when its token expires. They do no harm while authentication is off.
 
-    `timeout_s` is the timeout of each call as a whole, including failover and retries (see
-    kvstore.client.failover). Each method has a parameter to override it. All methods raise ClientError (see
-    kvstore.client.errors). You may make any number of concurrent calls on one event loop.
+    `timeout_s` is the timeout of each call as a whole, including failover and retries. Each method has a
+    parameter to override it. All methods raise ClientError. You may make any number of concurrent calls on
+    one event loop.
 
     `response_bytes_max` bounds the memory that a response takes. A read with a larger one raises
     RequestRefused.
 
-    A put, delete or txn is retried until its timeout, and takes effect exactly once (see
-    kvstore.client.sessions). With `exactly_once=False`, or if the cluster has no sessions, a write that may
-    have been applied raises OutcomeUnknown at once. Grants and revocations of leases, and compactions, are
-    retried even without sessions.
+    A put, delete or txn is retried until its timeout, and takes effect exactly once. With
+    `exactly_once=False`, or if the cluster has no sessions, a write that may have been applied raises
+    OutcomeUnknown at once. Grants and revocations of leases, and compactions, are retried even without
+    sessions.
 
     Keys and values are bytes; a str is encoded as UTF-8.
     """
@@ -511,7 +511,7 @@ class Client:
         timeout_s: float | None = None,
         lease_file: str | os.PathLike[str] | None = None,
     ) -> Lock:
-        """Return a distributed lock: `async with client.lock("printer") as lock`. See kvstore.client.lock.
+        """Return a distributed lock: `async with client.lock("printer") as lock`. See Lock.
 
         `timeout_s` limits the wait for the lock, after which LockTimeout is raised; None waits forever.
 

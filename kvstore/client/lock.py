@@ -93,6 +93,7 @@ class Lock:
 
     @property
     def lease_id(self) -> int:
+        """The id of the lease to which the lock's key is attached."""
         return self._lease.id
 
     def abandon(self) -> None:

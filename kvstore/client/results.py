@@ -59,6 +59,8 @@ class AckReport(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
+    """The result of a put."""
+
     header: Header
     prev_kv: KeyValue | None
     """The previous key and value, if it was requested and existed."""
@@ -87,6 +89,8 @@ class RangeResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
+    """The result of a delete."""
+
     header: Header
     deleted: int
     prev_kvs: tuple[KeyValue, ...]
@@ -97,6 +101,8 @@ class DeleteResult:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
+    """The result of a txn."""
+
     header: Header
     succeeded: bool
     """True if every comparison held, so that the `then` branch was executed."""
@@ -124,6 +130,8 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class MemberListResult:
+    """The members of the cluster."""
+
     header: Header
     members: tuple[Member, ...]
 
@@ -166,6 +174,7 @@ class MemberStatus:
 
     @property
     def is_leader(self) -> bool:
+        """Whether the member that answered is the leader."""
         return self.leader != 0 and self.leader == self.header.member_id
 
 

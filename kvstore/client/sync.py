@@ -132,9 +132,9 @@ def _stop(thread: LoopThread, client: weakref.ref[SyncClient]) -> None:
 class SyncClient:
     """A blocking client for one cluster: `with SyncClient("127.0.0.1:2379") as client: ...`.
 
-    It has the arguments, methods and errors of `Client`, except `lease`. Blocking code cannot be cancelled
-    when it loses a lock; see SyncLock for what to do instead. The client is thread-safe, and can also be used
-    without `with`, and after a fork. It connects at the first call.
+    It has the arguments, methods and errors of `Client`, except `lease` and `auth`. Blocking code cannot be
+    cancelled when it loses a lock; see SyncLock for what to do instead. The client is thread-safe, and can
+    also be used without `with`, and after a fork. It connects at the first call.
     """
 
     def __init__(

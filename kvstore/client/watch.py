@@ -50,6 +50,7 @@ class WatchEvent:
 
     @property
     def revision(self) -> int:
+        """The revision of the change."""
         return self.kv.mod_revision
 
 

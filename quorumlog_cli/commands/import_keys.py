@@ -6,7 +6,7 @@ import argparse
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands.key_scan import RESERVED_PREFIX
+from kvstore.key_ranges import RESERVED_PREFIX
 from quorumlog_cli.commands.reserved_keys import add_repair_option
 from quorumlog_cli.console.ack_options import describe_unmet
 from quorumlog_cli.console.arguments import add_command, input_name, opened_input

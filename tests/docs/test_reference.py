@@ -1,8 +1,9 @@
-"""The references of commands and settings agree with the parsers, and leave nothing out."""
+"""The generated references agree with the parsers and the docstrings, and leave nothing out."""
 
 from __future__ import annotations
 
 import argparse
+import ast
 import os
 import re
 import shutil
@@ -13,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from docs.reference import generate
+import kvstore.client
+from docs.reference import generate, store_client
 from quorumlog_cli.main import build_parser
 
 DIRECTORY = Path(generate.__file__).parent
@@ -24,7 +26,8 @@ def test_the_pages_are_up_to_date() -> None:
 
 
 def test_a_stale_page_is_reported_and_rewritten(tmp_path: Path) -> None:
-    shutil.copy(DIRECTORY / "commands.md", tmp_path)
+    for name in generate.PAGES:
+        shutil.copy(DIRECTORY / name, tmp_path)
     stale = f"# Introduction\n{generate.MARKER}\n`--removed-flag`\n"
     page = tmp_path / "settings.md"
     page.write_text(stale)
@@ -60,6 +63,20 @@ def test_an_argument_without_help_is_refused() -> None:
     parser.add_argument("--size")
     with pytest.raises(ValueError, match="quorumlog new: --size SIZE has no help"):
         generate.read_command("new", "", parser)
+
+
+def test_every_public_name_and_method_of_the_client_is_described() -> None:
+    page = (DIRECTORY / "store-client.md").read_text("utf-8")
+    methods = [f"Client.{name}" for name in vars(kvstore.client.Client) if not name.startswith("_")]
+    described = re.findall(r"^(?:#+ |\* `)([\w.]+)", page, re.MULTILINE)
+
+    assert {*kvstore.client.__all__, *methods} <= set(described)
+
+
+def test_a_method_without_a_docstring_is_refused() -> None:
+    (node,) = ast.parse("class New:\n    'A class.'\n    def size(self): ...").body
+    with pytest.raises(ValueError, match=r"New\.size has no docstring"):
+        list(store_client.class_section(node))
 
 
 @pytest.mark.slow

@@ -1,0 +1,122 @@
+"""The reference of `kvstore.client`, from the signatures and docstrings of its public names.
+
+It reads the source, since the docstrings of fields and constants do not exist at run time.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator, Sequence
+from importlib import import_module
+from typing import Final, TypeAlias
+
+import kvstore.client
+from docs.reference.markup import WIDTH, blocks, code, items, link
+
+SECTIONS: Final = {
+    "Clients": ("client", "sync"),
+    "Operations": ("operations", "key_ranges"),
+    "Results": ("results", "watch"),
+    "History and undo": ("history", "undo"),
+    "Leases, locks and services": ("lease", "lock", "sync_lock", "service", "registry"),
+    "Semi-sync": ("acks",),
+    "Users and roles": ("auth",),
+    "Errors": ("errors", "connection"),
+}
+"""The modules whose public names each section describes."""
+
+INTERNAL_METHODS: Final = {"metadata", "to_request"}
+"""They convert a value for the wire, and only the client calls them."""
+
+_MODULE_PREFIX: Final = re.compile(r"\b(acks|results|wire)\.")
+
+Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+def store_client_page() -> Iterator[str]:
+    imports = [each for each in parse("kvstore.client") if isinstance(each, ast.ImportFrom)]
+    exports = {str(each.module): {alias.name for alias in each.names} for each in imports}
+    modules = {name.rpartition(".")[2]: name for name in exports}
+    yield "\n".join(f"* {link(title, title)}" for title in SECTIONS)
+    for title, names in SECTIONS.items():
+        bodies = [(parse(modules[name]), exports[modules[name]]) for name in names]
+        yield f"## {title}"
+        yield items(text for body, public in bodies for name, text in variables(body) if name in public)
+        for body, public in bodies:
+            for node in body:
+                if isinstance(node, ast.ClassDef) and node.name in public:
+                    yield from class_section(node)
+                elif isinstance(node, Function) and node.name in public:
+                    yield from function_section("###", node.name, node)
+
+
+def parse(module: str) -> list[ast.stmt]:
+    return ast.parse(inspect.getsource(import_module(module))).body
+
+
+def class_section(node: ast.ClassDef) -> Iterator[str]:
+    methods = [each for each in node.body if isinstance(each, Function)]
+    public = [each for each in methods if not each.name.startswith("_") and each.name not in INTERNAL_METHODS]
+    properties = [each for each in public if "property" in map(ast.unparse, each.decorator_list)]
+    yield f"### {node.name}"
+    if node.name.endswith("Client"):  # users construct no other class that has an __init__
+        yield from (code(signature(node.name, each), "python") for each in methods if each.name == "__init__")
+    yield from blocks(docstring(node.name, node))
+    if bases := [name for name in map(ast.unparse, node.bases) if name in kvstore.client.__all__]:
+        yield f"A subclass of {', '.join(link(f'`{name}`', name) for name in bases)}."
+    statements = [*node.body, *(line for each in methods if each.name == "__init__" for line in each.body)]
+    fields = [text for name, text in variables(statements) if not name.startswith("_")]
+    yield items([*fields, *(property_item(node.name, each) for each in properties)])
+    for each in public:
+        if each not in properties:
+            yield from function_section("####", f"{node.name}.{each.name}", each)
+
+
+def function_section(level: str, name: str, node: Function) -> Iterator[str]:
+    keyword = "async def" if isinstance(node, ast.AsyncFunctionDef) else "def"
+    yield f"{level} {name}"
+    yield code(signature(f"{keyword} {node.name}", node), "python")
+    yield from blocks(docstring(name, node))
+
+
+def property_item(owner: str, node: Function) -> str:
+    return f"`{node.name}: {unparse(node.returns)}`: {docstring(f'{owner}.{node.name}', node)}"
+
+
+def variables(body: Sequence[ast.stmt]) -> Iterator[tuple[str, str]]:
+    """Yield the name and the description of each field, attribute, constant and type alias."""
+    for node, following in zip(body, [*body[1:], None], strict=True):
+        if isinstance(node, ast.Assign | ast.AnnAssign):
+            target = node.target if isinstance(node, ast.AnnAssign) else node.targets[0]
+            name = ast.unparse(target).removeprefix("self.")
+            text = f"`{unparse(node) if isinstance(target, ast.Name) else name}`"
+            if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
+                text += f": {following.value.value!s}"
+            yield name, text
+
+
+def signature(name: str, node: Function) -> str:
+    """Return a signature without `self`, wrapped between its parameters."""
+    parameters = unparse(node.args).removeprefix("self").removeprefix(", ").replace("=", " = ")
+    result = "" if node.name == "__init__" else f" -> {unparse(node.returns)}"
+    line = f"{name}({parameters}){result}"
+    if len(line) <= WIDTH:
+        return line
+    unbreakable = parameters.replace(" ", "\0").replace(",\0", ", ")
+    wrapped = textwrap.fill(unbreakable, WIDTH, initial_indent="    ", subsequent_indent="    ")
+    return f"{name}(\n{wrapped}\n){result}".replace("\0", " ")
+
+
+def unparse(node: ast.AST | None) -> str:
+    """Return code without the prefixes of the client's modules, since users import all names from one."""
+    return _MODULE_PREFIX.sub("", ast.unparse(node)) if node else "None"
+
+
+def docstring(name: str, node: ast.ClassDef | Function) -> str:
+    text = ast.get_docstring(node)
+    if not text:
+        raise ValueError(f"{name} has no docstring")
+    return text
