@@ -289,6 +289,11 @@ class Barrier:
             *self._key(self._op),
         )
 
+    async def record_loss(self, database: Database) -> _Row:
+        """Internal: insert and return a row that says that the database has lost this operation."""
+        await self._insert(database, self._op, _Row(_LOST))
+        return _Row(_LOST)
+
     # At SERIALIZABLE, PostgreSQL takes a read of this table as a conflict with other branches' inserts, and
     # refuses to prepare some of them. So these two only write: a check of the primary key is not a read.
 
@@ -349,6 +354,8 @@ class Barrier:
             await self.rewrite(database)
             return row
         if self._op in ("action", "try") and self._is_action_done:
+            await database.limit_lock_waits()
+            await self.begin(database)  # is rolled back, but fails if a standby that lags was read
             raise Refused(NO_RECORD)
         await database.restart()  # if one of these rows appears meanwhile, it cannot be inserted
         await database.limit_lock_waits()
