@@ -15,7 +15,7 @@ from typing import Annotated, Any, NamedTuple, TypeAlias, get_args, get_origin, 
 from ._protocol.answers import NEVER_CAME
 from ._protocol.signing import Secrets, needs_verification, reject, verify_call
 from .barrier import Barrier, Json, parameter
-from .databases import AsyncSource, Database, Source, UnstorableText, Work, transact, use
+from .databases import AsyncSource, Database, NotReplicated, Source, UnstorableText, Work, transact, use
 from .databases.prepared import ReadOnly, Unsupported
 from .errors import NotVerified, Refused
 from .io import run
@@ -120,7 +120,8 @@ def answer_call(
     Returns:
         The response to send: 200 with the result of `work`; 409 if the call is refused or the body is not
         JSON; 400 if the query is invalid, or if the database does not support XA; 401 if the signature is
-        missing or wrong; 503 if an XA call has reached a read-only server.
+        missing or wrong; 503 if an XA call has reached a read-only server, or if a synchronous standby may
+        lack the commit.
 
     Raises:
         Exception: Anything else that `work` or the database raises. Respond with 500, as frameworks do by
@@ -186,8 +187,8 @@ def answer_check_back(
     Returns:
         The response to send. For a message: 200 if its local transaction committed, and otherwise 409, after
         which it can no longer commit. For another call: 200 with its result if it succeeded, 409 if it was
-        refused or has been compensated, and 404 if it never arrived. 400 if the query is invalid, and 401 if
-        the signature is missing or wrong.
+        refused or has been compensated, and 404 if it never arrived. 400 if the query is invalid, 401 if the
+        signature is missing or wrong, and 503 if a synchronous standby may lack the record.
     """
     if needs_verification(query, signing_secret):
         try:
@@ -201,11 +202,13 @@ def answer_check_back(
         except ValueError as error:
             return _respond(400, {"message": str(error)})
         op = parameter(query, "op")
-        if op == "msg":
-            was_committed = await barrier.was_committed_on(database)
-            return _respond(200, None) if was_committed else _respond(409, {"message": "not committed"})
         try:
+            if op == "msg":
+                was_committed = await barrier.was_committed_on(database)
+                return _respond(200, None) if was_committed else _respond(409, {"message": "not committed"})
             row = await transact(database, barrier.outcome)
+        except NotReplicated as error:
+            return _respond(503, {"message": str(error)})
         except Refused as refusal:
             return _respond(409, {"message": str(refusal)})
         if row is None:
@@ -238,6 +241,8 @@ def answer_reservation(
             )
         try:
             return _respond(200, await column.reserve(database, _parse(body)))
+        except NotReplicated as error:
+            return _respond(503, {"message": str(error)})
         except Refused as refusal:
             return _respond(409, {"message": str(refusal)})
 
@@ -273,7 +278,7 @@ async def _answer(
         return _respond(400, {"message": str(error)})
     try:
         result = await call.call_on(database, work)
-    except ReadOnly as error:
+    except (ReadOnly, NotReplicated) as error:
         return _respond(503, {"message": str(error)})
     except (Unsupported, UnstorableText) as error:
         return _respond(400, {"message": str(error)})

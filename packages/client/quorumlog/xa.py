@@ -9,7 +9,7 @@
     commit    it is prepared                commits it                               done
               not prepared, but its row     nothing: it was committed before         done
               it was rolled back            nothing                                  no: a conflict
-              none of these                 nothing                                  no: the branch is lost
+              none of these                 writes a row that blocks a late action   no: the branch is lost
     rollback  it is prepared                rolls it back, then as below             done
               it was committed              nothing                                  no: a conflict
               neither                       writes a row that blocks a late action   done
@@ -22,6 +22,10 @@ branch.
 Every decision ends with an ordinary write to the barrier's table, whose commit proves that the primary and
 its synchronous standby have the decision. The decision's own statement does not: PostgreSQL's succeeds when
 `statement_timeout` ends its wait for the standby, and MySQL's on a server that has just been demoted.
+
+A loss is reported only after such a write, too. Reads may come from a standby that lags, and an operator who
+is told of a loss applies the work by hand. The row cannot be inserted while the branch is prepared or
+committed, and once it is there, the branch can never be prepared.
 
 Each branch is registered before it begins. So the coordinator knows of everything that a database may have
 prepared, and resolves it.
@@ -39,6 +43,7 @@ from ._protocol.answers import LOST_BRANCH
 from .barrier import Barrier, Json, conflict, parameter
 from .databases import Database, Source, Work, open_database, transact
 from .databases.prepared import Prepared, prepared
+from .databases.replication import commit_and_check
 from .errors import Refused, RolledBack
 from .initiator import BlockingCoordinator, Coordinator
 from .io import run_outside_loop
@@ -68,6 +73,7 @@ class Branch:
             raise ValueError("branch_id of an XA transaction must have letters and digits only")
         if self._op == "action" and not self._decision_url:
             raise ValueError("phase2_url is missing: the URL at which this service receives the decision")
+        self._action = Barrier(self._ids["gid"], "xa", self._ids["branch_id"], "action")
 
     async def call_on(self, database: Database, work: Work) -> Json:
         """Run and prepare `work` and return its result, or apply the decision, as the request's `op` says."""
@@ -92,10 +98,12 @@ class Branch:
                 end = self._barrier.end_without_reading if self._avoids_reads else self._barrier.end
                 await end(database)
                 database.check_preparable()
-                await work.prepare()
+                failure = await commit_and_check(database, work.prepare)
             except BaseException:
                 await work.abort()
                 raise
+            if failure is not None:  # the branch is registered, so the coordinator resolves it
+                raise failure
         finally:
             database.close()
 
@@ -122,7 +130,7 @@ class Branch:
 
     async def _decide(self, database: Database) -> None:
         """Commit or roll back the branch. Raises Refused after the opposite decision or if there is
-        nothing to commit, and ReadOnly."""
+        nothing to commit, ReadOnly and NotReplicated."""
         await database.begin()
         try:
             work = prepared(database, self._name)
@@ -138,20 +146,31 @@ class Branch:
             await work.end(self._op, found)
         if self._op == "rollback":
             await self._barrier.call_on(database, self._already_committed)
-        elif not found and row is not None and row.reason == "rollback":
+        elif found or (row is not None and row.reason == "action"):
+            await transact(database, self._record_commit)
+        elif (reason := await transact(database, self._find_or_record_loss)) == "rollback":
             raise conflict("commit", "rollback")
-        elif not found and (row is None or row.reason != "action"):
+        elif reason != "action":
             raise Refused(f"{LOST_BRANCH}: this database has neither prepared nor committed {self._name}")
-        else:
-            await transact(database, self._rewrite_action)
 
-    async def _rewrite_action(self, database: Database) -> None:
-        action = Barrier(self._ids["gid"], "xa", self._ids["branch_id"], "action")
+    async def _record_commit(self, database: Database) -> None:
+        """Write the row of a committed branch again."""
         if self._avoids_reads:
             await database.limit_lock_waits()
-            await action.end_without_reading(database)
-        else:
-            await action.rewrite(database)
+            await self._action.end_without_reading(database)
+            return
+        await self._action.rewrite(database)
+        # DTM's clients prepare no such row. And on a new primary that has the branch still prepared, it is
+        # invisible: the insert then fails, and the retry commits the branch there.
+        if not database.has_changed_rows:
+            await self._action.begin(database)
+            await self._action.end(database)
+
+    async def _find_or_record_loss(self, database: Database) -> str:
+        """Return the reason in the row of the action. If there is none, insert one that says it is lost."""
+        await self._action.rewrite(database)  # first, so that a pooler sends the read to the primary
+        row = await self._action.find(database, "action") or await self._action.record_loss(database)
+        return row.reason
 
     def _already_committed(self, handle: Any) -> None:
         raise conflict("rollback", "commit")
@@ -253,5 +272,7 @@ def xa_branch(
         NotVerified: QUORUMLOG_SIGNING_SECRET is set, and `query` is not the result of `verify_call`.
         Refused: On entering the block, if the transaction has been decided already.
         TransactionError: On entering the block, if the branch could not be registered.
+        Exception: Anything else that the database raises, also if its standby may lack the prepared branch.
+            Respond with 500: the coordinator resolves whatever was prepared.
     """
     return XaBranch(connect, query, urls, TlsFiles(cacert, cert, key))

@@ -61,13 +61,21 @@ async def test_what_was_prepared_is_committed_once(shop: Shop, coordinator: Fake
 
 @with_each_source
 async def test_what_was_prepared_is_rolled_back(shop: Shop) -> None:
-    assert (await shop.call("commit"), "lost branch" in shop.body) == (409, True)
     assert await shop.call("action") == 200
     for _ in range(2):
         assert await shop.call("rollback") == 200
         assert (shop.server.prepared(), shop.balance()) == ([], 100)
     assert await shop.call("commit") == 409
     assert await shop.call("action") == 409, "the same call has come twice, and nobody would end its work"
+
+
+@with_each_source
+async def test_a_branch_that_was_reported_as_lost_stays_lost(shop: Shop) -> None:
+    """An operator applies its work by hand, so a late action and a retry must not do that too."""
+    for _ in range(2):
+        assert (await shop.call("commit"), "lost branch" in shop.body) == (409, True)
+        assert await shop.call("action") == 409
+    assert (await shop.call("rollback"), shop.server.prepared(), shop.balance()) == (200, [], 100)
 
 
 @with_each_source

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
-from . import text
+from . import semi_sync, text
 from .errors import RowExists as RowExists
 from .errors import WrongUse as WrongUse
 
@@ -58,7 +58,16 @@ class Database(ABC):
     """Where the connection came from. Equal sources lead to the same database. None if it was passed open."""
     only_reads: bool = False
     """Whether the next transactions only read, so that `begin` does not wait for SQLite's write lock."""
+    has_changed_rows: bool = False
+    """Whether `execute` has changed a row since `transact` began its transaction."""
+    semi_sync_role: str | None = None
+    """On MySQL, `semi_sync.ROLE` as of the first `ask_primary`; None before that."""
     _has_limited_lock_waits: bool = False
+
+    @property
+    @abstractmethod
+    def driver_connection(self) -> Any:
+        """The driver's own connection, on which the current transaction runs."""
 
     @abstractmethod
     async def begin(self) -> None:
@@ -84,7 +93,7 @@ class Database(ABC):
                 " WHERE current_setting('lock_timeout') = '0'"
             )
         elif self.is_mysql and not self._has_limited_lock_waits:  # MySQL has no SET LOCAL
-            [(limit_s,)] = await self.select("SELECT @@SESSION.innodb_lock_wait_timeout")
+            limit_s = await self.ask_primary("@@SESSION.innodb_lock_wait_timeout")
             if limit_s == _MYSQL_LOCK_TIMEOUT_S:
                 self._has_limited_lock_waits = True
                 await self.execute(f"SET SESSION innodb_lock_wait_timeout = {LOCK_TIMEOUT_S}")
@@ -112,12 +121,33 @@ class Database(ABC):
         Raises RowExists or UnstorableText.
         """
         async with text.checked(self, values):
-            return await self._execute(sql, values)
+            count = await self._execute(sql, values)
+        self.has_changed_rows |= count > 0
+        return count
 
     async def select(self, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
         """Run a query and return tuples, with text as `str`, however the connection is set up."""
         async with text.checked(self, values):
             return [tuple(map(text.decoded, row)) for row in await self._select(sql, values)]
+
+    async def ask_primary(self, expression: str) -> Any:
+        """Return the value of an SQL expression on the server that takes the writes.
+
+        FOR UPDATE locks nothing here, but keeps a pooler from sending the query to a standby. On MySQL, the
+        first query also finds `semi_sync_role`, which so needs no round trip of its own.
+        """
+        if self.is_mysql and self.semi_sync_role is None:
+            query = f"SELECT {expression}, {semi_sync.ROLE} AS role FOR UPDATE"
+            [(value, self.semi_sync_role)] = await self.select(query)
+        else:
+            [(value,)] = await self.select(f"SELECT {expression} FOR UPDATE")
+        return value
+
+    async def select_after_commit(self, sql: str) -> list[tuple[Any, ...]]:
+        """Run a query after `commit` or `disconnect`, and leave no transaction open."""
+        rows = await self.select(sql)
+        await self.rollback()
+        return rows
 
     @abstractmethod
     async def _execute(self, sql: str, values: Values) -> int: ...

@@ -28,6 +28,10 @@ class Borrowed(Database):
     """What those statements have set, if the connection was passed open and no source can repeat them."""
     _driver_connection: Any = None
 
+    @property
+    def driver_connection(self) -> Any:
+        return self._driver_connection
+
     async def begin(self) -> None:
         if self._has_setup and self.reopen is not None:
             await self.release()

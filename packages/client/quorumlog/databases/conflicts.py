@@ -9,6 +9,7 @@ from typing import Final
 from .._protocol.backoff import backoff_s
 from ..io import BlockingIo, LoopIo
 from .base import Database, Result, RowExists
+from .replication import commit_and_check
 
 ATTEMPTS_MAX: Final = 16
 BACKOFF_S_MIN: Final = 0.002
@@ -39,6 +40,8 @@ async def transact(database: Database, body: Callable[[Database], Awaitable[Resu
     After a conflict with another transaction, it is retried with backoff. That includes inserting a row that
     the other one has just stored: the retry finds that row. So no statement needs to ignore duplicates, for
     which every database has its own syntax.
+
+    Raises NotReplicated if the transaction has changed rows, and a synchronous standby may lack its commit.
     """
     io = LoopIo() if database.is_asynchronous else BlockingIo()
     attempts = 0
@@ -46,14 +49,21 @@ async def transact(database: Database, body: Callable[[Database], Awaitable[Resu
         attempts += 1
         try:
             await database.begin()
+            database.has_changed_rows, failure = False, None
             try:
                 result = await body(database)
-                await database.commit()
-                return result
+                if database.has_changed_rows:
+                    failure = await commit_and_check(database, database.commit)
+                else:
+                    await database.commit()
             except BaseException as error:
                 await database.rollback()
                 if attempts == ATTEMPTS_MAX or not _is_conflict(database, error):
                     raise
+            else:
+                if failure is not None:
+                    raise failure
+                return result
         finally:
             database.close()
         await io.sleep(backoff_s(attempts - 1, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX, jitter=1))

@@ -45,6 +45,7 @@ class DbApi(Borrowed):
         """Whether the caller's transaction in PostgreSQL is open, with a savepoint after its settings."""
         self._has_taken_over = False
         """Whether the caller's transaction in MySQL has been ended, or there was none."""
+        self._is_disconnected = False
 
     def _attach(self, connection: Any) -> None:
         self._driver_connection = connection
@@ -138,6 +139,16 @@ class DbApi(Borrowed):
         if self._has_taken_over and not self.disconnects:
             await mysql_writes.note_idle(self, self._driver_connection)
         self.close()
+
+    async def disconnect(self) -> None:
+        self._is_disconnected = True  # its source closes it, after use or in `reopen`
+
+    async def select_after_commit(self, sql: str) -> list[tuple[Any, ...]]:
+        if self._is_disconnected and self.reopen is not None:
+            await self.release()
+            self._attach(await self.reopen())
+            self._is_disconnected = False
+        return await super().select_after_commit(sql)
 
     @asynccontextmanager
     async def _autocommit(self) -> AsyncIterator[None]:

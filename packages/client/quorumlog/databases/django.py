@@ -41,6 +41,10 @@ class Django(Database):
         self.is_sqlite = connection.vendor == "sqlite"
         self.is_postgres = connection.vendor == "postgresql"
 
+    @property
+    def driver_connection(self) -> Any:
+        return self._connection.connection
+
     async def begin(self) -> None:
         connection = self._connection
         if self._given.settings_dict != db.connections.settings.get(self.alias):

@@ -13,3 +13,13 @@ class UnstorableText(WrongUse):
 
 class RowExists(Exception):
     """An insert failed because another transaction has just stored a row with the same key."""
+
+
+class NotReplicated(Exception):
+    """The database has committed or prepared a transaction that its synchronous standby may lack."""
+
+    def __str__(self) -> str:
+        return (
+            f"the database accepted the transaction, but {self.args[0]}. A failover may lose it, so the"
+            " outcome is unknown. It is safe to retry"
+        )

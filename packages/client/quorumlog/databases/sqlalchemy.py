@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from typing import Any, Final, NoReturn
 
 import sqlalchemy
@@ -16,6 +16,7 @@ from .drivers import check_encodable, is_autocommit, is_in_transaction, plain_st
 from .errors import RowExists, WrongUse
 from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, has_written, is_open, refuse_writes
 from .settings import Settings
+from .text import decoded
 
 _AUTOCOMMIT: Final = (
     "the engine is in autocommit mode: remove the isolation level AUTOCOMMIT, or the driver's own option"
@@ -172,6 +173,20 @@ class Alchemy(Borrowed):
     async def _select(self, sql: str, values: Values) -> list[tuple[Any, ...]]:
         with plain_statements(self._driver_connection):
             return await self._run(lambda: [tuple(row) for row in self._send(sql, values)])
+
+    async def select_after_commit(self, sql: str) -> list[tuple[Any, ...]]:
+        """This bypasses a session, whose listeners and objects must not see another transaction."""
+
+        def select() -> list[tuple[Any, ...]]:
+            connection = self._connection
+            with ExitStack() as stack:
+                if connection.closed or connection.invalidated:  # a session has given it back
+                    connection = stack.enter_context(connection.engine.connect())
+                elif not connection.in_transaction():
+                    stack.callback(connection.rollback)
+                return [tuple(map(decoded, row)) for row in connection.execute(sqlalchemy.text(sql))]
+
+        return await self._run(select)
 
     def _send(self, sql: str, values: Values) -> Any:
         check_encodable(self._driver_connection, values)

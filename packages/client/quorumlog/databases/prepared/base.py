@@ -39,8 +39,8 @@ class Prepared(ABC):
     """
 
     name_bytes_max: ClassVar[int]
-    _read_only_query: ClassVar[str]
-    """Returns 0 or "off" if the server accepts writes."""
+    _is_read_only: ClassVar[str]
+    """An SQL expression that is 0 or "off" if the server accepts writes."""
 
     def __init__(self, database: Database, name: str) -> None:
         """`database` must be in a transaction that has changed nothing. Raises Unsupported."""
@@ -55,7 +55,7 @@ class Prepared(ABC):
 
     async def check_writable(self) -> None:
         """Raise ReadOnly unless the server accepts writes. A replica lists prepared transactions too."""
-        [[setting]] = await self._database.select(self._read_only_query)
+        setting = await self._database.ask_primary(self._is_read_only)
         if str(setting).lower() not in ("0", "off"):
             raise ReadOnly(
                 "the database server is read-only, so nothing was changed. After a failover, the service"

@@ -60,7 +60,7 @@ class OnMysql(Prepared):
     """An XA transaction in MySQL or MariaDB."""
 
     name_bytes_max = 64
-    _read_only_query = "SELECT @@GLOBAL.read_only"
+    _is_read_only = "@@GLOBAL.read_only OR @@GLOBAL.innodb_read_only"  # Aurora's readers set only the second
 
     async def check_setup(self) -> None:
         await _recover(self._database)  # the decision will need it

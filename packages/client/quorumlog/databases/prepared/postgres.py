@@ -14,7 +14,7 @@ class OnPostgres(Prepared):
     """A prepared transaction in PostgreSQL."""
 
     name_bytes_max = 199
-    _read_only_query = "SHOW transaction_read_only"
+    _is_read_only = "current_setting('transaction_read_only')"
 
     async def tracks_reads(self) -> bool:
         return await self._database.select("SHOW transaction_isolation") == [("serializable",)]

@@ -1,0 +1,102 @@
+"""Finds out whether a commit has waited for its synchronous standby. Its success does not say so.
+
+    server      the commit succeeds without the standby after    what shows it
+    ----------  -----------------------------------------------  -----------------------------------
+    PostgreSQL  a cancel request                                 a warning on the same connection
+    MySQL       a shutdown, a timeout, or turning semi-sync off  the status of semi-sync has changed
+    MariaDB     the same, and KILL QUERY                         the same
+
+Such a commit is visible on this server, and a failover may lose it. So its outcome is unknown, and the call
+fails. On the same server, the retry finds the barrier's row and writes it again, which is checked in the same
+way and covers all earlier commits. On a new primary, it finds the row or runs the work.
+
+The status belongs to the whole server, so another session can make a call fail whose commit was replicated.
+That costs a retry. A server on which replication is asynchronous before the call, by its own settings, is not
+checked: its operator has chosen to go on without a standby.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+from . import semi_sync
+from .base import Database
+from .errors import NotReplicated
+
+_WAIT_FUNCTION: Final = "SyncRepWaitForLSN"
+"""The source of PostgreSQL's warning. Unlike the message, it is the same in every language."""
+_WAIT_MESSAGE: Final = "canceling wait for synchronous replication"
+
+
+async def commit_and_check(database: Database, commit: Callable[[], Awaitable[None]]) -> NotReplicated | None:
+    """Run `commit`, which commits or prepares the transaction. Raises only if that may not have ended.
+
+    Returns the error for the caller to raise if the standby may lack it. Nothing is left to roll back then.
+    """
+    if database.is_mysql:
+        return await _on_mysql(database, commit)
+    if not database.is_postgres:
+        await commit()
+        return None
+    with _notices(database.driver_connection) as notices:
+        await commit()
+    if any(_WAIT_FUNCTION in each or _WAIT_MESSAGE in each for each in notices):
+        return NotReplicated("its wait for the standby was cancelled")
+    return None
+
+
+async def _on_mysql(database: Database, commit: Callable[[], Awaitable[None]]) -> NotReplicated | None:
+    if database.semi_sync_role is None:
+        await database.ask_primary("1")
+    if not database.semi_sync_role:
+        await commit()
+        return None
+    query = semi_sync.status_query(database.semi_sync_role)
+    before = semi_sync.Status.parse(await database.select(query))
+    await commit()
+    if before.has_fallen_back:
+        return None
+    try:
+        after = semi_sync.Status.parse(await database.select_after_commit(query))
+    except Exception as error:
+        failure = NotReplicated("the server did not answer afterwards")
+        failure.__cause__ = error
+        return failure
+    if before.is_on and after == before:
+        return None
+    database.semi_sync_role = None  # it may be turned off for good
+    return NotReplicated("semi-synchronous replication was interrupted, or is off")
+
+
+@contextmanager
+def _notices(connection: Any) -> Iterator[list[str]]:
+    """Collect the source of each notice that PostgreSQL sends during the block, or else its text.
+
+    The service's own handlers get the notices too.
+    """
+    found: list[str] = []
+
+    def note(*arguments: Any) -> None:
+        notice = arguments[-1]
+        found.append(
+            getattr(notice, "source_function", None) or getattr(notice, "server_source_function", "")
+        )
+
+    for add, remove in (
+        ("add_notice_handler", "remove_notice_handler"),  # psycopg
+        ("add_log_listener", "remove_log_listener"),  # asyncpg
+    ):
+        if hasattr(connection, add):
+            getattr(connection, add)(note)
+            try:
+                yield found
+            finally:
+                getattr(connection, remove)(note)
+            return
+    earlier = [*getattr(connection, "notices", ())]  # pg8000 keeps the latest, and psycopg2 their text
+    yield found
+    found += (
+        str(new) for new in [*getattr(connection, "notices", ())] if all(new is not old for old in earlier)
+    )
