@@ -24,7 +24,7 @@ ROLE: Final = """COALESCE(NULL
 """An expression for the role, or for "" unless semi-sync is enabled.
 
 MySQL has its variables only with a plugin, and rejects a statement that names a missing one. Listing all of
-them takes most of a millisecond, so that is tried last.
+them takes about a millisecond, so that is tried last.
 """
 
 _WAIT_FOR_GOOD_MS: Final = 4_294_967_295

@@ -60,7 +60,7 @@ class OnMysql(Prepared):
     """An XA transaction in MySQL or MariaDB."""
 
     name_bytes_max = 64
-    _is_read_only = "@@GLOBAL.read_only OR @@GLOBAL.innodb_read_only"  # Aurora's readers set only the second
+    _is_read_only = "IF(@@GLOBAL.innodb_read_only, 1, @@GLOBAL.read_only)"  # Aurora sets only the first
 
     async def check_setup(self) -> None:
         await _recover(self._database)  # the decision will need it
