@@ -154,6 +154,7 @@ async def test_two_databases_have_branches_of_one_name(shop: Shop, prefix: str) 
         assert await shop.call("action") == 200
         shop.source = second
         assert await shop.call("commit") == 409
+        shop.server.execute(f"DELETE FROM {names[1]}.dtm_barrier")  # noqa: S608 - the record of that loss
         assert await shop.call("action") == 200
         assert await shop.call("rollback") == 200
         shop.source = first

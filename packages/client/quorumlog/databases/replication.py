@@ -77,26 +77,25 @@ def _notices(connection: Any) -> Iterator[list[str]]:
     The service's own handlers get the notices too.
     """
     found: list[str] = []
+    if hasattr(connection, "add_notice_handler"):  # psycopg
+        add, remove = connection.add_notice_handler, connection.remove_notice_handler
+        field = "source_function"
+    elif hasattr(connection, "add_log_listener"):  # asyncpg
+        add, remove = connection.add_log_listener, connection.remove_log_listener
+        field = "server_source_function"
+    else:  # pg8000 keeps the latest notices, and psycopg2 their text
+        earlier = {id(notice): notice for notice in [*getattr(connection, "notices", ())]}
+        yield found
+        found += (
+            str(notice) for notice in [*getattr(connection, "notices", ())] if id(notice) not in earlier
+        )
+        return
 
     def note(*arguments: Any) -> None:
-        notice = arguments[-1]
-        found.append(
-            getattr(notice, "source_function", None) or getattr(notice, "server_source_function", "")
-        )
+        found.append(getattr(arguments[-1], field) or "")
 
-    for add, remove in (
-        ("add_notice_handler", "remove_notice_handler"),  # psycopg
-        ("add_log_listener", "remove_log_listener"),  # asyncpg
-    ):
-        if hasattr(connection, add):
-            getattr(connection, add)(note)
-            try:
-                yield found
-            finally:
-                getattr(connection, remove)(note)
-            return
-    earlier = [*getattr(connection, "notices", ())]  # pg8000 keeps the latest, and psycopg2 their text
-    yield found
-    found += (
-        str(new) for new in [*getattr(connection, "notices", ())] if all(new is not old for old in earlier)
-    )
+    add(note)
+    try:
+        yield found
+    finally:
+        remove(note)

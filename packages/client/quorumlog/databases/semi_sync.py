@@ -49,7 +49,7 @@ class Status(NamedTuple):
 
     is_on: bool
     has_fallen_back: bool
-    """Whether it is enabled but asynchronous for now, as its settings allow after a timeout."""
+    """Whether it is enabled but asynchronous, as its settings allow after a timeout."""
     interruptions: int
     unacknowledged_commits: int
     server: tuple[int, int]
