@@ -132,6 +132,7 @@ async def a_retry_decides(shop: Shop, interrupt: Callable[[Awaitable[int]], Awai
         assert await interrupt(shop.call("action", take, gid="saga", kind="saga")) == 503
         assert "outcome is unknown" in shop.body
     assert (await shop.call("action", take, gid="saga", kind="saga"), shop.balance()) == (200, 70)
+    assert await interrupt(shop.call("compensate", gid="early", kind="saga")) == 503, "it only inserts"
 
     assert await interrupt(shop.call("action", take)) == 503
     assert (await shop.call("rollback"), shop.server.prepared(), shop.balance()) == (200, [], 70)
