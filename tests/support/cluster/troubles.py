@@ -211,6 +211,7 @@ async def running_copy(cluster: TroubledCluster, index: int) -> AsyncIterator[No
     """A snapshot of its disk is started at other addresses."""
     member, copy = cluster.members[index], cluster.directory / "copy"
     cluster.pause(index)
+    await asyncio.to_thread(os.waitid, os.P_PID, member.pid, os.WSTOPPED | os.WNOWAIT)  # all its threads
     shutil.copytree(member.data_dir, copy, ignore=shutil.ignore_patterns("*.sock", "reserve"))
     cluster.resume(index)
     client_url, peer_url = f"http://127.0.0.1:{free_port()}", f"https://127.0.0.1:{free_port()}"
