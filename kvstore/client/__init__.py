@@ -90,7 +90,7 @@ from kvstore.client.results import (
 from kvstore.client.service import Registration
 from kvstore.client.sync import SyncClient
 from kvstore.client.sync_lock import SyncLock
-from kvstore.client.undo import UndoConflict, UndoIncomplete, UndoKeys, UndoResult
+from kvstore.client.undo import UndoConflict, UndoIncomplete, UndoKeys, UndoPolicyUnmet, UndoResult
 from kvstore.client.watch import HistoryCompacted, WatchEvent
 from kvstore.key_ranges import EVERY_KEY_FROM
 from kvstore.registry import ServiceInstance
@@ -160,6 +160,7 @@ __all__ = [
     "UndoConflict",
     "UndoIncomplete",
     "UndoKeys",
+    "UndoPolicyUnmet",
     "UndoResult",
     "WatchEvent",
     "prefix_range",

@@ -480,7 +480,7 @@ class Client:
         but a read of a range may take at least 60 s.
 
         Raises RequestRefused (OUT_OF_RANGE) if the revision does not exist yet, or the state before it is
-        compacted.
+        compacted. An unmet ack policy does not stop it: UndoPolicyUnmet is raised at the end.
         """
         undo = Undo(
             self._past(timeout_s), self._calls, revision, skip_changed=skip_changed, progress=progress

@@ -17,10 +17,11 @@ Nothing else is stored. An interruption leaves some keys undone, which the next 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import ClassVar, Final, Literal, NamedTuple, TypeAlias
 
+from kvstore.client.acks import revision_in
 from kvstore.client.changed_keys import changed_keys, narrowed, span_of
 from kvstore.client.changes import SCAN_PAGE_KEYS, Past
 from kvstore.client.errors import (
@@ -31,6 +32,7 @@ from kvstore.client.errors import (
     ClientError,
     OutcomeUnknown,
     PermissionDenied,
+    PolicyUnmet,
     RequestRefused,
     is_too_large,
 )
@@ -122,6 +124,14 @@ class UndoIncomplete(OutcomeUnknown):
         return f"incomplete, at least {self.result.undone} keys are undone: {reason}"
 
 
+class UndoPolicyUnmet(PolicyUnmet):
+    """An undo is complete, but its last txn has not met the ack policy. `result` says what it has done."""
+
+    def __init__(self, cause: PolicyUnmet, result: UndoResult) -> None:
+        super().__init__(cause.message, code=cause.code, endpoint=cause.endpoint, ack=cause.ack)
+        self.result = result
+
+
 class _Write(NamedTuple):
     key: bytes
     before: KeyValue | None
@@ -160,6 +170,8 @@ class Undo:
         self._total = 0
         """How many keys the first pass has found to write."""
         self._result = UndoResult()
+        self._unmet: PolicyUnmet | None = None
+        """The error of the last txn. Members that acknowledge a txn have all earlier ones too."""
 
     async def run(self, prefix: bytes, user: str, *, dry_run: bool) -> UndoResult:
         try:
@@ -175,6 +187,8 @@ class Undo:
             if cause is error:
                 raise
             raise cause from error
+        if self._unmet is not None:
+            raise UndoPolicyUnmet(self._unmet, self._result) from self._unmet
         return self._result
 
     async def _ranges(self, prefix: bytes, user: str) -> Sequence[KeyRange]:
@@ -307,13 +321,33 @@ class Undo:
             tuple(Compare("MOD", write.key, "=", write.mod_revision) for write in writes),
             tuple(write.operation for write in writes),
         )
-        done = await self._client.txn(txn, timeout_s=self._timeout_s)
-        if done.succeeded:
-            self._record(writes)
-            result = self._result
-            result.txns, result.revision, result.ack = result.txns + 1, done.header.revision, done.ack
-            self._progress("writing", result.undone, self._total)
-        return done.succeeded
+        try:
+            done = await self._client.txn(txn, timeout_s=self._timeout_s)
+        except PolicyUnmet as error:
+            if not await self._has_succeeded(writes, error):
+                return False
+            revision, ack, self._unmet = revision_in(error.message), error.ack, error
+        else:
+            if not done.succeeded:
+                return False
+            revision, ack, self._unmet = done.header.revision, done.ack, None
+        self._record(writes)
+        result = self._result
+        result.txns, result.revision, result.ack = result.txns + 1, revision, ack
+        self._progress("writing", result.undone, self._total)
+        return True
+
+    async def _has_succeeded(self, writes: Sequence[_Write], error: PolicyUnmet) -> bool:
+        """Return whether the comparisons of a txn held, which `error` does not say. Raise it if the keys
+        cannot be read at its revision."""
+        if revision := revision_in(error.message):
+            with suppress(ClientError):
+                for write in writes:
+                    left = await self._read([write.key], revision)
+                    if _content(left.get(write.key)) != _content(write.before):
+                        return False
+                return True
+        raise error
 
     def _record(self, writes: Sequence[_Write]) -> None:
         for write in writes:

@@ -70,7 +70,7 @@ def run_undo(args: argparse.Namespace) -> Exit:
     prefix = to_bytes(args.prefix, is_hex=args.hex)
 
     async def action(client: Client, output: Output) -> Exit:
-        from kvstore.client import UndoConflict, UndoIncomplete
+        from kvstore.client import UndoConflict, UndoIncomplete, UndoPolicyUnmet
 
         try:
             result = await _undo(args, client, prefix)
@@ -83,6 +83,10 @@ def run_undo(args: argparse.Namespace) -> Exit:
             is_compacted = error.code == "OUT_OF_RANGE"
             complain(_COMMAND, str(error) if is_compacted else f"{error}; {_AGAIN}{option}")
             return Exit.UNKNOWN
+        except UndoPolicyUnmet as unmet:
+            _print(args, output, unmet.result)
+            complain(_COMMAND, describe_unmet(unmet.ack))
+            return Exit.UNMET
         _print(args, output, result)
         if result.ack is not None and result.ack.met != "yes":
             complain(_COMMAND, describe_unmet(result.ack))

@@ -10,21 +10,32 @@ from pathlib import Path
 import pytest
 
 from kvstore import ApiSettings
-from kvstore.client import SyncClient
+from kvstore.client import Put, SyncClient, Txn
 from kvstore.key_ranges import RESERVED_PREFIX
+from raft import PolicyUnmet
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.kvstore.replicas import LocalServer
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[str]:
-    """The endpoint of a store with the keys a, b and c, at revision 4."""
+def server(tmp_path: Path) -> Iterator[LocalServer]:
+    """A store with the keys a, b and c, at revision 4."""
     server = LocalServer(str(tmp_path), ApiSettings(reserved_prefix=RESERVED_PREFIX))
     with SyncClient(f"127.0.0.1:{server.port}", timeout_s=60) as client:
         for key in "abc":
             client.put(key, key.upper())
-    yield client.endpoints[0]
+    yield server
     server.stop()
+
+
+@pytest.fixture
+def store(server: LocalServer) -> str:
+    return f"127.0.0.1:{server.port}"
+
+
+def fail_the_ack_policy(server: LocalServer) -> None:
+    server.replica.meets_policy_late = True
+    server.replica.ack_outcome = PolicyUnmet(None, 0, acked=0, needed=1)
 
 
 @pytest.mark.parametrize(
@@ -112,3 +123,13 @@ def test_put_with_a_ttl(store: str) -> None:
 )
 def test_bad_arguments(arguments: tuple, text: str) -> None:
     assert_one_line(quorumlog(*arguments), 2, text)
+
+
+def test_undo_finishes_although_the_ack_policy_is_not_met(server: LocalServer, store: str) -> None:
+    with SyncClient(store, timeout_s=60) as client:
+        client.txn(Txn().then(*(Put(f"k{number}") for number in range(127))))
+        client.delete("a", "z")
+    fail_the_ack_policy(server)
+    done = quorumlog("undo", "6", endpoints=store)
+    assert_one_line(done, 7, "done, but the ack policy was not met")
+    assert done.text == "restored 130 keys (2 txns, up to revision 8)\n"

@@ -12,10 +12,12 @@ from hypothesis import strategies as st
 
 from kvstore import ApiSettings
 from kvstore.client import (
+    AckReport,
     Client,
     Delete,
     OutcomeUnknown,
     PermissionDenied,
+    PolicyUnmet,
     Put,
     RequestRefused,
     SyncClient,
@@ -178,6 +180,20 @@ async def test_a_second_run_finishes_the_job(client: Client, key: str) -> None:
     assert (done.already_undone.count, done.restored.count) == (128, 172)
     assert told[-2:] == [("writing", 128, 172), ("writing", 172, 172)]
     assert len(await contents(client, key)) == 300
+
+
+async def test_a_txn_that_lost_a_race_and_missed_the_ack_policy_is_not_counted(
+    client: Client, key: str
+) -> None:
+    async def unmet(request: Txn, **options):
+        text = f"unmet (revision {(await send(request, **options)).header.revision})"
+        raise PolicyUnmet(text, code="ABORTED", ack=AckReport("no", 1, 2, "sync"))
+
+    revision = await filled_and_deleted(client, key, 1)
+    send, client.txn = client.txn, unmet
+    before_write(client, 1, lambda: client.put(key + "000", "raced"))
+    done = await client.undo(revision, skip_changed=True)
+    assert (done.undone, done.changed.count) == (0, 1)
 
 
 async def test_a_server_with_lower_limits_gets_smaller_txns(tmp_path: Path) -> None:
