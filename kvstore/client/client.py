@@ -176,7 +176,7 @@ class Client:
         elif lease or ignore_lease:
             raise ValueError("ttl_s excludes lease and ignore_lease")
         else:
-            async with lease_for_put(self, ttl_s, timeout_s) as request.lease:
+            async with lease_for_put(self._calls, ttl_s, timeout_s) as request.lease:
                 response, report, _ = await self._write_keys(wire.PUT, request, ack, repair, timeout_s)
         return results.put_from(response, report)
 

@@ -14,18 +14,15 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 from kvstore.client import connection as wire
 from kvstore.client.arguments import build, check_seconds
-from kvstore.client.errors import ClientError, Fault, RequestRefused, Unavailable
+from kvstore.client.errors import ClientError, Fault, PolicyUnmet, RequestRefused, Unavailable
 from kvstore.client.failover import Failover
 from kvstore.client.renewal_streams import RenewalStreams
 from kvstore.lock_leases import new_lease
 from kvstore.pb import rpc_pb2
-
-if TYPE_CHECKING:
-    from kvstore.client.client import Client
 
 logger = logging.getLogger(__name__)
 
@@ -205,13 +202,17 @@ class Lease:
 
 
 @asynccontextmanager
-async def lease_for_put(client: Client, ttl_s: int, timeout_s: float | None) -> AsyncGenerator[int, None]:
+async def lease_for_put(calls: Failover, ttl_s: int, timeout_s: float | None) -> AsyncGenerator[int, None]:
     """Grant a lease for the put in the block, and revoke it if the put is refused. Nobody renews it."""
     check_seconds("ttl_s", ttl_s)
     if not isinstance(ttl_s, int):
         raise TypeError(f"ttl_s must be a whole number of seconds, not {type(ttl_s).__name__}")
+    lease_id = new_lease()
     try:
-        lease_id = await client.lease_grant(ttl_s, timeout_s=timeout_s)
+        with suppress(PolicyUnmet):  # granted all the same. The put reports on the policy
+            await calls.write(
+                wire.LEASE_GRANT, build(rpc_pb2.LeaseGrantRequest, TTL=ttl_s, ID=lease_id), timeout_s
+            )
     except ClientError as error:
         if error.applied == "no":
             raise
@@ -221,5 +222,5 @@ async def lease_for_put(client: Client, ttl_s: int, timeout_s: float | None) -> 
         yield lease_id
     except RequestRefused:
         with suppress(ClientError):  # then it expires
-            await client.lease_revoke(lease_id, timeout_s=timeout_s)
+            await calls.write(wire.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=lease_id), timeout_s)
         raise

@@ -133,3 +133,11 @@ def test_undo_finishes_although_the_ack_policy_is_not_met(server: LocalServer, s
     done = quorumlog("undo", "6", endpoints=store)
     assert_one_line(done, 7, "done, but the ack policy was not met")
     assert done.text == "restored 130 keys (2 txns, up to revision 8)\n"
+
+
+def test_a_put_with_a_ttl_is_applied_although_the_ack_policy_is_not_met(
+    server: LocalServer, store: str
+) -> None:
+    fail_the_ack_policy(server)
+    assert_one_line(quorumlog("put", "k", "v", "--ttl", "1h", endpoints=store), 7, "it is applied")
+    assert ok(quorumlog("get", "k", endpoints=store)) == "k\nv\n"

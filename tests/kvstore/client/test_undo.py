@@ -299,6 +299,6 @@ async def test_a_put_whose_lease_is_in_doubt_is_not_applied(ours: str, key: str)
         raise OutcomeUnknown("timed out", code="UNAVAILABLE", is_write=True)
 
     async with Client(ours) as client:
-        client.lease_grant = grant
+        client._calls.write = grant
         with pytest.raises(Unavailable, match="nothing was applied"):
             await client.put(key, ttl_s=9)
