@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
 from quorumlog_cli.commands.quick_get import quick_get
-from quorumlog_cli.commands.range_delete import preview_delete, report_delete
+from quorumlog_cli.commands.range_delete import preview_delete, report_delete, report_unmet_delete
 from quorumlog_cli.commands.reserved_keys import add_repair_option, print_spared
 from quorumlog_cli.console import output as out
 from quorumlog_cli.console.ack_options import ack_wish, add_ack_options, or_unmet_json, print_ack
@@ -407,13 +407,19 @@ def run_delete(args: argparse.Namespace) -> Exit:
     wish = ack_wish(args)
 
     async def action(client: Client, output: Output) -> Exit:
+        from kvstore.client import PolicyUnmet
+
         if args.dry_run:
             result = await preview_delete(client, operation, repair=args.repair)
         else:
             write = client.delete(
                 operation.key, operation.range_end, prev_kv=operation.prev_kv, ack=wish, repair=args.repair
             )
-            result = await or_unmet_json(output, write)
+            try:
+                result = await or_unmet_json(output, write)
+            except PolicyUnmet as error:
+                report_unmet_delete(args, operation, error)
+                raise
         try:
             print_spared(args, result.spared)
             if output.is_json:

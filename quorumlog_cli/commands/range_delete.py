@@ -12,7 +12,7 @@ from quorumlog_cli.console.arguments import TLS_OPTIONS, to_bytes
 from quorumlog_cli.console.exits import complain
 
 if TYPE_CHECKING:
-    from kvstore.client import Client, Delete, DeleteResult
+    from kvstore.client import Client, Delete, DeleteResult, PolicyUnmet
 
 _KEY_BYTES_MAX = 200
 """A longer key is cut, so that the command at the end of the line stays in sight."""
@@ -31,6 +31,18 @@ def report_delete(args: argparse.Namespace, operation: Delete, result: DeleteRes
         but = " (but not the coordinator's records)" if args.repair else ""
         command = _undo_command(args, result.header.revision)
         complain("quorumlog del", f"deleted {what}; to undo{but}: {command}")
+
+
+def report_unmet_delete(args: argparse.Namespace, operation: Delete, error: PolicyUnmet) -> None:
+    """Say what a range delete has done that did not meet the ack policy. The error has no count."""
+    from kvstore.client.acks import revision_in
+
+    if operation.range_end and (revision := revision_in(error.message)):
+        complain(
+            "quorumlog del",
+            f"deleted any keys {_selection(args)}. If there were none, revision {revision} is another write, "
+            f"so check before you undo it: {_undo_command(args, revision)} --dry-run",
+        )
 
 
 def number_of_keys(count: int) -> str:

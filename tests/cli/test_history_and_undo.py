@@ -141,3 +141,11 @@ def test_a_put_with_a_ttl_is_applied_although_the_ack_policy_is_not_met(
     fail_the_ack_policy(server)
     assert_one_line(quorumlog("put", "k", "v", "--ttl", "1h", endpoints=store), 7, "it is applied")
     assert ok(quorumlog("get", "k", endpoints=store)) == "k\nv\n"
+
+
+def test_a_range_delete_that_misses_the_ack_policy_names_its_range(server: LocalServer, store: str) -> None:
+    fail_the_ack_policy(server)
+    done = quorumlog("del", "a", "c", endpoints=store)
+    hint, error = done.stderr.splitlines()
+    assert (done.status, done.text) == (7, "") and "ack policy unmet" in error
+    assert "from 'a' up to but excluding 'c'" in hint and hint.endswith(": quorumlog undo 5 --dry-run")
