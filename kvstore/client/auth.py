@@ -52,8 +52,9 @@ class Auth:
     A change is not retried once it may have been applied: it raises OutcomeUnknown.
     """
 
-    def __init__(self, calls: Failover) -> None:
+    def __init__(self, calls: Failover, timeout_s: float | None = None) -> None:
         self._calls = calls
+        self._timeout_s = timeout_s
 
     async def enable(self) -> Header:
         """Turn authentication on. The user root must exist, and have the role root."""
@@ -129,10 +130,10 @@ class Auth:
         return await self._change("RoleRevokePermission", role=role, key=key, range_end=range_end)
 
     async def _read(self, method: str, /, **fields: Any) -> Any:
-        return await self._calls.read(*_call(method, fields, is_write=False))
+        return await self._calls.read(*_call(method, fields, is_write=False), self._timeout_s)
 
     async def _change(self, method: str, /, **fields: Any) -> Header:
-        response, _ = await self._calls.write(*_call(method, fields, is_write=True))
+        response, _ = await self._calls.write(*_call(method, fields, is_write=True), self._timeout_s)
         return header_from(response.header)
 
 

@@ -134,8 +134,6 @@ WATCH: Final = Method("/etcdserverpb.Watch/Watch", rpc_pb2.WatchResponse, False,
 AUTHENTICATE: Final = Method(
     "/etcdserverpb.Auth/Authenticate", rpc_pb2.AuthenticateResponse, False, _INTERRUPT
 )
-USER_GET: Final = Method("/etcdserverpb.Auth/UserGet", rpc_pb2.AuthUserGetResponse, False, _HEDGE)
-ROLE_GET: Final = Method("/etcdserverpb.Auth/RoleGet", rpc_pb2.AuthRoleGetResponse, False, _HEDGE)
 SNAPSHOT: Final = Method("/quorumlogpb.Maintenance/Snapshot", backup_pb2.SnapshotResponse, False, _INTERRUPT)
 SESSIONS_OPEN: Final = Method(
     "/quorumlogpb.Sessions/Open", session_pb2.SessionsOpenResponse, False, _INTERRUPT

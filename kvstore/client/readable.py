@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from kvstore.client import connection as wire
-from kvstore.client.failover import Failover
+from kvstore.client.auth import Auth
 from kvstore.key_ranges import EVERY_KEY_FROM, KeyRange
-from kvstore.pb import rpc_pb2
-from kvstore.pb.auth_pb2 import Permission
 
 
-async def readable_ranges(calls: Failover, user: str, timeout_s: float) -> list[KeyRange]:
+async def readable_ranges(auth: Auth, user: str) -> list[KeyRange]:
     """Return ranges in ascending order that do not overlap."""
     granted: list[KeyRange] = []
-    for name in (await calls.read(wire.USER_GET, rpc_pb2.AuthUserGetRequest(name=user), timeout_s)).roles:
-        role = await calls.read(wire.ROLE_GET, rpc_pb2.AuthRoleGetRequest(role=name), timeout_s)
+    for role in (await auth.user_get(user)).names:
         granted += (
             (each.key or b"\0", each.range_end or each.key + b"\0")
-            for each in role.perm
-            if each.permType != Permission.WRITE
+            for each in (await auth.role_get(role)).permissions
+            if each.access != "write"
         )
     merged: list[KeyRange] = []
     for key, end in sorted(granted):

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Final, Literal, NamedTuple, TypeAlias
 
 from kvstore.client.acks import revision_in
+from kvstore.client.auth import Auth
 from kvstore.client.changed_keys import changed_keys, narrowed, span_of
 from kvstore.client.changes import SCAN_PAGE_KEYS, Past
 from kvstore.client.errors import (
@@ -201,7 +202,7 @@ class Undo:
             if prefix or not user:
                 raise
             self._is_restricted = True
-            readable = await readable_ranges(self._calls, user, self._timeout_s)
+            readable = await readable_ranges(Auth(self._calls, self._timeout_s), user)
             ranges = [each for each in readable if not each[0].startswith(RESERVED_PREFIX)]
             if not ranges:
                 raise
