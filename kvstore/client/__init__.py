@@ -17,6 +17,7 @@
     lease, lock     leases, locks with fencing tokens, and leader elections
     watch           changes, as they happen
     history         the versions and deletes of keys
+    probe           asks whether the server would accept writes
     undo            reverses what a revision did; changed_keys finds its keys, and readable the user's ranges
     changes         the changes between two revisions: a watch that ends
     service         services that are registered, and found by name

@@ -485,7 +485,8 @@ class Client:
         undo = Undo(
             self._past(timeout_s), self._calls, revision, skip_changed=skip_changed, progress=progress
         )
-        return await undo.run(to_bytes("prefix", prefix), self._identity["user"], dry_run=dry_run)
+        user, cert = self._identity["user"], self._identity["cert"]
+        return await undo.run(to_bytes("prefix", prefix), user, has_login=bool(user or cert), dry_run=dry_run)
 
     def _past(self, timeout_s: float | None) -> Past:
         return Past(self, self._limited_calls, self._timeout_s if timeout_s is None else timeout_s)

@@ -7,9 +7,9 @@ Each key that the revision has put or deleted is judged by what it is now. The f
     as the revision left it, but the former lease is gone  not written, since the key would be gone too
     as the revision left it                                restored, or deleted if the revision created it
 
-A first pass judges all keys and writes nothing. If the writes fit into one txn, that is sent. Otherwise a
-second pass judges the keys again, and sends a txn for each page. Every txn requires that its keys are still
-as they were judged.
+A first pass judges all keys, checks that the user may write them, and writes nothing. If the writes fit into
+one txn, that is sent. Otherwise a second pass judges the keys again, and sends a txn for each page. Every txn
+requires that its keys are still as they were judged.
 
 Nothing else is stored. An interruption leaves some keys undone, which the next run finds in the first row.
 """
@@ -39,6 +39,7 @@ from kvstore.client.errors import (
 )
 from kvstore.client.failover import Failover
 from kvstore.client.operations import LARGEST_INT64, TXN_OPERATIONS_MAX, Compare, Delete, Put, Txn
+from kvstore.client.probe import probe
 from kvstore.client.readable import readable_ranges
 from kvstore.client.results import AckReport, KeyValue
 from kvstore.key_ranges import RESERVED_PREFIX, KeyRange, prefix_range
@@ -174,10 +175,11 @@ class Undo:
         self._unmet: PolicyUnmet | None = None
         """The error of the last txn. Members that acknowledge a txn have all earlier ones too."""
 
-    async def run(self, prefix: bytes, user: str, *, dry_run: bool) -> UndoResult:
+    async def run(self, prefix: bytes, user: str, *, has_login: bool, dry_run: bool) -> UndoResult:
+        """`has_login`: whether the client has a user or a certificate. If not, no permissions apply."""
         try:
             ranges = await self._ranges(prefix, user)
-            writes = await self._check(ranges)
+            writes = await self._check(ranges, has_login=has_login)
             if not dry_run:
                 await self._write_all(ranges, writes)
         except ClientError as error:
@@ -225,7 +227,7 @@ class Undo:
             code="OUT_OF_RANGE",
         )
 
-    async def _check(self, ranges: Sequence[KeyRange]) -> list[_Write] | None:
+    async def _check(self, ranges: Sequence[KeyRange], *, has_login: bool) -> list[_Write] | None:
         """Judge all keys. Return the writes if they fit into one txn. Raises UndoConflict."""
         self._result = UndoResult(is_restricted=self._is_restricted)
         first: list[_Write] = []
@@ -233,9 +235,22 @@ class Undo:
             async for page in pages:
                 first = first or page
                 self._record(page)
+                if has_login:
+                    await self._check_permission(page)
         self._refuse_if_changed()
         self._total = self._result.undone
         return first if len(first) == self._total else None
+
+    async def _check_permission(self, writes: Sequence[_Write]) -> None:
+        """Raise PermissionDenied unless the user may write all these keys."""
+        without_values = (Put(write.key) if write.before else Delete(write.key) for write in writes)
+        try:
+            await probe(self._client, without_values, timeout_s=self._timeout_s)
+        except RequestRefused as error:
+            if len(writes) == 1 or not is_too_large(error):
+                raise
+            await self._check_permission(writes[: len(writes) // 2])
+            await self._check_permission(writes[len(writes) // 2 :])
 
     async def _write_all(self, ranges: Sequence[KeyRange], writes: list[_Write] | None) -> None:
         if writes is not None:

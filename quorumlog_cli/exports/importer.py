@@ -10,23 +10,21 @@ or the address of a dead service would stay forever.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from kvstore.client import (
     Client,
-    OutcomeUnknown,
     PolicyUnmet,
     Put,
     Range,
     RangeResult,
     RequestRefused,
     Txn,
-    Unavailable,
 )
 from kvstore.client.acks import revision_in
 from kvstore.client.errors import is_too_large
+from kvstore.client.probe import probe
 from kvstore.client.results import AckReport
 from quorumlog_cli.exports.formats import Entry
 from quorumlog_cli.exports.spool import Spool
@@ -95,15 +93,7 @@ class Importer:
         self.line = entry.line
         put = Put(entry.key, entry.value)
         excess_bytes = Txn(failure=(put,)).to_request().ByteSize() - put.to_request().ByteSize()
-        await self._probe([Put(entry.key, entry.value[excess_bytes:])])
-
-    async def _probe(self, puts: Iterable[Put]) -> None:
-        """Have the server check `puts` without executing them: they are in the branch that is never taken."""
-        try:
-            with contextlib.suppress(PolicyUnmet):  # accepted all the same
-                await self._client.txn(Txn(failure=tuple(puts)), repair=self._repair)
-        except OutcomeUnknown as error:  # it changes nothing, whatever its outcome
-            raise Unavailable(error.message, code=error.code, endpoint=error.endpoint) from None
+        await probe(self._client, [Put(entry.key, entry.value[excess_bytes:])], repair=self._repair)
 
     async def _put(self, batch: list[Entry]) -> None:
         # A txn must not put a key twice. The later entry wins, as it does in separate txns.
@@ -123,7 +113,7 @@ class Importer:
         self.first_revision, self.last_revision = self.first_revision or revision, revision
 
     async def _count_existing(self, batch: list[Entry]) -> None:
-        await self._probe(map(Put, {entry.key for entry in batch}))
+        await probe(self._client, map(Put, {entry.key for entry in batch}), repair=self._repair)
         reads = tuple(Range(entry.key, count_only=True) for entry in batch)
         found = await self._client.txn(Txn(success=reads))
         self.existing += sum(read.count for read in found.responses if isinstance(read, RangeResult))

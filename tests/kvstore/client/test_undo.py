@@ -268,6 +268,14 @@ def test_a_user_who_may_read_only_some_ranges(tmp_path: Path, kind: str) -> None
                     denied()
             with pytest.raises(PermissionDenied):
                 app.undo(shown)
+            root.txn(Txn().then(*(Put(f"app/many/{number}") for number in range(128))))
+            paged = root.txn(
+                Txn().then(Delete(*prefix_range("app/many/")), Delete("shown/k"))
+            ).header.revision
+            for dry_run in (True, False):
+                with pytest.raises(PermissionDenied):
+                    app.undo(paged, dry_run=dry_run)
+            assert root.get_prefix("app/many/").count == 0
             assert app.undo(hidden).undone == 0
             done = app.undo(revision)
             assert done.is_restricted and done.restored.keys == [b"app/a", b"app/b", b"one"]

@@ -1,0 +1,27 @@
+"""Asks the server whether it would accept writes, without executing them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from kvstore.client.errors import OutcomeUnknown, PolicyUnmet, Unavailable
+from kvstore.client.operations import Delete, Put, Txn
+
+if TYPE_CHECKING:
+    from kvstore.client.client import Client
+
+
+async def probe(
+    client: Client, writes: Iterable[Put | Delete], *, repair: bool = False, timeout_s: float | None = None
+) -> None:
+    """Raise RequestRefused if the server would refuse `writes`, for their size or for a permission.
+
+    It checks both branches of a txn, and they are in the one that is never taken.
+    """
+    try:
+        with suppress(PolicyUnmet):  # accepted all the same
+            await client.txn(Txn(failure=tuple(writes)), repair=repair, timeout_s=timeout_s)
+    except OutcomeUnknown as error:  # it changes nothing, whatever its outcome
+        raise Unavailable(error.message, code=error.code, endpoint=error.endpoint) from None
