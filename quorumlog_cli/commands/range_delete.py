@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import os
+import re
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from kvstore.key_ranges import EVERY_KEY_FROM, RESERVED_PREFIX, prefix_range
 from kvstore.printable import abbreviated
-from quorumlog_cli.console.arguments import TLS_OPTIONS, to_bytes
+from quorumlog_cli.console.arguments import TLS_OPTIONS, tls_files, to_bytes
 from quorumlog_cli.console.exits import complain
+from quorumlog_cli.console.login import wants_login
 
 if TYPE_CHECKING:
     from kvstore.client import Client, Delete, DeleteResult, PolicyUnmet
@@ -80,7 +83,21 @@ def _undo_command(args: argparse.Namespace, revision: int) -> str:
         "password-file": args.login_password_file,
     }
     given = (f"--{name}={value}" for name, value in options.items() if value is not None)
-    return shlex.join(("quorumlog", "undo", str(revision), *given))
+    return shlex.join(("quorumlog", "undo", str(revision), *_prefix_options(args), *given))
+
+
+def _prefix_options(args: argparse.Namespace) -> tuple[str, ...]:
+    """Return where the keys were, if the user is that of a certificate: undo cannot look up its roles."""
+    _, cert, _ = tls_files(args)
+    if not cert or wants_login(args) or args.from_key:
+        return ()
+    ends = (args.key,) if args.prefix else (args.key, args.range_end)
+    prefix = os.path.commonprefix([to_bytes(end, is_hex=args.hex) for end in ends])  # noqa: RUF071 - not paths
+    if not prefix:
+        return ()
+    if re.fullmatch(rb"[\w./:-]+", prefix):
+        return (f"--prefix={prefix.decode()}",)
+    return "--hex", f"--prefix={prefix.hex()}"  # a message would escape or mask some characters
 
 
 async def preview_delete(client: Client, operation: Delete, *, repair: bool) -> DeleteResult:

@@ -70,13 +70,18 @@ def run_undo(args: argparse.Namespace) -> Exit:
     prefix = to_bytes(args.prefix, is_hex=args.hex)
 
     async def action(client: Client, output: Output) -> Exit:
-        from kvstore.client import UndoConflict, UndoIncomplete, UndoPolicyUnmet
+        from kvstore.client import PermissionDenied, UndoConflict, UndoIncomplete, UndoPolicyUnmet
 
         try:
             result = await _undo(args, client, prefix)
         except UndoConflict as conflict:
             _print(args, output, conflict.result)
             complain(_COMMAND, f"{conflict}, so nothing was undone; --skip-changed undoes the rest")
+            return Exit.REFUSED
+        except PermissionDenied as error:
+            complain(
+                _COMMAND, f"{error}; select keys that you may write with --prefix, or log in with --user"
+            )
             return Exit.REFUSED
         except UndoIncomplete as error:
             option = " with --skip-changed" if isinstance(error.__cause__, UndoConflict) else ""

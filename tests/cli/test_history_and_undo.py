@@ -149,3 +149,21 @@ def test_a_range_delete_that_misses_the_ack_policy_names_its_range(server: Local
     hint, error = done.stderr.splitlines()
     assert (done.status, done.text) == (7, "") and "ack policy unmet" in error
     assert "from 'a' up to but excluding 'c'" in hint and hint.endswith(": quorumlog undo 5 --dry-run")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options"),
+    [
+        (("app/", "--prefix"), "--prefix=app/"),
+        (("app/a", "app/z"), "--prefix=app/"),
+        (("app/\x1b", "--prefix"), "--hex --prefix=6170702f1b"),
+    ],
+)
+def test_the_user_of_a_certificate_is_told_a_prefix(store: str, arguments: tuple, options: str) -> None:
+    """Without one, undo is refused unless that user may read all keys."""
+    with SyncClient(store, timeout_s=60) as client:
+        client.txn(Txn().then(Put("app/b"), Put("app/\x1b")))
+    certificate = {"QUORUMLOG_CERT": "unread.crt"}
+    done = quorumlog("del", *arguments, endpoints=f"http://{store}", env=certificate)
+    assert done.stderr.endswith(f"to undo: quorumlog undo 6 {options}\n")
+    assert ok(quorumlog("undo", "6", *options.split(), endpoints=store)).startswith("restored")
