@@ -337,6 +337,7 @@ class Undo:
             tuple(Compare("MOD", write.key, "=", write.mod_revision) for write in writes),
             tuple(write.operation for write in writes),
         )
+        ack: AckReport | None
         try:
             done = await self._client.txn(txn, timeout_s=self._timeout_s)
         except PolicyUnmet as error:
