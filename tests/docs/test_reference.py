@@ -67,7 +67,11 @@ def test_an_argument_without_help_is_refused() -> None:
 
 def test_every_public_name_and_method_of_the_client_is_described() -> None:
     page = (DIRECTORY / "store-client.md").read_text("utf-8")
-    methods = [f"Client.{name}" for name in vars(kvstore.client.Client) if not name.startswith("_")]
+    methods = [
+        name if isinstance(member, property) else f"Client.{name}"
+        for name, member in vars(kvstore.client.Client).items()
+        if not name.startswith("_")
+    ]
     described = re.findall(r"^(?:#+ |\* `)([\w.]+)", page, re.MULTILINE)
 
     assert {*kvstore.client.__all__, *methods} <= set(described)
