@@ -112,7 +112,7 @@ def read_transaction(body: Fields, check_url: CheckUrl) -> Transaction:
         transaction.tags = _tags(body)
     if model in TWO_PHASE:
         transaction.call_digests = _call_digests(body)
-    else:
+    if model != "xa":
         calls = ((each.urls.get("action") or each.urls.get("then", ""), each.payload) for each in branches)
         transaction.payload_digest = read_digest(body, gid, calls)
     return transaction

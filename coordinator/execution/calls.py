@@ -175,6 +175,9 @@ class Calls:
         if transaction.options.passes_results:
             results, is_undone = transaction.results, key.op == "compensate"
             payload = fill_in_results(payload, results, own=key.branch_id, is_compensation=is_undone)
+        digest = transaction.payload_digest
+        if digest and transaction.model == "tcc":
+            digest = branch_digest(transaction.gid, payload)
         return Request(  # keyword arguments would take twice as long
             transaction.url(key),
             transaction.gid,
@@ -187,9 +190,7 @@ class Calls:
             self._epoch.number,
             transaction.calls[key].attempts,
             transaction.protocol,
-            branch_digest(transaction.gid, payload)
-            if transaction.model == "tcc"
-            else transaction.payload_digest,
+            digest,
         )
 
 

@@ -125,8 +125,6 @@ def state_fields(transaction: Transaction, timeline: Sequence[Any]) -> dict[str,
         state["created_steady"] = transaction.created_steady_ms
     if transaction.finished_steady_ms:
         state["finished_steady"] = transaction.finished_steady_ms
-    if transaction.payload_digest:
-        state["payload_digest"] = transaction.payload_digest
     if transaction.call_digests:
         state["call_digests"] = transaction.call_digests
     if transaction.tags:
@@ -197,6 +195,8 @@ def encode_request(transaction: Transaction) -> bytes:
     for name in ("query_prepared", "custom_data", "protocol", "digest", "service", "started_by"):
         if value := getattr(transaction, name):
             request[name] = value
+    if transaction.payload_digest:
+        request["payload_digest"] = transaction.payload_digest
     if transaction.trace:
         request |= trace_fields(transaction.trace)
     return encode(request)
@@ -326,7 +326,7 @@ def transaction_from(
         started_by=request.get("started_by", ""),
         service=request.get("service") or (_service_in_call(request) if state["model"] == "workflow" else ""),
         trace=read_trace(request) if TRACEPARENT in request else None,
-        payload_digest=state.get("payload_digest", ""),
+        payload_digest=request.get("payload_digest", ""),
         call_digests=tuple(state.get("call_digests", ())),
     )
 

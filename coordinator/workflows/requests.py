@@ -30,7 +30,7 @@ from coordinator.workflows.slots import NoSlot, Slots
 from coordinator.workflows.store import NOTHING, Applied, WorkflowStore, update_transaction
 from coordinator.workflows.workflow import NotRunning, Workflow
 from quorumlog._protocol import holds, machine
-from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS, Entry
+from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS, FORMAT_DIGESTS, Entry
 from quorumlog._protocol.machine import Append, ChildEnd, Decision, Lease
 from quorumlog._protocol.state import Run
 
@@ -113,6 +113,11 @@ class Workflows:
         """Return the newest format of journals that all coordinators know."""
         return min(self.tools.journal_format(), self._executors_format())
 
+    def _all_send_digests(self, service: str) -> bool:
+        """Return whether no coordinator, and no living worker of a service, would leave a digest out."""
+        known = self.index.service(service)
+        return min([self.journal_format(), *map(known.format_of, known.workers())]) >= FORMAT_DIGESTS
+
     async def _ends(self, workflow: Workflow) -> Sequence[ChildEnd]:
         """Return the ends that a workflow waits for. They go before whatever else the coordinator appends."""
         if not workflow.run.awaited or self.journal_format() < FORMAT_CALLS:
@@ -133,6 +138,8 @@ class Workflows:
             new, run = replace(new, digest=request.digest or new.digest), run._replace(has_journal=True)
             if not run.queue and self._has_lease(worker):
                 run = run._replace(process=worker.id, starts=1)
+        if not self._all_send_digests(worker.service):  # all attempts of a call must be the same
+            new = replace(new, payload_digest="")
         if run.parent and (parent := self.index.find(run.parent)):
             run = holds.inherit(run, parent[1])
         while await self.tools.kv.get(keys.state_key(gid)) is None:

@@ -31,7 +31,7 @@ REFUSED_BACKOFF_S: Final = 10.0
 """The backoff while the ack policy depends on this member's previous labels. Only an operator can resolve
 that."""
 
-JOURNAL_FORMAT: Final = 2
+JOURNAL_FORMAT: Final = 3
 """The newest format of workflows' journals that this release knows, whether or not it runs a coordinator."""
 
 

@@ -144,7 +144,9 @@ FORMAT_STEPS: Final = 1
 """The format of journals that release 0.4.0 reads."""
 FORMAT_CALLS: Final = 2
 """That of a journal which has one of `CALL_KINDS`."""
-FORMAT: Final = FORMAT_CALLS
+FORMAT_DIGESTS: Final = 3
+"""It has no new entries. A node or worker that knows it sends a transaction's digest with each call."""
+FORMAT: Final = FORMAT_DIGESTS
 """The newest that this release knows."""
 
 ORIGINS_OF_CALLS: Final = (

@@ -57,7 +57,9 @@ def read_digest(fields: Fields, gid: str, calls: Iterable[tuple[str, str]]) -> s
     digest = fields.text(FIELD)
     if digest and not FORMAT.fullmatch(digest):
         raise BadRequest(f"{FIELD} must be eight hexadecimal digits")
-    return digest or payload_digest(gid, calls)
+    if digest or "fingerprint" in fields.names:  # only an earlier library starts a workflow with that alone
+        return digest
+    return payload_digest(gid, calls)
 
 
 def reuse_refusal(digest: str) -> str:
