@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from quorumlog._protocol import payload_digests
 from quorumlog._protocol.payload_digests import branch_digest, payload_digest
 from quorumlog.workflows.arguments import digest_of_start, untyped
 
@@ -84,3 +85,13 @@ def test_digests_never_change() -> None:
     """Barriers keep them for months."""
     payload = {"euros": 2.5, "to": ["é", None], "token": "a", "at": 1_800_000_000, "url": "http://a/b?c=d"}
     assert (digest(payload, "http://a/pay?to=7"), branch_digest("g", "{}")) == ("97db9838", "b7d765f5")
+
+
+def test_a_name_is_tested_once_and_the_cache_is_bounded(monkeypatch) -> None:
+    tested: list[str] = []
+    monkeypatch.setattr(payload_digests, "_counting_names", cache := set())
+    monkeypatch.setattr(payload_digests, "is_left_out", tested.append)
+    digest([{"sku": number} for number in range(100)])
+    assert tested == ["sku"]
+    digest([dict.fromkeys(map(str, range(5_000))), {"a" * 100: 1}])
+    assert not cache

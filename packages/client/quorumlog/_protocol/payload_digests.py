@@ -20,7 +20,7 @@ from urllib.parse import parse_qsl
 
 from .errors import BadRequest
 from .fields import Fields
-from .redaction import is_credential_name, is_secret_name, redact
+from .redaction import is_credential_name, is_secret_name, redact_url
 
 PARAMETER: Final = "quorumlog_digest"
 """The query parameter with which a call carries its digest."""
@@ -32,13 +32,19 @@ ID_REUSED: Final = "id was used before"
 
 _ONE_TIME_NAME: Final = re.compile(r"(\b|_)(nonce|otp|pin|cv[cv])(\b|_)", re.I)
 _ORIGIN: Final = re.compile(r"\Ahttps?://[^/?]*", re.I)
+_URL: Final = re.compile(r'://[^\s"]+')
 _TIMESTAMP: Final = re.compile(
-    r"""(?<=[:,\[])("?)  # a whole value, as a number or a string
+    r"""([:,\[])(?="?[12])("?)  # a whole value, as a number or a string
     (?:\d{4}-\d\d-\d\d[T\ ]\d\d:\d\d[\d:.+Z-]* | (?:1[5-9]|2[0-4])\d{8}(?:\d{3}){0,3}(?:\.\d+)?)
-    \1(?=[,\]}])""",
+    \2(?=[,\]}])""",
     re.X,
 )
-_to_json: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
+_to_json: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_circular=False).encode
+
+_NAMES_MAX: Final = 4_096
+_NAME_CHARACTERS_MAX: Final = 64
+_counting_names: Final[set[str]] = set()
+"""A cache of field names that are not left out. Testing a name takes ten times as long as parsing it."""
 
 
 def payload_digest(gid: str, calls: Iterable[tuple[str, str]]) -> str:
@@ -89,17 +95,24 @@ def _target(url: str) -> str:
 
 def _comparable(payload: str) -> str:
     try:
-        return redact(_without_timestamps(_from_json(payload)))
+        text = _without_timestamps(_from_json(payload))
     except (ValueError, RecursionError):  # not JSON, so nothing says where a credential ends
         return "" if is_secret_name(payload) else payload
+    return _URL.sub(lambda url: redact_url(url[0]), text) if "?" in text or "@" in text else text
 
 
 def _without_credentials(fields: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in fields.items() if not is_left_out(name)}
+    if _counting_names.issuperset(fields):
+        return fields
+    kept = {name: value for name, value in fields.items() if name in _counting_names or not is_left_out(name)}
+    _counting_names.update([name for name in kept if len(name) <= _NAME_CHARACTERS_MAX])
+    if len(_counting_names) > _NAMES_MAX:
+        _counting_names.clear()
+    return kept
 
 
 def _without_timestamps(value: Any) -> str:
-    return _TIMESTAMP.sub("time", _to_json([value]))
+    return _TIMESTAMP.sub(lambda found: f"{found[1]}time", _to_json([value]))
 
 
 _from_json: Final = json.JSONDecoder(object_hook=_without_credentials).decode
