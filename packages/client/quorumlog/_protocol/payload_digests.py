@@ -3,7 +3,7 @@
 Payloads are compared as JSON, without what may differ in a retry or must not be stored in any form:
 
     credentials   fields and query parameters that are named like one, and the secrets of URLs in a payload
-    timestamps    ISO dates with a time of day, and Unix times from 2017 to 2049. A date alone counts
+    timestamps    dates with a time of day, as in ISO 8601 or HTTP, and Unix times from 2017 to 2049
     hosts         that of a participant's URL
 
 Services keep these digests for months, and compare them with those of later releases. So the rules are fixed.
@@ -34,9 +34,12 @@ _ONE_TIME_NAME: Final = re.compile(r"(\b|_)(nonce|otp|pin|cv[cv])(\b|_)", re.I)
 _ORIGIN: Final = re.compile(r"\Ahttps?://[^/?]*", re.I)
 _URL: Final = re.compile(r'://[^\s"]+')
 _TIMESTAMP: Final = re.compile(
-    r"""([:,\[])(?="?[12])("?)  # a whole value, as a number or a string
-    (?:\d{4}-\d\d-\d\d[T\ ]\d\d:\d\d[\d:.+Z-]* | (?:1[5-9]|2[0-4])\d{8}(?:\d{3}){0,3}(?:\.\d+)?)
-    \2(?=[,\]}])""",
+    r"""([:,\[])(?="?[12]|"[MTWFS])(?:  # a whole value
+        ("?)(?:1[5-9]|2[0-4])\d{8}(?:\d{3}){0,3}(?:\.\d+)?\2
+      | "(?: \d{4}[-/]\d\d[-/]\d\d[T\ ]\d\d:\d\d | \d{8}T\d{6}
+           | (?:Mon|Tue|Wed|Thu|Fri|Sat|Sun),?\ [\w\ ]{5,11}\ \d\d:\d\d )
+        [\d:.,+Z-]* (?:\ [+-]?[\d:]{4,5})? (?:\ [A-Z]{3,4})? "
+    )(?=[,\]}])""",
     re.X,
 )
 _to_json: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_circular=False).encode
