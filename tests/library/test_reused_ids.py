@@ -309,6 +309,17 @@ async def test_a_block_that_needs_an_unrecorded_response_has_committed(village: 
     assert "1 of its calls could not be compared" in caplog.text
 
 
+async def test_a_block_that_a_placeholder_may_have_misled_is_not_told_to_run_again(village: Village) -> None:
+    def book() -> None:
+        with village.client.xa(Xa(gid="g")) as branches:
+            if isinstance(seats := branches.call(f"{village.url}/plain", [7]), list):
+                branches.call(f"{village.url}/plain", seats[0])
+
+    await asyncio.to_thread(book)
+    with pytest.raises(Rejected, match="check whether its work is done"):
+        await asyncio.to_thread(book)
+
+
 async def test_concurrent_calls_are_compared(village: Village) -> None:
     async def book(*amounts: int) -> None:
         urls = village.client._coordinator._nodes.api.removesuffix("/api/dtmsvr")

@@ -21,10 +21,16 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from .errors import AlreadyCommitted, Rejected
+from .values import Lost
 
 _INCOMPLETE: Final = (
     "transaction %s has already committed. Its block raised %s when it ran again, so %d of its calls could"
     " not be compared with those that were committed"
+)
+_OTHER_CALLS: Final = "another transaction with this id has committed, with other calls: use a new id"
+_PERHAPS_OTHER_CALLS: Final = (
+    "a transaction with this id has committed, with other calls. But this block lacked a response, which may"
+    " have changed its calls: check whether its work is done before you use a new id"
 )
 
 logger = logging.getLogger("quorumlog.client")
@@ -66,6 +72,7 @@ class RepeatedBlock:
         self._committed = committed
         self._unmatched = dict(enumerate(_recorded(committed), 1))
         self._has_called = self._differs = False
+        self._rejection = _OTHER_CALLS
 
     def match(self, digest: str) -> tuple[int, RecordedCall]:
         """Return the number and the record of the same call in the first block, or leave this block."""
@@ -79,6 +86,11 @@ class RepeatedBlock:
             raise _Compared
         return number, call
 
+    def lost_response(self) -> Lost:
+        """Return what stands for a response that nobody has recorded."""
+        self._rejection = _PERHAPS_OTHER_CALLS  # a test of its type raises nothing
+        return Lost("it is a response in a transaction that has already committed")
+
     @contextmanager
     def comparing(self) -> Iterator[None]:
         """Surround the block. Always raises Rejected or AlreadyCommitted, unless it is interrupted."""
@@ -90,7 +102,9 @@ class RepeatedBlock:
             if self._unmatched and not self._differs:
                 cause = error
                 logger.warning(_INCOMPLETE, self._committed.gid, type(error).__name__, len(self._unmatched))
-        raise (other_calls(self._committed.gid) if self._differs else self._committed) from cause
+        raise (
+            Rejected(self._committed.gid, self._rejection) if self._differs else self._committed
+        ) from cause
 
 
 def has_other_calls(committed: AlreadyCommitted, calls: Iterable[RecordedCall]) -> bool:
@@ -101,7 +115,7 @@ def has_other_calls(committed: AlreadyCommitted, calls: Iterable[RecordedCall]) 
 
 def other_calls(gid: str) -> Rejected:
     """Return the error for a block that differs from the one that has committed."""
-    return Rejected(gid, "another transaction with this id has committed, with other calls: use a new id")
+    return Rejected(gid, _OTHER_CALLS)
 
 
 def _recorded(committed: AlreadyCommitted) -> Sequence[RecordedCall]:

@@ -24,7 +24,7 @@ from .io import run_outside_loop
 from .nodes import Nodes, content_of, message_of
 from .repeated_blocks import RecordedCall, RepeatedBlock, Response
 from .transactions import Tcc, Xa, to_payload
-from .values import InvalidValue, Lost, from_json
+from .values import InvalidValue, from_json
 
 TRY_TIMEOUT_S: Final = 8
 
@@ -96,7 +96,7 @@ class FirstPhase:
             if verdict(reply.status, reply.text) == "SUCCESS":
                 with suppress(InvalidValue):
                     return _answer_in(reply, returns)
-        return Lost("it is a response in a transaction that has already committed")
+        return block.lost_response()
 
     async def _request_vote(self, url: str, params: Mapping[str, str], content: str, returns: Any) -> Any:
         """Call a participant once, and return its response. Raises RollingBack unless it votes yes."""
