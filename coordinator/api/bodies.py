@@ -28,7 +28,7 @@ from kvstore.text.words import plain
 from quorumlog._protocol.commands import read_gid as read_gid
 from quorumlog._protocol.headers import check_headers
 from quorumlog._protocol.limits import REQUEST_BYTES_MAX as REQUEST_BYTES_MAX
-from quorumlog._protocol.payload_digests import read_digest
+from quorumlog._protocol.payload_digests import calls_of_steps, read_digest
 
 STEPS_MAX: Final = 1_000
 URL_CHARACTERS_MAX: Final = 2_048
@@ -113,7 +113,8 @@ def read_transaction(body: Fields, check_url: CheckUrl) -> Transaction:
     if model in TWO_PHASE:
         transaction.call_digests = _call_digests(body)
     if model != "xa":
-        calls = ((each.urls.get("action") or each.urls.get("then", ""), each.payload) for each in branches)
+        urls = (each.urls.get("action") or each.urls.get("then", "") for each in branches)
+        calls = calls_of_steps(urls, [each.payload for each in branches])
         transaction.payload_digest = read_digest(body, gid, calls)
     return transaction
 

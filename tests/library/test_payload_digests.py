@@ -6,6 +6,10 @@ import json
 
 import pytest
 
+from coordinator.api.bodies import read_transaction
+from coordinator.api.fields import Fields
+from coordinator.participants.allowed import parse_participant_url
+from quorumlog import Message
 from quorumlog._protocol import payload_digests
 from quorumlog._protocol.payload_digests import branch_digest, payload_digest
 from quorumlog.workflows.arguments import digest_of_start, untyped
@@ -99,3 +103,14 @@ def test_a_name_is_tested_once_and_the_cache_is_bounded(monkeypatch) -> None:
     assert tested == ["sku"]
     digest([dict.fromkeys(map(str, range(5_000))), {"a" * 100: 1}])
     assert not cache
+
+
+@pytest.mark.parametrize(("size", "distinct"), [(100, 1), (payload_digests.PARSED_CHARACTERS_MAX, 2)])
+def test_large_steps_are_not_parsed_by_sender_or_coordinator(size: int, distinct: int) -> None:
+    digests = set()
+    for token in "ab":
+        message = Message(gid="g", check_back="http://a/check")
+        message.step("http://a/b", payload={"token": token, "text": "a" * size})
+        stored = read_transaction(Fields(message.to_wire(), ""), parse_participant_url)
+        digests |= {message._digest(), stored.payload_digest}
+    assert len(digests) == distinct

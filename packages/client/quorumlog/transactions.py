@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Self
 
-from ._protocol.payload_digests import payload_digest
+from ._protocol.payload_digests import calls_of_steps, payload_digest
 from .values import to_json
 
 
@@ -262,5 +262,5 @@ class Message(Transaction):
     def _digest(self) -> str:
         """Return the digest with which the sender's barrier records its local transaction."""
         return payload_digest(
-            self.gid, zip((step["action"] for step in self._steps), self._payloads, strict=True)
+            self.gid, calls_of_steps((step["action"] for step in self._steps), self._payloads)
         )

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable
-from hashlib import blake2s
+from collections.abc import Iterable, Iterator, Sequence
+from hashlib import blake2s, sha256
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
@@ -29,6 +29,8 @@ FIELD: Final = "payload_digest"
 FORMAT: Final = re.compile(r"[0-9a-f]{8}")
 ID_REUSED: Final = "id was used before"
 """Part of each message about a second use, by which `tx show` recognizes it."""
+PARSED_CHARACTERS_MAX: Final = 32_768
+"""For all payloads of a saga or message. Parsing this much blocks the coordinator for about a millisecond."""
 
 _ONE_TIME_NAME: Final = re.compile(r"(\b|_)(nonce|otp|pin|cv[cv])(\b|_)", re.I)
 _ORIGIN: Final = re.compile(r"\Ahttps?://[^/?]*", re.I)
@@ -54,6 +56,13 @@ def payload_digest(gid: str, calls: Iterable[tuple[str, str]]) -> str:
     """Return the digest of a request. Each call is a URL or a function's name, and a payload."""
     parts = [gid, *(text for target, payload in calls for text in (_target(target), _comparable(payload)))]
     return blake2s(_to_json(parts).encode(), digest_size=4).hexdigest()
+
+
+def calls_of_steps(urls: Iterable[str], payloads: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield the calls of a saga or message. Large payloads count in full, as while the id is known."""
+    is_large = sum(map(len, payloads)) > PARSED_CHARACTERS_MAX
+    for url, payload in zip(urls, payloads, strict=True):
+        yield url, sha256(payload.encode(errors="surrogatepass")).hexdigest() if is_large else payload
 
 
 def branch_digest(gid: str, payload: str) -> str:
