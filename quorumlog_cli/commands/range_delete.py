@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING
 
 from kvstore.key_ranges import EVERY_KEY_FROM, RESERVED_PREFIX, prefix_range
 from kvstore.printable import abbreviated
-from quorumlog_cli.console.arguments import TLS_OPTIONS, tls_files, to_bytes
+from quorumlog_cli.console.arguments import ENDPOINTS_VARIABLE, TLS_OPTIONS, tls_files, to_bytes
 from quorumlog_cli.console.exits import complain
 from quorumlog_cli.console.login import wants_login
+from quorumlog_server.environment import plain_setting
 
 if TYPE_CHECKING:
     from kvstore.client import Client, Delete, DeleteResult, PolicyUnmet
@@ -77,7 +78,7 @@ def _undo_command(args: argparse.Namespace, revision: int) -> str:
     if user and args.login_password is None and args.login_password_file is None:
         user = user.partition(":")[0]
     options = {
-        "endpoints": args.endpoints,
+        "endpoints": args.endpoints or plain_setting(os.environ, ENDPOINTS_VARIABLE) or None,
         **{name: getattr(args, f"tls_{name}") for name in TLS_OPTIONS},
         "user": user,
         "password-file": args.login_password_file,

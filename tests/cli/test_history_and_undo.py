@@ -52,7 +52,7 @@ def test_a_range_delete_says_what_it_did(store: str, arguments: tuple, count: in
     assert planned.stderr.endswith(f"dry run: would delete {words}\n")
     done = quorumlog("del", *arguments, "--prev-kv", endpoints=store)
     assert (done.status, done.text) == (planned.status, planned.text) and done.text.startswith(f"{count}\n")
-    assert done.stderr.endswith(f"deleted {words}; to undo: quorumlog undo 5\n")
+    assert done.stderr.endswith(f"deleted {words}; to undo: quorumlog undo 5 --endpoints={store}\n")
 
 
 def test_the_suggested_command_undoes_it_in_the_same_cluster(store: str) -> None:
@@ -148,7 +148,9 @@ def test_a_range_delete_that_misses_the_ack_policy_names_its_range(server: Local
     done = quorumlog("del", "a", "c", endpoints=store)
     hint, error = done.stderr.splitlines()
     assert (done.status, done.text) == (7, "") and "ack policy unmet" in error
-    assert "from 'a' up to but excluding 'c'" in hint and hint.endswith(": quorumlog undo 5 --dry-run")
+    assert "from 'a' up to but excluding 'c'" in hint and hint.endswith(
+        f": quorumlog undo 5 --endpoints={store} --dry-run"
+    )
 
 
 @pytest.mark.parametrize(
@@ -165,5 +167,5 @@ def test_the_user_of_a_certificate_is_told_a_prefix(store: str, arguments: tuple
         client.txn(Txn().then(Put("app/b"), Put("app/\x1b")))
     certificate = {"QUORUMLOG_CERT": "unread.crt"}
     done = quorumlog("del", *arguments, endpoints=f"http://{store}", env=certificate)
-    assert done.stderr.endswith(f"to undo: quorumlog undo 6 {options}\n")
+    assert done.stderr.endswith(f"to undo: quorumlog undo 6 {options} --endpoints=http://{store}\n")
     assert ok(quorumlog("undo", "6", *options.split(), endpoints=store)).startswith("restored")
