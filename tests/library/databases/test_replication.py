@@ -315,7 +315,7 @@ async def test_a_commit_is_done_only_where_the_branch_is_committed(postgres: Pai
 
 def test_a_status_differs_after_a_restart_and_on_another_server() -> None:
     def status(server_id: int, now: int, uptime: int) -> Status:
-        return Status.parse([(1, 1, server_id, now, f"0,0,ON,{uptime}")])
+        return Status.parse([(1, 1, 1, server_id, now, f"1,0,0,ON,{uptime}")])
 
     assert status(1, 1000, 50) == status(1, 1007, 57)
     assert status(1, 1000, 50) not in (status(1, 1007, 2), status(2, 1007, 57))
@@ -344,3 +344,16 @@ async def test_a_waiting_query_is_killed_in_mariadb(servers: Any, kind: str) -> 
             assert await interrupted(shop.call("action", kind=kind), is_waiting, kill) == 503
         finally:
             administer(server, "SET GLOBAL rpl_semi_sync_master_enabled = OFF")
+
+
+async def test_mariadb_is_set_not_to_wait_while_it_has_no_replica(servers: Any) -> None:
+    """Its status stays on, and it counts each commit as unacknowledged."""
+    server = servers(LonelyMariadb)
+    setting = "SET GLOBAL rpl_semi_sync_master_"
+    async with shop_on(server) as shop:
+        administer(server, f"{setting}wait_no_slave = OFF", f"{setting}enabled = ON")
+        try:
+            assert await shop.call("action", gid="saga", kind="saga") == 200
+            assert [await shop.call(op) for op in ("action", "commit")] == [200, 200]
+        finally:
+            administer(server, f"{setting}enabled = OFF", f"{setting}wait_no_slave = ON")

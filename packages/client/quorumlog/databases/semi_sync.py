@@ -36,11 +36,13 @@ def status_query(role: str) -> str:
     """Return the query for a `Status`. FOR UPDATE makes a proxy send it to the primary."""
     name = f"rpl_semi_sync_{role}"
     return f"""SELECT @@{name}_enabled,
-        @@{name}_timeout >= {_WAIT_FOR_GOOD_MS} AND @@{name}_wait_no_{_REPLICA[role]},
+        @@{name}_timeout >= {_WAIT_FOR_GOOD_MS}, @@{name}_wait_no_{_REPLICA[role]},
         @@server_id, UNIX_TIMESTAMP(), (
             SELECT GROUP_CONCAT(variable_value ORDER BY variable_name)
             FROM /*M! information_schema.global_status */ /*!80000 performance_schema.global_status */
-            WHERE variable_name IN ('{name}_no_times', '{name}_no_tx', '{name}_status', 'uptime')
+            WHERE variable_name IN (
+                '{name}_clients', '{name}_no_times', '{name}_no_tx', '{name}_status', 'uptime'
+            )
         ) FOR UPDATE"""  # noqa: S608 - the role is a key of _REPLICA
 
 
@@ -49,7 +51,7 @@ class Status(NamedTuple):
 
     is_on: bool
     has_fallen_back: bool
-    """Whether it is enabled but asynchronous, as its settings allow after a timeout."""
+    """Whether it is enabled but asynchronous, as its settings allow after a timeout or without a replica."""
     interruptions: int
     unacknowledged_commits: int
     server: tuple[int, int]
@@ -57,9 +59,9 @@ class Status(NamedTuple):
 
     @classmethod
     def parse(cls, rows: list[tuple[Any, ...]]) -> Status:
-        [(is_enabled, waits_for_good, server_id, now, values)] = rows
-        interruptions, unacknowledged, status, uptime = values.split(",")
-        is_on = status == "ON"
-        has_fallen_back = bool(is_enabled) and not is_on and not waits_for_good
+        [(is_enabled, never_times_out, waits_without_replica, server_id, now, values)] = rows
+        replicas, interruptions, unacknowledged, status, uptime = values.split(",")
+        is_on = status == "ON" and bool(int(replicas) or waits_without_replica)  # MariaDB says ON regardless
+        has_fallen_back = bool(is_enabled) and not is_on and not (never_times_out and waits_without_replica)
         server = int(server_id), int(now) - int(uptime)
         return cls(is_on, has_fallen_back, int(interruptions), int(unacknowledged), server)
