@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -50,8 +51,12 @@ def pg8000(server: Postgres) -> Callable[[], Any]:
     return partial(connect, "test", database="postgres", unix_sock=server.socket, ssl_context=False)
 
 
+def psycopg2_engine(server: Postgres) -> Any:
+    return sqlalchemy.create_engine("postgresql+psycopg2://", creator=psycopg2(server))
+
+
 POSTGRES_SOURCES = {name: open_source for name, (kind, open_source) in SOURCES.items() if kind is Postgres}
-POSTGRES_SOURCES |= {"psycopg2": psycopg2, "pg8000": pg8000}
+POSTGRES_SOURCES |= {"psycopg2": psycopg2, "psycopg2 engine": psycopg2_engine, "pg8000": pg8000}
 
 
 def _start(kind: type[Pair]) -> Iterator[Pair]:
@@ -162,6 +167,17 @@ async def test_another_warning_at_the_commit_is_no_failure(postgres: Pair, name:
         status = await shop.call("action", shop.work(sql(TAKE)), kind="saga")
         shop.server.execute("DROP TRIGGER warn ON account")
         assert status == 200
+
+
+async def test_the_service_collects_the_notices_of_psycopg2_itself(postgres: Pair) -> None:
+    logged: list[str] = []
+    collector = SimpleNamespace(append=logged.append)
+    with closing(psycopg2(postgres.primary)()) as connection:
+        connection.notices = collector
+        async with shop_on(postgres.primary, source=connection) as shop:
+            assert await cancelled(postgres, shop.call("action", kind="saga")) == 503
+            assert await shop.call("action", kind="saga") == 200
+        assert (len(logged), connection.notices) == (1, collector)
 
 
 @pytest.mark.parametrize(("decision", "balance"), [("commit", 70), ("rollback", 100)])

@@ -28,6 +28,7 @@ from .errors import NotReplicated
 _WAIT_FUNCTION: Final = "SyncRepWaitForLSN"
 """The source of PostgreSQL's warning. Unlike the message, it is the same in every language."""
 _WAIT_MESSAGE: Final = "canceling wait for synchronous replication"
+_PSYCOPG2_NOTICES_MAX: Final = 50
 
 
 async def commit_and_check(database: Database, commit: Callable[[], Awaitable[None]]) -> NotReplicated | None:
@@ -83,12 +84,16 @@ def _notices(connection: Any) -> Iterator[list[str]]:
     elif hasattr(connection, "add_log_listener"):  # asyncpg
         add, remove = connection.add_log_listener, connection.remove_log_listener
         field = "server_source_function"
-    else:  # pg8000 keeps the latest notices, and psycopg2 their text
-        earlier = {id(notice): notice for notice in [*getattr(connection, "notices", ())]}
+    elif not hasattr(connection, "notices"):
         yield found
-        found += (
-            str(notice) for notice in [*getattr(connection, "notices", ())] if id(notice) not in earlier
-        )
+        return
+    else:  # psycopg2 and pg8000
+        collector = connection.notices = _Collector(connection.notices, found)
+        try:
+            yield found
+        finally:
+            if connection.notices is collector:
+                connection.notices = collector.original
         return
 
     def note(*arguments: Any) -> None:
@@ -99,3 +104,22 @@ def _notices(connection: Any) -> Iterator[list[str]]:
         yield found
     finally:
         remove(note)
+
+
+class _Collector:
+    """Stands in for `connection.notices`, to which psycopg2 and pg8000 append.
+
+    The original cannot be read afterwards: SQLAlchemy empties it after each statement, and a service may have
+    replaced it by any object with `append`.
+    """
+
+    def __init__(self, original: Any, found: list[str]) -> None:
+        # A session returns its connection to the pool at the commit, before its collector is removed.
+        self.original: Any = original.original if isinstance(original, _Collector) else original
+        self._found = found
+
+    def append(self, notice: object) -> None:
+        self._found.append(str(notice))
+        self.original.append(notice)
+        if isinstance(self.original, list):
+            del self.original[:-_PSYCOPG2_NOTICES_MAX]
