@@ -10,9 +10,11 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+import asyncpg
 import psycopg
 import pytest
 import sqlalchemy
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from quorumlog import Barrier, answer_check_back, outbox, reservations
@@ -178,6 +180,16 @@ async def test_the_service_collects_the_notices_of_psycopg2_itself(postgres: Pai
             assert await cancelled(postgres, shop.call("action", kind="saga")) == 503
             assert await shop.call("action", kind="saga") == 200
         assert (len(logged), connection.notices) == (1, collector)
+
+
+async def test_a_session_returns_its_connection_to_a_pool_of_asyncpg(postgres: Pair) -> None:
+    async with asyncpg.create_pool(postgres.primary.url, min_size=1, max_size=1) as pool:
+        engine = create_async_engine(
+            "postgresql+asyncpg://", async_creator=pool.acquire, poolclass=sqlalchemy.NullPool
+        )
+        async with shop_on(postgres.primary, "async", async_sessionmaker(engine)) as shop:
+            assert await cancelled(postgres, shop.call("action", kind="saga")) == 503
+            assert (await shop.call("action", kind="saga"), shop.balance()) == (200, 70)
 
 
 @pytest.mark.parametrize(("decision", "balance"), [("commit", 70), ("rollback", 100)])

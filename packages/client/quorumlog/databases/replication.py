@@ -18,7 +18,7 @@ checked: its operator has chosen to go on without a standby.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from . import semi_sync
@@ -103,7 +103,8 @@ def _notices(connection: Any) -> Iterator[list[str]]:
     try:
         yield found
     finally:
-        remove(note)
+        with suppress(Exception):  # a session may have returned it to asyncpg's pool, which removes them all
+            remove(note)
 
 
 class _Collector:
