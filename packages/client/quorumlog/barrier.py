@@ -62,6 +62,7 @@ from ._protocol import payload_digests
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
+from .databases.base import SEND_WARNINGS
 from .databases.errors import RowExists
 from .errors import Refused
 from .tables.creation import create, may_be_missing
@@ -263,7 +264,8 @@ class Barrier:
             except IdReused:
                 return False
             if row is None:
-                await message._insert(database, "msg", _Row("rollback"))
+                suffix = f" RETURNING {SEND_WARNINGS}" if database.is_postgres else ""
+                await message._insert(database, "msg", _Row("rollback"), suffix)
             else:
                 await message.rewrite(database)
             return row is not None and row.reason == "msg"
@@ -442,11 +444,11 @@ class Barrier:
                 )
         return rows
 
-    async def _insert(self, database: Database, op: str, row: _Row, on_conflict: str = "") -> None:
+    async def _insert(self, database: Database, op: str, row: _Row, suffix: str = "") -> None:
         await database.execute(
             "INSERT INTO dtm_barrier"  # noqa: S608 - only a constant
             " (gid, branch_id, op, barrier_id, trans_type, reason, answer, created_unix_s)"
-            f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){on_conflict}",
+            f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){suffix}",
             *(*self._key(op), f"{self._trans_type} {self._digest}".rstrip(), *row, int(time.time())),
         )
 

@@ -157,6 +157,21 @@ async def test_a_commit_is_cancelled_in_postgres(postgres: Pair, name: str) -> N
         await a_retry_decides(shop, partial(cancelled, postgres))
 
 
+@pytest.mark.parametrize("name", ["psycopg", "asyncpg", "psycopg2 engine", "pg8000", "postgres django"])
+async def test_postgres_is_set_to_send_no_warnings(postgres: Pair, name: str) -> None:
+    async def check_back() -> int:
+        return int((await shop.run(answer_check_back, query_of("msg", "unsent", "msg"))).status)
+
+    settings = ("client_min_messages = error", "lock_timeout = '1min'")
+    administer(postgres.primary, *(f"ALTER ROLE test SET {each}" for each in settings))
+    try:
+        async with shop_on(postgres.primary, name, POSTGRES_SOURCES[name](postgres.primary)) as shop:
+            await a_retry_decides(shop, partial(cancelled, postgres))
+            assert [await cancelled(postgres, check_back()), await check_back()] == [503, 409]
+    finally:
+        administer(postgres.primary, "ALTER ROLE test RESET ALL")
+
+
 @pytest.mark.parametrize("name", ["psycopg", "asyncpg", "psycopg2", "pg8000"])
 async def test_another_warning_at_the_commit_is_no_failure(postgres: Pair, name: str) -> None:
     async with shop_on(postgres.primary, name, POSTGRES_SOURCES[name](postgres.primary)) as shop:

@@ -27,6 +27,12 @@ database detects it. And a service whose threads all wait could not receive the 
 _MYSQL_LOCK_TIMEOUT_S: Final = 50
 """MySQL's default."""
 
+SEND_WARNINGS: Final = (
+    "CASE WHEN current_setting('client_min_messages') = 'error'"
+    " THEN set_config('client_min_messages', 'warning', true) END"
+)
+"""An expression that makes PostgreSQL send warnings until the transaction has ended, for replication.py."""
+
 _MARKERS: Final = {
     "qmark": "?",
     "format": "%s",
@@ -85,12 +91,13 @@ class Database(ABC):
     async def limit_lock_waits(self) -> None:
         """Limit lock waits to LOCK_TIMEOUT_S, unless the service has set its own limit.
 
-        By default, PostgreSQL waits forever, and MySQL for 50 seconds.
+        By default, PostgreSQL waits forever, and MySQL for 50 seconds. A transaction calls this before it
+        writes, so the same statement evaluates SEND_WARNINGS.
         """
         if self.is_postgres:
             await self.select(
-                f"SELECT set_config('lock_timeout', '{LOCK_TIMEOUT_S}s', true)"
-                " WHERE current_setting('lock_timeout') = '0'"
+                "SELECT CASE WHEN current_setting('lock_timeout') = '0'"
+                f" THEN set_config('lock_timeout', '{LOCK_TIMEOUT_S}s', true) END, {SEND_WARNINGS} AS level"
             )
         elif self.is_mysql and not self._has_limited_lock_waits:  # MySQL has no SET LOCAL
             limit_s = await self.ask_primary("@@SESSION.innodb_lock_wait_timeout")
