@@ -87,6 +87,8 @@ _COMPENSATES: Final = {"compensate": "action", "cancel": "try", "rollback": "act
 _EXCLUDES: Final = {"confirm": "cancel", "cancel": "confirm"}
 _REFUSED: Final = "refused"
 _LOST: Final = "lost"
+_REUSED: Final = "reused"
+"""Never stored. It carries IdReused past the commit."""
 _UNFINISHED: Final = "unfinished"
 _CREATE_TABLE: Final = (
     "If the table is missing, call create_table(...) once, when the service starts, or create it in a"
@@ -225,6 +227,8 @@ class Barrier:
     async def call_on(self, database: Database, work: Work, returns: Any = UNKNOWN) -> Any:
         """Internal: `call` on an open `Database`. The result is JSON, unless `returns` annotates it."""
         row = await transact(database, lambda database: self._apply(database, work, returns))
+        if row.reason == _REUSED:
+            raise IdReused(row.answer)
         if row.reason == _REFUSED:
             raise Refused(json.loads(row.answer))
         if row.reason == _LOST:
@@ -325,15 +329,21 @@ class Barrier:
 
     async def rewrite(self, database: Database) -> None:
         """Internal: write the row of this operation again, unchanged, so that the commit is replicated."""
+        await self._rewrite(database, self._op)
+
+    async def _rewrite(self, database: Database, op: str, trans_type: str = "") -> bool:
+        """Return whether the server that takes the writes has the row, with this `trans_type` if given."""
         if database.is_sqlite:
-            return
+            return True
         await database.limit_lock_waits()
+        condition = " AND trans_type = ?" if trans_type else ""
         for change in (1, -1):  # MySQL does not log an update that changes nothing
-            await database.execute(
-                "UPDATE dtm_barrier SET created_unix_s = created_unix_s + ?"
-                " WHERE gid = ? AND branch_id = ? AND op = ? AND barrier_id = ?",
-                *(change, *self._key(self._op)),
+            count = await database.execute(
+                "UPDATE dtm_barrier SET created_unix_s = created_unix_s + ?"  # noqa: S608 - only constants
+                f" WHERE gid = ? AND branch_id = ? AND op = ? AND barrier_id = ?{condition}",
+                *(change, *self._key(op), *filter(None, [trans_type])),
             )
+        return count > 0
 
     def _recorded(self, rows: Mapping[str, _Row]) -> _Row | None:
         opposite = _EXCLUDES.get(self._op, "")
@@ -348,10 +358,10 @@ class Barrier:
         self.has_worked = False
         try:
             rows = await self._rows(database)
-        except IdReused:
+        except IdReused as error:
             if self._op in _COMPENSATES:
                 return _Row(self._op)  # its action was refused too
-            raise
+            return _Row(_REUSED, str(error))
         if row := self._recorded(rows):
             await self.rewrite(database)
             return row
@@ -433,8 +443,14 @@ class Barrier:
             if may_be_missing(database, error):
                 error.add_note(_CREATE_TABLE)
             raise
-        if self._digest and {kind.partition(" ")[2] for *_, kind in found} - {"", self._digest}:
-            raise IdReused(payload_digests.reuse_refusal(self._digest))
+        for op, _, _, kind in found:
+            if self._digest and kind.partition(" ")[2] not in ("", self._digest):
+                if not await self._rewrite(database, op, kind):  # a standby that lags may have been read
+                    raise RuntimeError(
+                        f"{gid}, branch {branch_id}: the row of an earlier use of this id has just been"
+                        " deleted. Nothing was changed, and it is safe to retry"
+                    )
+                raise IdReused(payload_digests.reuse_refusal(self._digest))
         rows = {op: _Row(reason, answer) for op, reason, answer, _ in found}
         for op, row in rows.items():
             if row.reason == _UNFINISHED:

@@ -17,7 +17,7 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
-from quorumlog import Barrier, answer_check_back, outbox, reservations
+from quorumlog import Barrier, answer_call, answer_check_back, outbox, reservations
 from quorumlog.databases import use
 from quorumlog.databases.errors import RowExists
 from quorumlog.databases.semi_sync import Status
@@ -243,6 +243,48 @@ async def test_no_answer_is_final_without_the_standby(mysql: Pair) -> None:
         ):
             assert [await turned_off(mysql, request()), await request()] == [503, final]
         assert shop.server.execute("SELECT free FROM shelf") == [(6,)]
+
+
+async def test_an_earlier_use_of_an_id_counts_only_once_the_standby_has_it(mysql: Pair) -> None:
+    async def status(op: str, digest: str, kind: str = "saga") -> int:
+        query = query_of(op, kind=kind) | {"branch_id": "00", "quorumlog_digest": digest * 8}
+        return int((await shop.run(answer_call, lambda cursor, payload: None, query, b"")).status)
+
+    async def check_back(op: str, kind: str) -> int:
+        query = query_of(op, kind=kind) | {"branch_id": "00", "quorumlog_digest": "2" * 8}
+        return int((await shop.run(answer_check_back, query)).status)
+
+    async with shop_on(mysql.primary) as shop:
+        assert await status("action", "1") == 200
+        rows = shop.server.execute("SELECT * FROM dtm_barrier")
+        for request, final in (
+            (partial(status, "action", "2"), 409),
+            (partial(status, "compensate", "2"), 200),
+            (partial(check_back, "msg", "msg"), 409),
+        ):
+            assert [await turned_off(mysql, request()), await request()] == [503, final]
+        assert shop.server.execute("SELECT * FROM dtm_barrier") == rows
+
+
+async def test_a_standby_still_has_an_earlier_use_that_the_primary_has_forgotten(postgres: Pair) -> None:
+    def lagging(kind: type[Any]) -> type[Any]:
+        class Lagging(kind):  # type: ignore[misc]
+            def execute(self, query: str, *arguments: Any) -> Any:
+                if query.startswith("SELECT op,"):
+                    return super().execute("SELECT 'action', 'action', 'null', 'saga 11111111'")
+                return super().execute(query, *arguments)
+
+        return Lagging
+
+    def second_use(op: str) -> Callable[..., Any]:
+        return Barrier(GID, "saga", "01", op, digest="22222222").call
+
+    async with shop_on(postgres.primary) as shop:
+        await shop.run(second_use("action"), sql(TAKE))
+        shop.source = shop.server.connecting_with(lagging)
+        for op in ("action", "compensate"):  # neither "refused" nor "nothing to reverse" would be true
+            with pytest.raises(RuntimeError, match="safe to retry"):
+                await shop.run(second_use(op), print)
 
 
 async def test_a_relay_delivers_no_message_that_the_standby_may_lack(mysql: Pair) -> None:
