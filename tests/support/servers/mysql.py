@@ -12,7 +12,7 @@ from tests.support.servers.database import Server
 from tests.support.servers.process import IS_ROOT, find
 
 
-class _MysqlFamily(Server):
+class MysqlFamily(Server):
     @classmethod
     def connection(cls, directory: Path | str) -> Callable[[], Any]:
         import pymysql
@@ -56,7 +56,7 @@ class _MysqlFamily(Server):
         return [str(self.program), *options, f"--tmpdir={self.directory}"]
 
 
-class Mariadb(_MysqlFamily):
+class Mariadb(MysqlFamily):
     program = find("mariadbd")
 
     def __init__(self) -> None:
@@ -72,6 +72,22 @@ class Mariadb(_MysqlFamily):
         return [*super()._command(), "--skip-grant-tables"]
 
 
+class MariadbWithPrivileges(MysqlFamily):
+    program = Mariadb.program
+
+    def _create(self) -> None:
+        """Do what `mariadb-install-db` does. That needs programs which the server's package lacks."""
+        (self.directory / "data").mkdir()
+        share = Path(str(self.program)).resolve().parents[1] / "share"
+        files = [next(share.glob(f"m*/m*_system_tables{part}.sql")) for part in ("", "_data")]
+        script = b"CREATE DATABASE shop;\nCREATE DATABASE mysql;\nUSE mysql;\n"
+        script += b"".join(file.read_bytes() for file in files)
+        subprocess.run([*self._command(), "--bootstrap"], input=script, check=True, capture_output=True)
+
+    def _command(self) -> list[str]:
+        return [*super()._command(), "--innodb-log-file-size=8M", "--innodb-flush-log-at-trx-commit=2"]
+
+
 def _find_mysql() -> str | None:
     """MariaDB also installs a `mysqld`, as a link to `mariadbd`. MySQL's finds its plugins only if it is
     started by its real path."""
@@ -79,7 +95,7 @@ def _find_mysql() -> str | None:
     return str(path) if program and (path := Path(program).resolve()).name == "mysqld" else None
 
 
-class Mysql(_MysqlFamily):
+class Mysql(MysqlFamily):
     """Oracle's MySQL 8 with its default settings, including privileges and the binary log."""
 
     program = _find_mysql()

@@ -92,13 +92,18 @@ class Pgbouncer(Postgres):
 
     def _create(self) -> None:
         self._hand_over_directory()
-        (self.directory / "users").write_text('"test" ""\n"shopper" ""\n')
-        (self.directory / "pgbouncer.ini").write_text(
-            f"[databases]\n* = host={self.behind.directory}\n"
-            f"[pgbouncer]\nlisten_addr =\nlisten_port = 5432\nunix_socket_dir = {self.directory}\n"
-            f"auth_type = trust\nauth_file = {self.directory}/users\nadmin_users = test\n"
-            "pool_mode = transaction\nserver_round_robin = 1\n"
-        )
+        configure_pgbouncer(self.directory, self.behind.directory)
 
     def _command(self) -> list[str]:
         return [str(self.program), f"{self.directory}/pgbouncer.ini"]
+
+
+def configure_pgbouncer(directory: Path, behind: Path, *settings: str) -> None:
+    """Write its files into `directory`. `behind` is the directory of the PostgreSQL server."""
+    (directory / "users").write_text('"test" ""\n"shopper" ""\n')
+    (directory / "pgbouncer.ini").write_text(
+        f"[databases]\n* = host={behind}\n"
+        f"[pgbouncer]\nlisten_addr =\nlisten_port = 5432\nunix_socket_dir = {directory}\n"
+        f"auth_type = trust\nauth_file = {directory}/users\nadmin_users = test\n"
+        "pool_mode = transaction\nserver_round_robin = 1\n" + "".join(f"{line}\n" for line in settings)
+    )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 import time
 from pathlib import Path
@@ -48,6 +49,10 @@ class Process:
             self.stop()
             raise
 
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None
+
     def start(self) -> None:
         deadline = time.monotonic() + START_S_MAX
         while True:
@@ -63,10 +68,10 @@ class Process:
                     raise RuntimeError(f"{self.program} did not start: {log_end}") from error
             time.sleep(0.02)  # the pause between two checks of the condition
 
-    def shut_down(self) -> None:
+    def shut_down(self, how: signal.Signals = signal.SIGTERM) -> None:
         """End it gracefully. `start` continues with the same data."""
         if self._process is not None:
-            self._process.terminate()
+            self._process.send_signal(how)
             self._process.wait()
             self._process = None
 
