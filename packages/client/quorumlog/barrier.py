@@ -323,7 +323,9 @@ class Barrier:
 
     async def outcome(self, database: Database) -> _Row | None:
         """Internal: return what a duplicate of this call would find; None if it would run. Raises Refused."""
-        if row := self._recorded(await self._rows(database)):
+        # No write follows if there is no row. The lock, which blocks no update, keeps the read off a standby.
+        lock = " FOR KEY SHARE" if database.is_postgres else ""
+        if row := self._recorded(await self._rows(database, lock)):
             await self.rewrite(database)
         return row
 
@@ -430,13 +432,13 @@ class Barrier:
     def _key(self, op: str) -> tuple[str, str, str, str]:
         return self._gid, self._branch_id, op, f"{self._calls + 1:02}"
 
-    async def _rows(self, database: Database) -> dict[str, _Row]:
+    async def _rows(self, database: Database, lock: str = "") -> dict[str, _Row]:
         """Return the rows of this branch by their operation. Raises IdReused."""
         gid, branch_id, _, barrier_id = self._key("")
         try:
             found = await database.select(
-                "SELECT op, reason, answer, trans_type FROM dtm_barrier"
-                " WHERE gid = ? AND branch_id = ? AND barrier_id = ?",
+                "SELECT op, reason, answer, trans_type FROM dtm_barrier"  # noqa: S608 - a constant
+                f" WHERE gid = ? AND branch_id = ? AND barrier_id = ?{lock}",
                 *(gid, branch_id, barrier_id),
             )
         except Exception as error:
