@@ -300,8 +300,8 @@ class Coordinator:
             AlreadyCommitted: An earlier attempt with this id has succeeded, but its result cannot be read.
             TransactionError: The coordinator did not accept the message. Usually `work` has not run.
             Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
-                delivered. Only if the database stops responding, or the caller is interrupted, is the outcome
-                open until the coordinator checks back.
+                delivered. Only if the database stops responding, its standby may lack the commit, or the
+                caller is interrupted, is the outcome open until the coordinator checks back.
         """
         digest = message._digest()
         barrier = partial(Barrier, message.gid, message.KIND, "00", "msg", digest=digest)
@@ -603,8 +603,8 @@ class SyncCoordinator:
             AlreadyCommitted: An earlier attempt with this id has succeeded, but its result cannot be read.
             TransactionError: The coordinator did not accept the message. Usually `work` has not run.
             Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
-                delivered. Only if the database stops responding, or the caller is interrupted, is the outcome
-                open until the coordinator checks back.
+                delivered. Only if the database stops responding, its standby may lack the commit, or the
+                caller is interrupted, is the outcome open until the coordinator checks back.
         """
         return run_outside_loop(self._coordinator.send(message, connect, work))
 
