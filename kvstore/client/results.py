@@ -163,7 +163,7 @@ class MemberStatus:
     is_learner: bool
     errors: tuple[str, ...]
     release: str = ""
-    """The version of quorumlog; "" from etcd and from release c576c7b, which do not report it. `version` is
+    """The version of quorumlog; "" from etcd and from release 0.1.0, which do not report it. `version` is
     that of etcd's API."""
     unreached: Mapping[int, str] = field(default_factory=dict, hash=False)
     """Other members that get no messages from this one now, by id, each with the reason."""
