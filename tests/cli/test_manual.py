@@ -23,7 +23,7 @@ def test_the_list_names_every_page_and_example_file() -> None:
     files = [
         source.path
         for source in read_tree()
-        if re.match(r"(docs/(?!images/|reference/generate)|deploy/|examples/(?!\.))", source.path)
+        if re.match(r"(docs/(?!images/|reference/\w+\.py)|deploy/|examples/(?!\.))", source.path)
     ]
     names = [re.sub(r"^(docs/examples|docs|deploy|examples)/|\.md$", "", file) for file in files]
     assert {"install", "operations/members", "shop.py", "saga/stock.py", "job_queue.py"} <= set(names)

@@ -20,6 +20,7 @@ def test_the_programs_of_the_page(etcd: str, tmp_path: Path, capsys: pytest.Capt
     with runpy.run_path(str(program))["client"] as client:
         client.delete(*prefix_range(""))  # other tests use this etcd, too
     printed = "b'admin'\nuser/ada admin\nuser/bob guest\n100\n1\n"
+    printed += "['PUT', 'DELETE']\n[b'user/bob']\n"
     printed += "{'config/color': 'red'} is current\n{'config/color': 'blue'} is current\n"
     printed += "True\n"
     printed += "cleaning up\n"
