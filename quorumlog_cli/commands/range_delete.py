@@ -78,13 +78,19 @@ def _undo_command(args: argparse.Namespace, revision: int) -> str:
     if user and args.login_password is None and args.login_password_file is None:
         user = user.partition(":")[0]
     options = {
-        "endpoints": args.endpoints or plain_setting(os.environ, ENDPOINTS_VARIABLE) or None,
+        "endpoints": args.endpoints or _endpoints_of_environment(args),
         **{name: getattr(args, f"tls_{name}") for name in TLS_OPTIONS},
         "user": user,
         "password-file": args.login_password_file,
     }
     given = (f"--{name}={value}" for name, value in options.items() if value is not None)
     return shlex.join(("quorumlog", "undo", str(revision), *_prefix_options(args), *given))
+
+
+def _endpoints_of_environment(args: argparse.Namespace) -> str | None:
+    """Return the variable's value unless it is the default. It may be set for this command only."""
+    text = plain_setting(os.environ, ENDPOINTS_VARIABLE)
+    return text if text and text != ",".join(args.default_endpoints(os.environ)) else None
 
 
 def _prefix_options(args: argparse.Namespace) -> tuple[str, ...]:
