@@ -92,8 +92,10 @@ def test_ranges(etcd: str, key: str, five: list[str]) -> None:
     assert ok(quorumlog("get", key, "--prefix", "--count-only", endpoints=etcd)) == "5\n"
     values = ok(quorumlog("get", key, "--prefix", "--print-value-only", endpoints=etcd))
     assert values == "5\n4\n3\n2\n1\n"
-    assert quorumlog("del", five[1], five[3], endpoints=etcd).text == "2\n"
-    assert quorumlog("del", key, "--prefix", "-o", "table", endpoints=etcd).text == "3\n"
+    for arguments, count in (((five[1], five[3]), 2), ((key, "--prefix", "-o", "table"), 3)):
+        done = quorumlog("del", *arguments, endpoints=etcd)
+        assert (done.status, done.text) == (0, f"{count}\n")
+        assert done.stderr.startswith(f"quorumlog del: deleted {count} keys") and done.stderr.count("\n") == 1
     assert ok(quorumlog("get", key, "--prefix", endpoints=etcd)) == ""
 
 

@@ -72,7 +72,10 @@ async def test_a_member_starts_with_damaged_records_and_doctor_names_them(tmp_pa
         spared = (
             f"quorumlog del: note: spared the coordinator's records, the keys that begin with {keys.PREFIX}"
         )
-        assert {*(await command("del", "", "--prefix"))[1].splitlines()} > {spared, "1"}
+        lines = {
+            line.partition("; to undo")[0] for line in (await command("del", "", "--prefix"))[1].splitlines()
+        }
+        assert lines == {spared, "1", "quorumlog del: deleted 1 key in the range of all keys"}
         assert "spared" in (await command("txn", "--then", "del q --prefix"))[1]
         status, said = await command("doctor", "-o", "json")
         found = {each["where"]: each for each in json.loads(said)}
