@@ -5,10 +5,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.support.cluster.cluster import LocalCluster, Member, program
+import pytest
+
+from tests.support.cluster.cluster import ETCD_VARIABLE, LocalCluster, Member, program
+from tests.support.servers.process import INSTALLED
 
 ETCDCTL = program("etcdctl")
 
@@ -20,3 +23,19 @@ def running_etcd(directory: Path) -> Iterator[Member]:
         cluster.start()
         asyncio.run(cluster.wait_healthy())
         yield cluster.members[0]
+
+
+@contextmanager
+def running_installed_etcd(directory: Path) -> Iterator[Member]:
+    """The same with the etcd of tests/install-servers. Skips the test if that is missing.
+
+    3.5.1 can crash if it commits while a watch catches up, since it reads the events without their lock.
+    """
+    path = Path(INSTALLED, "bin", "etcd")
+    if not path.exists():
+        pytest.skip("etcd is not installed")
+    with ExitStack() as stack:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv(ETCD_VARIABLE, str(path))
+            member = stack.enter_context(running_etcd(directory))
+        yield member

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.etcd import running_installed_etcd
 from tests.support.kvstore.replicas import LocalServer
 
 
@@ -18,4 +19,16 @@ def ours(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture(params=["etcd", "ours"])
 def endpoint(request: pytest.FixtureRequest) -> str:
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture(scope="session")
+def installed_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with running_installed_etcd(tmp_path_factory.mktemp("installed-etcd")) as member:
+        yield member.endpoint
+
+
+@pytest.fixture(params=[pytest.param("installed_etcd", marks=pytest.mark.slow), "ours"])
+def history_endpoint(request: pytest.FixtureRequest) -> str:
+    """Like `endpoint`, for tests that read much history. That can crash the etcd that other tests share."""
     return request.getfixturevalue(request.param)

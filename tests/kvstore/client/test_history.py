@@ -15,8 +15,8 @@ from kvstore.pb import kv_pb2, rpc_pb2
 
 
 @pytest.fixture
-async def client(endpoint: str) -> AsyncIterator[Client]:
-    async with Client(endpoint, timeout_s=60, connect_timeout_s=60) as opened:
+async def client(history_endpoint: str) -> AsyncIterator[Client]:
+    async with Client(history_endpoint, timeout_s=60, connect_timeout_s=60) as opened:
         yield opened
 
 
@@ -116,10 +116,10 @@ async def test_it_goes_on_after_a_revision_that_the_server_refuses_to_list(
         assert len([each async for each in client.history_prefix(key)]) == len(notices) + 101
 
 
-def test_the_coordinators_records_are_hidden_unless_asked_for(etcd: str) -> None:
+def test_the_coordinators_records_are_hidden_unless_asked_for(history_endpoint: str) -> None:
     assert RECORDS_PREFIX.encode() == RESERVED_PREFIX
     record = RESERVED_PREFIX + b"history"
-    with SyncClient(etcd, timeout_s=60) as client:
+    with SyncClient(history_endpoint, timeout_s=60) as client:
         client.put(record)
         client.delete(record)
         assert record not in [each.kv.key for each in client.history_prefix("quorumlog")]

@@ -37,8 +37,8 @@ PATIENT = {"timeout_s": 60, "connect_timeout_s": 60}
 
 
 @pytest.fixture
-async def client(endpoint: str) -> AsyncIterator[Client]:
-    async with Client(endpoint, **PATIENT) as opened:
+async def client(history_endpoint: str) -> AsyncIterator[Client]:
+    async with Client(history_endpoint, **PATIENT) as opened:
         yield opened
 
 
@@ -73,7 +73,7 @@ VALUES = st.binary(max_size=2)
 
 @pytest.mark.parametrize("is_narrowed", [pytest.param(True, marks=pytest.mark.slow), False])
 def test_any_write_and_its_undo_leave_the_same_keys_and_values(
-    endpoint: str, key: str, is_narrowed: bool, monkeypatch: pytest.MonkeyPatch
+    history_endpoint: str, key: str, is_narrowed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not is_narrowed:
         monkeypatch.setattr(changed_keys, "NARROWING_S_MAX", 0)
@@ -105,7 +105,7 @@ def test_any_write_and_its_undo_leave_the_same_keys_and_values(
             client.undo(undone.revision, prefix=prefix)
             assert state() == after
 
-    with SyncClient(endpoint, **PATIENT) as client:
+    with SyncClient(history_endpoint, **PATIENT) as client:
         lease = client.lease_grant(3600)
         check()
         client.lease_revoke(lease)
