@@ -5,7 +5,7 @@ code. So each is defined here once, as a `Fault`, exactly as etcd 3.5 words it. 
 end.
 
 An `ApiError` also says what etcd leaves open: whether the write was applied, and whether a retry may succeed.
-"unknown" never becomes "no" (trap 46). The gRPC server sends both in trailers.
+"unknown" never becomes "no" (known bug 46). The gRPC server sends both in trailers.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from raft.core.acks.types import (
     WaitPoint,
     check_label,
 )
-from raft.core.changes import impossible
+from raft.core.changes import unsatisfiable_reasons as impossible
 from raft.core.errors import (
     AcksMissing,
     Applied,

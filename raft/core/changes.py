@@ -22,7 +22,7 @@ from raft.core.membership_codec import DETAILS_BYTES_MAX, MEMBERS_MAX, REMOVED_M
 from raft.core.types import NO_NODE, Labels, Membership, MembershipChange, NodeId
 
 
-def changed(current: Membership, change: MembershipChange, learners_max: int) -> Membership:
+def apply_change(current: Membership, change: MembershipChange, learners_max: int) -> Membership:
     """Return the configuration to be appended for `change`. Raises ChangeRefused."""
     changes_acks = change.ack is not None or change.ack_before is not None
     if _changes_members(change) + changes_acks + bool(change.command_kinds) + change.leaves > 1:
@@ -30,7 +30,7 @@ def changed(current: Membership, change: MembershipChange, learners_max: int) ->
     if change.leaves:
         if not current.is_joint:
             raise ChangeRefused(ChangeRefusal.NOT_JOINT)
-        return left(current)
+        return leave_joint(current)
     if current.is_joint:
         raise ChangeRefused(ChangeRefusal.PENDING)
     if changes_acks:
@@ -68,12 +68,16 @@ def changed(current: Membership, change: MembershipChange, learners_max: int) ->
     required = current.ack.policy.requirement
     # If a forced change has made the policy impossible before, that must not block the change that repairs
     # it.
-    if change.is_strict and impossible(required, new) and not impossible(required, current):
+    if (
+        change.is_strict
+        and unsatisfiable_reasons(required, new)
+        and not unsatisfiable_reasons(required, current)
+    ):
         raise ChangeRefused(ChangeRefusal.ACKS_IMPOSSIBLE)
     return new
 
 
-def left(joint: Membership) -> Membership:
+def leave_joint(joint: Membership) -> Membership:
     """Return the configuration that a joint one leads to."""
     learners = joint.learners | joint.learners_next
     return _simple(joint, joint.voters, learners, dict(joint.details), dict(joint.labels))
@@ -109,7 +113,7 @@ def counting(requirement: AckRequirement, membership: Membership) -> frozenset[N
     return membership.voters
 
 
-def impossible(requirement: AckRequirement, membership: Membership) -> Sequence[str]:
+def unsatisfiable_reasons(requirement: AckRequirement, membership: Membership) -> Sequence[str]:
     """Return, in words, the parts of `requirement` that `membership` could never meet, whoever leads; empty
     if it can meet all."""
     counts = counting(requirement, membership)
@@ -132,7 +136,7 @@ def _changes_members(change: MembershipChange) -> bool:
 def _with_policy(current: Membership, change: MembershipChange) -> Membership:
     if change.ack is None:
         raise ChangeRefused(ChangeRefusal.MALFORMED)
-    if impossible(change.ack.requirement, current):
+    if unsatisfiable_reasons(change.ack.requirement, current):
         raise ChangeRefused(ChangeRefusal.ACKS_IMPOSSIBLE)
     new = replace(current, ack=AckSettings(change.ack, _state_under(change.ack, current.ack)))
     if new == current:

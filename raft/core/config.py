@@ -19,7 +19,7 @@ class Config:
 
     run_id: int = 0
     """A random number of 64 bits, new for each start of the process. Requests carry it, so that an answer to
-    an earlier run is not taken for one to this run (trap 37: positions start again after a restart)."""
+    an earlier run is not taken for one to this run (known bug 37: positions start again after a restart)."""
 
     election_timeout_ticks: int = 20
     """A follower campaigns after T to 2T ticks without a leader's message, drawn at random (paper 5.2). With
@@ -29,7 +29,7 @@ class Config:
     heartbeat_ticks: int = 2
     """The leader's heartbeat interval: 100 ms, etcd's default."""
 
-    doubt_ticks_max: int = 3
+    suspicion_ticks_max: int = 3
     """A member that finds its leader's port closed asks for pre-votes after one to this many ticks, drawn at
     random: 50 to 150 ms. With fast disks an election takes 10 ms."""
 
@@ -45,7 +45,7 @@ class Config:
 
     uncommitted_bytes_max: int = 64 * MIB
     """Uncommitted entries at a leader. Above this it refuses proposals as Overloaded, so that a partitioned
-    leader cannot fill its memory (trap 35)."""
+    leader cannot fill its memory (known bug 35)."""
 
     apply_bytes_max: int = 1 * MIB
     """Entries handed to the state machine in one Ready."""
@@ -74,9 +74,9 @@ class Config:
     leader refuse votes (dissertation 6.2, 4.2.3; cockroach PR 104042)."""
 
     delays_commits: bool = False
-    """Followers learn of a commit by the next append, or when the driver calls `Raft.tell_commits`. With few
-    writes at a time, a message of its own costs an eighth of the work. It is still sent if somebody may wait
-    for the commit there (`Leadership.prompt_index`)."""
+    """Followers learn of a commit by the next append, or when the driver calls `Raft.broadcast_commit`. With
+    few writes at a time, a message of its own costs an eighth of the work. It is still sent if somebody may
+    wait for the commit there (`Leadership.eager_commit_index`)."""
 
     asks_quorum_first: bool = False
     """A round of reads goes only to the quorum that confirmed the previous one. The others get it with the
@@ -103,7 +103,7 @@ class Config:
             "apply_bytes_max",
             "apply_inflight_bytes_max",
             "recent_bytes_max",
-            "doubt_ticks_max",
+            "suspicion_ticks_max",
             "command_bytes_max",
             "learners_max",
             "tick_ms",

@@ -4,10 +4,11 @@
               ^committed            ^newest: decides votes, commits, reads and the quorum check
 
 The newest entry in the log decides (dissertation 4.1). If another leader replaces that entry, its
-configuration goes with it, and the one before it is in force again (trap 42). The base stands for everything
-that the log no longer has. In a complete log it is the configuration of the first start, at index 0.
+configuration goes with it, and the one before it is in force again (known bug 42). The base stands for
+everything that the log no longer has. In a complete log it is the configuration of the first start, at index
+0.
 
-After a crash all of this is read from the log again (trap 21).
+After a crash all of this is read from the log again (known bug 21).
 """
 
 from __future__ import annotations
@@ -51,10 +52,10 @@ class Configurations:
         if not self._history or self._history[0].index >= first_index:
             self._history.insert(0, Configuration(0, initial))
         self._committed_position = 0
-        self._note_changed()
+        self._refresh()
         self.commit_to(commit_index)
 
-    def _note_changed(self) -> None:
+    def _refresh(self) -> None:
         self.newest = self._history[-1]
         self.committed = self._history[self._committed_position]
 
@@ -70,7 +71,8 @@ class Configurations:
         return any(configuration.membership.is_voter(node_id) for configuration in self.possible)
 
     def at(self, index: LogIndex) -> Configuration:
-        """Return the configuration in force at `index`: a snapshot that ends there contains it (trap 22)."""
+        """Return the configuration in force at `index`: a snapshot that ends there contains it (known bug
+        22)."""
         for configuration in reversed(self._history):
             if configuration.index <= index:
                 return configuration
@@ -88,14 +90,14 @@ class Configurations:
         # The base stays: committed entries are never truncated.
         while len(self._history) > 1 and self._history[-1].index >= first:
             self._history.pop()
-        self._note_changed()
+        self._refresh()
         return True
 
     def restore(self, index: LogIndex, membership: Membership) -> None:
         """A snapshot at `index` with `membership` replaces the whole log."""
         self._history = [Configuration(index, membership)]
         self._committed_position = 0
-        self._note_changed()
+        self._refresh()
 
     def commit_to(self, commit_index: LogIndex) -> bool:
         """Note the commit index, which never falls. Return whether another configuration is now committed."""

@@ -1,15 +1,13 @@
 """The election timer: how long a member waits for a leader before it starts an election.
 
-    a leader is heard, or a vote is given --put_off--> it waits an election timeout from now on (paper 5.2)
-    the leader's port refuses connections --doubt--> it campaigns within a few ticks, and again if refused
-    in doubt --put_off, it leads, an election timeout has passed--> as before
+    reset           a leader is heard, or a vote is granted: wait a new election timeout (paper 5.2)
+    suspect_leader  the leader's port refuses connections: campaign within a few ticks, and again if refused
 
-To *doubt* a leader is to suspect that it has failed. A refused connection proves nothing: a middlebox may
-refuse on the leader's behalf. So the only consequence is that this member campaigns earlier. It starts with a
-pre-vote, which the members that still hear the leader reject. The leader's next message ends the suspicion,
-and so does a vote for another candidate: otherwise the member would run against the candidate that it has
-just voted for. A suspicion lasts an election timeout at most, and no longer than a heartbeat interval if the
-leader is alive.
+A refused connection does not prove that the leader has failed: a middlebox may refuse on its behalf. So the
+only consequence is that this member campaigns earlier. It starts with a pre-vote, which the members that
+still hear the leader reject. The leader's next message ends the suspicion, and so does a vote for another
+candidate: otherwise the member would run against the candidate that it has just voted for. A suspicion lasts
+an election timeout at most, and no longer than a heartbeat interval if the leader is alive.
 
 Terms and votes work as in any election, so safety does not depend on this. After a restart a member suspects
 nobody.
@@ -24,69 +22,69 @@ from raft.core.ready import Role
 
 
 class ElectionTimer:
-    __slots__ = ("_config", "_deadline_ticks", "_doubt_left_ticks", "_random", "elapsed_ticks", "yields")
+    __slots__ = ("_config", "_deadline_ticks", "_random", "_suspicion_left_ticks", "elapsed_ticks", "yields")
 
     def __init__(self, config: Config, random: Random) -> None:
         self._config = config
         self._random = random
         self.elapsed_ticks = 0
-        """Since the last `restart` or `put_off`. A leader sets it to 0 at each check of its quorum."""
-        self._doubt_left_ticks = 0
-        """For how long this member goes on asking whether its leader lives; 0: it does not doubt it."""
+        """Since the last `restart` or `reset`. A leader sets it to 0 at each check of its quorum."""
+        self._suspicion_left_ticks = 0
+        """For how long this member goes on asking whether its leader lives; 0: it does not suspect it."""
         self.yields = False
         """Whether to let the other members campaign first."""
         self._draw()
 
     @property
-    def is_doubting(self) -> bool:
-        return self._doubt_left_ticks > 0
+    def suspects_leader(self) -> bool:
+        return self._suspicion_left_ticks > 0
 
     @property
     def is_over(self) -> bool:
         timeout = self._config.election_timeout_ticks
-        later_ticks = (timeout // 2 if self.is_doubting else timeout) if self.yields else 0
+        later_ticks = (timeout // 2 if self.suspects_leader else timeout) if self.yields else 0
         return self.elapsed_ticks >= self._deadline_ticks + later_ticks
 
     def tick(self) -> None:
         self.elapsed_ticks += 1
-        self._doubt_left_ticks = max(0, self._doubt_left_ticks - 1)
+        self._suspicion_left_ticks = max(0, self._suspicion_left_ticks - 1)
 
     def restart(self, role: Role) -> None:
         """This member enters `role`."""
         self.elapsed_ticks = 0
         if role is Role.LEADER:
-            self._doubt_left_ticks = 0
+            self._suspicion_left_ticks = 0
         # A candidate waits for disks, which may be slow: asking again before they answer costs a term.
-        if self._doubt_left_ticks and role is not Role.CANDIDATE:
-            self._draw_doubt()
+        if self._suspicion_left_ticks and role is not Role.CANDIDATE:
+            self._draw_short()
         else:
             self._draw()
 
-    def put_off(self) -> None:
-        """Somebody leads, or is about to: wait a whole election timeout from now on."""
+    def reset(self) -> None:
+        """Wait a whole election timeout from now on, because a member leads or is about to."""
         self.elapsed_ticks = 0
-        if self._doubt_left_ticks:
-            self._doubt_left_ticks = 0
+        if self._suspicion_left_ticks:
+            self._suspicion_left_ticks = 0
             self._draw()
 
-    def doubt(self) -> None:
-        """Ask the others soon, and again and again: one may not have noticed yet, or have a longer log, and
-        refuse."""
+    def suspect_leader(self) -> None:
+        """Campaign soon, and repeatedly: a voter may refuse because it has not noticed the failure yet, or
+        has a longer log."""
         self.elapsed_ticks = 0
-        self._doubt_left_ticks = self._config.election_timeout_ticks
-        self._draw_doubt()
+        self._suspicion_left_ticks = self._config.election_timeout_ticks
+        self._draw_short()
 
     def vote_refused(self) -> None:
-        """A candidate that doubted its leader has split the votes with another one: ask again soon."""
-        if self._doubt_left_ticks:
+        """A candidate that suspected its leader has split the votes with another one: ask again soon."""
+        if self._suspicion_left_ticks:
             self.elapsed_ticks = 0
-            self._draw_doubt()
+            self._draw_short()
 
     def _draw(self) -> None:
         timeout = self._config.election_timeout_ticks
         self._deadline_ticks = self._random.randrange(timeout, 2 * timeout)
 
-    def _draw_doubt(self) -> None:
-        """All members begin to doubt in the same moment: the one that is drawn first should have won before
-        the next one asks."""
-        self._deadline_ticks = self._random.randrange(1, 1 + self._config.doubt_ticks_max)
+    def _draw_short(self) -> None:
+        """All members suspect the leader at the same moment: the one that is drawn first should have won
+        before the next one asks."""
+        self._deadline_ticks = self._random.randrange(1, 1 + self._config.suspicion_ticks_max)

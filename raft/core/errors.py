@@ -1,7 +1,7 @@
 """Errors, classified by consequence: whose fault it is, whether to retry, and whether the write was applied.
 
 Every error that can reach a caller has `retryable` and `applied`. "unknown" never becomes "no": a caller that
-retries a write with an unknown outcome may apply it twice (trap 46, Jepsen on jetcd).
+retries a write with an unknown outcome may apply it twice (known bug 46, Jepsen on jetcd).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class ChangeRefusal(IntEnum):
     NOT_LEADER = 0
     NOT_READY = 1
     """The leader is new, and no entry of its term is committed yet. Until then, a change of an older
-    leader may still be committed (trap 41)."""
+    leader may still be committed (known bug 41)."""
     PENDING = 2
     """Another change is under way."""
     NOT_JOINT = 3

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from raft.core.changes import changed, is_at_risk
+from raft.core.changes import apply_change, is_at_risk
 from raft.core.config import Config
 from raft.core.errors import (
     ChangeRefusal,
@@ -59,11 +59,11 @@ SendFunction = Callable[[Message], None]
 _COMMAND = int(EntryKind.COMMAND)
 """A plain number, as in each entry: members of an enum are slow to look up."""
 
-TICKETS_KEPT_MAX = 1024
-"""Tickets remembered of one member's forwarded batches. A batch that comes after so many later ones counts as
-seen."""
+REQUESTS_KEPT_MAX = 1024
+"""Request ids remembered of one member's forwarded batches. A batch that comes after so many later ones
+counts as seen."""
 
-SHORTFALLS_MAX = 5
+REGRESSIONS_MAX = 5
 """Refusals in a row after which they are no longer taken for late messages."""
 
 RUNS_KEPT_MAX = 256
@@ -77,7 +77,7 @@ REPEATED_PROBE_BYTES_MAX = 4096
 still be on its way, and large copies would clog a thin link."""
 
 
-class SeenTickets:
+class SeenRequests:
     """The forwarded batches of one run that came in this term: all up to `_floor`, and those in `_above`."""
 
     __slots__ = ("_above", "_floor")
@@ -86,13 +86,13 @@ class SeenTickets:
         self._floor = 0
         self._above: set[int] = set()
 
-    def add(self, ticket: int) -> bool:
-        """Note `ticket`; return whether it is new."""
-        if ticket <= self._floor or ticket in self._above:
+    def add(self, request_id: int) -> bool:
+        """Note `request_id`; return whether it is new."""
+        if request_id <= self._floor or request_id in self._above:
             return False
-        self._above.add(ticket)
-        if len(self._above) > TICKETS_KEPT_MAX:
-            kept = sorted(self._above)[TICKETS_KEPT_MAX // 2 :]
+        self._above.add(request_id)
+        if len(self._above) > REQUESTS_KEPT_MAX:
+            kept = sorted(self._above)[REQUESTS_KEPT_MAX // 2 :]
             self._floor = kept[0] - 1
             self._above = set(kept)
         return True
@@ -115,6 +115,7 @@ class Leadership:
     __slots__ = (
         "_asked_ticks",
         "_config",
+        "_forwarded",
         "_log",
         "_members",
         "_membership",
@@ -123,18 +124,17 @@ class Leadership:
         "_placement",
         "_recent_commits",
         "_send",
-        "_tickets",
         "_ticks",
         "_uncommitted_bytes",
         "command_index",
+        "commit_broadcast_pending",
         "commit_limit",
         "control_indexes",
+        "eager_commit_index",
         "gathers",
         "has_changed",
         "noop_index",
-        "owes_commits",
         "progress",
-        "prompt_index",
         "reads",
         "reason",
         "recovery_goal_index",
@@ -168,7 +168,7 @@ class Leadership:
         """The commit index at each tick of the last election timeout."""
         self.noop_index: LogIndex = log.last_index + 1
         """Index of the empty entry that begins this term. Once it is committed, everything
-        before it is, and reads may begin (trap 36)."""
+        before it is, and reads may begin (known bug 36)."""
         self.progress: dict[NodeId, Progress] = {
             member: Progress(
                 log.last_index + 1, Inflights(config.inflight_messages_max, config.inflight_bytes_max)
@@ -178,7 +178,7 @@ class Leadership:
         if config.node_id in self.progress:
             own = self.progress[config.node_id]
             own.become_replicate()
-            # Only what is durable counts: a crash could take back the rest, also here (trap 14).
+            # Only what is durable counts: a crash could take back the rest, also here (known bug 14).
             own.match_index = log.stable_index
             own.next_index = log.last_index + 1
         self.reads = ReadRounds()
@@ -195,16 +195,16 @@ class Leadership:
         self.control_indexes: list[LogIndex] = []
         """Indexes of the entries of this term that are not commands. Committed ones are dropped when another
         one is appended."""
-        self.prompt_index: LogIndex = self.noop_index
+        self.eager_commit_index: LogIndex = self.noop_index
         """Members are told at once when this entry, or an earlier one, is committed. Later ones are this
         member's own commands (Config.delays_commits)."""
-        self.owes_commits = False
+        self.commit_broadcast_pending = False
         """Whether a member was not told of a commit, because the next append will do that."""
         self._pending: deque[tuple[LogIndex, int]] = deque()
         """(last index, bytes) of what this leader has appended, until that is committed and durable here."""
         self._uncommitted_bytes = 0
         """The sum of `_pending`."""
-        self._tickets: dict[tuple[NodeId, int], SeenTickets] = {}
+        self._forwarded: dict[tuple[NodeId, int], SeenRequests] = {}
         self._ticks = 0
         self._asked_ticks: dict[NodeId, int] = {}
         """When each member last forwarded a proposal or a read."""
@@ -260,13 +260,13 @@ class Leadership:
         commit_index, current = self._log.commit_index, self._membership
         if commit_index < self.noop_index:
             # A change of an older leader may be in somebody's log, and be committed by a quorum that does
-            # not overlap with ours (trap 41).
+            # not overlap with ours (known bug 41).
             raise ChangeRefused(ChangeRefusal.NOT_READY)
         if newest_index > commit_index:
             raise ChangeRefused(ChangeRefusal.PENDING)
         if self.transfer is not None:
             raise ChangeRefused(ChangeRefusal.TRANSFERRING)
-        new = changed(current, change, self._config.learners_max)
+        new = apply_change(current, change, self._config.learners_max)
         if change.leaves:
             return new
         for learner in sorted(change.voters & current.learners):
@@ -279,7 +279,7 @@ class Leadership:
 
     def heard(self) -> frozenset[NodeId]:
         """Return the members that answered within the last one to two election timeouts, and this one."""
-        answered = {member for member, p in self.progress.items() if p.was_heard_lately}
+        answered = {member for member, p in self.progress.items() if p.was_heard_recently}
         return frozenset(answered | {self._config.node_id})
 
     def is_recovering(self, member: NodeId) -> bool:
@@ -307,7 +307,7 @@ class Leadership:
                 is_active=progress.is_active,
                 is_recovering=progress.recovering_run > 0,
                 applied_index=progress.applied_index,
-                is_heard=progress.was_heard_lately,
+                is_heard=progress.was_heard_recently,
                 heard_ago_ticks=None if progress.heard_ticks is None else self._ticks - progress.heard_ticks,
             )
             for member, progress in self.progress.items()
@@ -321,7 +321,7 @@ class Leadership:
     def is_caught_up(self, learner: NodeId) -> bool:
         """Whether a learner may become a voter without holding up the commits (dissertation 4.2.1)."""
         progress = self.progress[learner]
-        return progress.was_heard_lately and progress.is_caught_up(
+        return progress.was_heard_recently and progress.is_caught_up(
             self._ticks, self._config.election_timeout_ticks
         )
 
@@ -372,7 +372,7 @@ class Leadership:
     def _rank(self, member: NodeId) -> tuple[bool, int, LogIndex]:
         progress = self.progress[member]
         priority = self._placement.priority(member) if self._is_fit(member) else -1
-        return progress.was_heard_lately, priority, progress.match_index
+        return progress.was_heard_recently, priority, progress.match_index
 
     def _answers(self, member: NodeId) -> bool:
         """Whether `member` has answered within half an election timeout, or two heartbeats."""
@@ -431,23 +431,23 @@ class Leadership:
             )
         first, term = log.last_index + 1, self.term
         self.command_index = first + len(payloads) - 1
-        self._note_pending(self.command_index, size)
+        self._record_pending(self.command_index, size)
         log.append([Entry(index, term, _COMMAND, data) for index, data in enumerate(payloads, first)])
         return first
 
-    def _note_pending(self, last_index: LogIndex, size_bytes: int) -> None:
+    def _record_pending(self, last_index: LogIndex, size_bytes: int) -> None:
         self._pending.append((last_index, size_bytes))
         self._uncommitted_bytes += size_bytes
         self.has_changed = True
 
     def control_appended(self, entry: Entry) -> None:
         """Note an entry that is not a command."""
-        self._note_pending(entry.index, entry_bytes(entry))
-        self.prompt_index = entry.index
+        self._record_pending(entry.index, entry_bytes(entry))
+        self.eager_commit_index = entry.index
         self.control_indexes = [older for older in self.control_indexes if older > self._log.commit_index]
         self.control_indexes.append(entry.index)
 
-    def note_caller(self, member: NodeId) -> None:
+    def record_caller(self, member: NodeId) -> None:
         """Note that `member` has forwarded a proposal or a read."""
         if member in self.progress:
             self._asked_ticks[member] = self._ticks
@@ -464,12 +464,12 @@ class Leadership:
         M6). If the commands were appended twice, they would be applied twice.
         """
         run = (propose.sender, propose.run_id)
-        seen = self._tickets.get(run)
+        seen = self._forwarded.get(run)
         if seen is None:
-            if len(self._tickets) >= RUNS_KEPT_MAX:
-                del self._tickets[next(iter(self._tickets))]
-            seen = self._tickets[run] = SeenTickets()
-        return not seen.add(propose.ticket)
+            if len(self._forwarded) >= RUNS_KEPT_MAX:
+                del self._forwarded[next(iter(self._forwarded))]
+            seen = self._forwarded[run] = SeenRequests()
+        return not seen.add(propose.request_id)
 
     # Replication
 
@@ -481,7 +481,7 @@ class Leadership:
         next one with the next Ready: reading and packing a whole window of old entries once blocked the loop
         for 0.2 s.
         """
-        self.has_changed = self.owes_commits = False
+        self.has_changed = self.commit_broadcast_pending = False
         for member in self._others:
             if self._send_append(member, even_if_empty=False):
                 self.has_changed = True
@@ -498,7 +498,7 @@ class Leadership:
         log = self._log
         prev_index = progress.next_index - 1
         if prev_index == log.last_index and not even_if_empty:
-            if not self._must_tell_commit(progress):
+            if not self._must_send_commit(progress):
                 return False
         is_replicating = progress.flow is Flow.REPLICATE
         if self.gathers and is_replicating and not even_if_empty:
@@ -517,7 +517,7 @@ class Leadership:
             return False
         if is_repeated_probe and entries_bytes(entries) > REPEATED_PROBE_BYTES_MAX:
             entries = ()
-        if not entries and not even_if_empty and not self._must_tell_commit(progress):
+        if not entries and not even_if_empty and not self._must_send_commit(progress):
             return False
         self._send(
             AppendEntries(
@@ -540,19 +540,19 @@ class Leadership:
         progress.sent(last_index, entries_bytes(entries), log.commit_index)
         return bool(entries) and last_index < log.last_index
 
-    def _must_tell_commit(self, progress: Progress) -> bool:
+    def _must_send_commit(self, progress: Progress) -> bool:
         """Whether to tell a member of a commit although there are no entries to send."""
         if not progress.can_send_commit(self._log.commit_index):
             return False
-        if progress.sent_commit >= self.prompt_index and progress.flow is Flow.REPLICATE:
-            self.owes_commits = True
+        if progress.sent_commit >= self.eager_commit_index and progress.flow is Flow.REPLICATE:
+            self.commit_broadcast_pending = True
             return False
         return True
 
-    def tell_commits(self) -> None:
+    def broadcast_commit(self) -> None:
         """Tell the members of the commits that no append has told them."""
-        if self.owes_commits:
-            self.prompt_index = max(self.prompt_index, self._log.commit_index)
+        if self.commit_broadcast_pending:
+            self.eager_commit_index = max(self.eager_commit_index, self._log.commit_index)
             self.has_changed = True
 
     def append_replied(self, reply: AppendEntriesReply) -> None:
@@ -573,13 +573,13 @@ class Leadership:
             if reply.match_index <= log.last_index and progress.accepted(reply.match_index):
                 self.has_changed = True
             if reply.sender in self._membership.learners:
-                progress.note_round(log.last_index, self._ticks, self._config.election_timeout_ticks)
+                progress.record_round(log.last_index, self._ticks, self._config.election_timeout_ticks)
             self._maybe_time_out(reply.sender)
             return
         is_short = min(reply.hint_index, reply.reject_index - 1) < progress.match_index
         # Only answers to the present probe count: a whole window of refusals may arrive late.
         if is_short and progress.flow is Flow.PROBE and reply.reject_index == progress.next_index - 1:
-            self._fell_short(reply.sender, progress)
+            self._regressed(reply.sender, progress)
         probe_index = min(reply.hint_index, log.last_index)
         if reply.hint_term > 0 and probe_index >= log.first_index:
             probe_index = log.find_conflict_by_term(probe_index, reply.hint_term).index
@@ -587,17 +587,17 @@ class Leadership:
             self._send_append(reply.sender, even_if_empty=True)
             self.has_changed = True
 
-    def _fell_short(self, member: NodeId, progress: Progress) -> None:
+    def _regressed(self, member: NodeId, progress: Progress) -> None:
         """A member refuses what it has acknowledged. One such answer may be late. If they go on, the member
         runs with an older copy of its disk and cannot know it, so it is told."""
-        progress.shortfalls += 1
-        if progress.shortfalls >= SHORTFALLS_MAX:
+        progress.regressions += 1
+        if progress.regressions >= REGRESSIONS_MAX:
             self._send_goal(member, run_id=0, index=progress.match_index)
 
     def _recovery_replied(self, progress: Progress, reply: AppendEntriesReply) -> bool:
         """Take in an answer of a member that is recovering, or was. Return whether it describes the member's
         present log."""
-        self._note_recovering(progress, reply.recovering)
+        self._record_recovering(progress, reply.recovering)
         if reply.recovering:
             return reply.recovering == progress.recovering_run
         if reply.rejected:
@@ -610,7 +610,7 @@ class Leadership:
         progress.heard(self._ticks)
         return True
 
-    def _note_recovering(self, progress: Progress, run_id: int) -> None:
+    def _record_recovering(self, progress: Progress, run_id: int) -> None:
         if run_id not in (0, progress.recovering_run, progress.recovered_run):
             progress.become_recovering(run_id, self._log.last_index)
             self.recovery_goal_index = self._log.last_index + 1
@@ -652,7 +652,7 @@ class Leadership:
 
     def quorum_commit_index(self) -> LogIndex:
         """Return the last index that may be committed now: a quorum has it, and it is of this term, since an
-        entry of an older term could still be replaced (paper 5.4.2, Figure 8; trap 1)."""
+        entry of an older term could still be replaced (paper 5.4.2, Figure 8; known bug 1)."""
         index = self._membership.quorum_index(
             {member: 0 if p.recovering_run else p.match_index for member, p in self.progress.items()}
         )
@@ -668,7 +668,7 @@ class Leadership:
     def read_requested(self, request: ReadIndex) -> None:
         """Answer another member's reads at once if they need no round (reads.py), or else let them wait."""
         sender, commit_index = request.sender, self._log.commit_index
-        self.note_caller(sender)
+        self.record_caller(sender)
         if commit_index >= self.noop_index and self._is_confirmed_by(request):
             own_id = self._config.node_id
             self._send(
@@ -719,7 +719,7 @@ class Leadership:
         progress = self.progress.get(reply.sender)
         if progress is None:
             return
-        self._note_recovering(progress, reply.recovering)
+        self._record_recovering(progress, reply.recovering)
         is_probed = progress.flow is Flow.PROBE and progress.paused
         progress.paused = False
         if progress.recovering_run:

@@ -9,7 +9,7 @@
 new leader replaces the log's end, the old one stays readable on disk until the replacement is written. An
 entry is stable when the write of exactly this entry (same index *and* term, requested in this term) is
 reported durable. Entries are applied only when they are stable *here*, although a leader may commit by the
-disks of the others alone (dissertation 10.2.1; trap 32).
+disks of the others alone (dissertation 10.2.1; known bug 32).
 
 While a snapshot takes the place of the log (`restore`), it hides everything that the reader has: the log
 begins after it, although the reader learns that only when the log writer is done.
@@ -101,7 +101,7 @@ class RaftLog:
         """(last index, bytes) of entries handed out and not yet reported as applied."""
         self.applying_bytes = 0
         """The sum of `_applying`."""
-        # The stored commit index is a hint, and may be lower than what was applied (trap 17).
+        # The stored commit index is a hint, and may be lower than what was applied (known bug 17).
         self.commit_index: LogIndex = max(min(commit_index, reader.last_index), self.applying_index)
         if applied_index > reader.last_index:
             raise InvariantViolation(
@@ -206,7 +206,7 @@ class RaftLog:
         """Return the index of the first of `entries` that is missing or different here; 0 if there is none.
 
         Only this decides about truncation: a late, shorter append must not erase entries that were
-        acknowledged since (trap 4; PySyncObj 0.3.17 does so).
+        acknowledged since (known bug 4; PySyncObj 0.3.17 does so).
         """
         if not entries:
             return 0
@@ -214,7 +214,7 @@ class RaftLog:
         return self.first_difference(entries, last) or (last + 1 if entries[-1].index > last else 0)
 
     # Comparing contents. A term has one leader, so entries with the same index and term are equal, unless a
-    # disk was set back: a member that has forgotten a term may use it again, for other entries.
+    # disk was rolled back: a member that has forgotten a term may use it again, for other entries.
 
     def first_difference(self, entries: Sequence[Entry], through: LogIndex) -> LogIndex:
         """Return the index of the first of `entries` that is different here; 0 if there is none. This
@@ -275,7 +275,7 @@ class RaftLog:
             return LogPosition(0, index)
 
     def commit_to(self, index: LogIndex) -> bool:
-        """Raise the commit index; it never falls (trap 2). Return whether it rose."""
+        """Raise the commit index; it never falls (known bug 2). Return whether it rose."""
         if index <= self.commit_index:
             return False
         if index > self.last_index:
@@ -295,7 +295,7 @@ class RaftLog:
     def stable_to(self, index: LogIndex, term: Term) -> bool:
         """Note that the entry of `term` at `index`, and all before it, are durable and published.
 
-        Return False if that entry has been replaced meanwhile (trap 9).
+        Return False if that entry has been replaced meanwhile (known bug 9).
         """
         if index <= self.stable_index or not self.matches(index, term):
             return False

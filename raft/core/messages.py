@@ -100,7 +100,7 @@ class AppendEntriesReply(_Message):
 @message
 class Heartbeat(_Message):
     """`commit_index` never exceeds what the receiver is known to have, or it would commit other entries
-    (trap 6).
+    (known bug 6).
 
     `read_position`: the newest round of reads, which an answer to this heartbeat would confirm.
     """
@@ -118,7 +118,7 @@ class HeartbeatReply(_Message):
     """Echoes the heartbeat's `read_position`.
 
     It is also sent, with the sender's higher term, to a leader of a lower term. Without that answer, pre-vote
-    and check-quorum together can deadlock (trap 23, etcd #8501).
+    and check-quorum together can deadlock (known bug 23, etcd #8501).
     """
 
     read_position: int = 0
@@ -137,7 +137,7 @@ class RecoveryGoal(_Message):
     acknowledgements.
 
     With run id 0 it goes to a member that has acknowledged everything through `index`, but has less and does
-    not know it: its disk was set back. Members that run release c576c7b ignore it.
+    not know it: its disk was rolled back. Members that run release 0.1.0 ignore it.
     """
 
     run_id: int
@@ -189,7 +189,7 @@ class LinkProbe(_Message):
 
 @message
 class LinkReport(_Message):
-    """The members that have lately answered the sender's own probes."""
+    """The members that have recently answered the sender's own probes."""
 
     reached: Sequence[NodeId]
 
@@ -218,7 +218,7 @@ class StateReport(_Message):
     vote: tuple[int, ...] = ()
     """The last index, the decided index, and the encoded outcomes. Empty if the sender does not vote."""
     has_state: bool = False
-    doubted_index: LogIndex = 0
+    suspect_index: LogIndex = 0
     """The first command whose outcome in the sender's state contradicts its vote. 0 for none."""
 
 
@@ -261,22 +261,22 @@ class Propose(_Message):
     answers.
     """
 
-    ticket: int
+    request_id: int
     """Number of the batch: the sender counts from 1 in each run."""
     run_id: int
     payloads: Sequence[bytes]
-    patience_us: int = 0
+    max_batch_delay_us: int = 0
     """How long the leader's driver may hold the batch back, so that others can share its round."""
 
 
 @message
 class ProposeReply(_Message):
-    """No payload of the batch `ticket` was appended, because of `reason`. None will be applied.
+    """No payload of the batch `request_id` was appended, because of `reason`. None will be applied.
 
     There is no positive answer: the sender sees its commands when it applies them itself.
     """
 
-    ticket: int
+    request_id: int
     run_id: int
     reason: DropReason
 
@@ -286,7 +286,7 @@ class ChangeRequest(_Message):
     """A follower asks for a change of the membership. As with Propose, only the leader of exactly `term`
     accepts it, and only once."""
 
-    ticket: int
+    request_id: int
     """Numbered together with those of Propose."""
     run_id: int
     change: MembershipChange
@@ -296,7 +296,7 @@ class ChangeRequest(_Message):
 class ChangeReply(_Message):
     """The outcome of a ChangeRequest: appended at `index` in `term`, or refused and in no log."""
 
-    ticket: int
+    request_id: int
     run_id: int
     index: LogIndex
     """0 if it was refused."""

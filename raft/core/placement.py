@@ -108,7 +108,7 @@ class Speed:
     def __init__(self, config: Config) -> None:
         self._config = config
         self.delay_ms = 0
-        """How long this member's log writes have taken lately, as its driver reports."""
+        """How long this member's log writes have taken recently, as its driver reports."""
         self.quorum_delay_ms = 0
         """The lowest delay that a quorum achieves, at least 1, as the leader reports; 0 if it is unknown."""
         self._slow_ticks = 0
@@ -122,7 +122,7 @@ class Speed:
         return delay_ms > self._config.tick_ms and 0 < SLOW_FACTOR * self.quorum_delay_ms <= delay_ms
 
     def compare(self, membership: Membership, delays_ms: Mapping[NodeId, int]) -> None:
-        """At the leader: take the delays of the other members that have reported one lately."""
+        """At the leader: take the delays of the other members that have reported one recently."""
         known = {**delays_ms, self._config.node_id: self.delay_ms}
         ceiling = max(known.values()) + 1
         margin = membership.quorum_index({member: ceiling - delay for member, delay in known.items()})
@@ -152,7 +152,8 @@ class Placement:
         self._config = config
         self.speed = Speed(config)
         self._transfers: Counter[NodeId] = Counter()
-        """How often this member has lately chosen each other one, or has relieved it because it was slow."""
+        """How often this member has recently chosen each other one, or has relieved it because it was
+        slow."""
         self._policy_transfers: Counter[NodeId] = Counter()
         """How many of those transfers were for the ack policy."""
         self._quiet_ticks = 0

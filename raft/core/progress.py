@@ -98,16 +98,16 @@ class Progress:
         "paused",
         "recovered_run",
         "recovering_run",
+        "regressions",
         "reported_index",
         "sent_commit",
-        "shortfalls",
         "was_active",
     )
 
     def __init__(self, next_index: LogIndex, inflights: Inflights, now_ticks: int = 0) -> None:
         self.match_index: LogIndex = 0
         """Highest index through which its log is known to equal ours. It never falls, since answers may
-        arrive in any order (trap 3), unless the member itself says that it lost data."""
+        arrive in any order (known bug 3), unless the member itself says that it lost data."""
         self.next_index: LogIndex = next_index
         """Index of the next entry to send."""
         self.applied_index: LogIndex = 0
@@ -118,14 +118,14 @@ class Progress:
         """How long its log writes take, from the same reply; 0 if it has not said."""
         self.sent_commit: LogIndex = 0
         """Highest commit index sent to it. An empty append that says nothing new is not sent."""
-        self.shortfalls = 0
+        self.regressions = 0
         """Probes in a row that it refused although it has acknowledged more."""
         self.flow = Flow.PROBE
         self.inflights = inflights
         self.paused = False
         """Nothing is sent until an answer, or a heartbeat's reply, shows that the member is there. In
         REPLICATE this is set when the window is full. If the whole window was lost, a heartbeat's reply
-        resumes sending (trap 33, etcd PR 14633)."""
+        resumes sending (known bug 33, etcd PR 14633)."""
         self.is_checked = False
         """A round of reads has caused a check for lost appends since the last periodic heartbeat."""
         self.is_active = False
@@ -156,7 +156,7 @@ class Progress:
         self.heard_ticks = now_ticks
 
     @property
-    def was_heard_lately(self) -> bool:
+    def was_heard_recently(self) -> bool:
         """Whether it answered within the last one to two election timeouts."""
         return (self.is_active or self.was_active) and not self.is_trusted
 
@@ -165,7 +165,7 @@ class Progress:
         """Through which index the member counts for a commit."""
         return 0 if self.recovering_run else self.match_index
 
-    def note_round(self, last_index: LogIndex, now_ticks: int, quick_ticks: int) -> None:
+    def record_round(self, last_index: LogIndex, now_ticks: int, quick_ticks: int) -> None:
         """Note an acknowledgement of a learner; the leader's log ends at `last_index`.
 
         A round (dissertation 4.2.1) ends when the learner has everything that the leader had when the round
@@ -238,19 +238,19 @@ class Progress:
 
     def accepted(self, match_index: LogIndex) -> bool:
         """Note that the member has everything through `match_index`. Return whether that is new."""
-        is_news = match_index > self.match_index
-        self.shortfalls = 0
-        if is_news:
+        has_advanced = match_index > self.match_index
+        self.regressions = 0
+        if has_advanced:
             self.match_index = match_index
             self.next_index = max(self.next_index, match_index + 1)
             self.paused = False
         if self.flow is Flow.PROBE and match_index >= self.match_index:
             self.become_replicate()
-            is_news = True
+            has_advanced = True
         elif self.flow is Flow.REPLICATE:
             self.inflights.free_through(match_index)
             self.paused = self.paused and self.inflights.is_full
-        return is_news
+        return has_advanced
 
     def refused(self, reject_index: LogIndex, probe_index: LogIndex) -> bool:
         """Note that the append after `reject_index` did not fit; `probe_index` may be the last equal

@@ -9,7 +9,7 @@
     commands are proposed            propose
     the membership changes           propose_change, _continue_change
     leadership is transferred        transfer_leadership; automatically: placement.py
-    a member recovers lost data      set_back, become_recovered; the rules are in recovery.py
+    a member recovers lost data      disk_rolled_back, become_recovered; the rules are in recovery.py
     time passes                      tick
     work is handed out               ready
 
@@ -49,7 +49,7 @@ from __future__ import annotations
 import random as random_module
 from collections.abc import Sequence
 
-from raft.core.changes import is_bookkeeping, left
+from raft.core.changes import is_bookkeeping, leave_joint
 from raft.core.config import Config
 from raft.core.configurations import Configurations
 from raft.core.election_timer import ElectionTimer
@@ -159,12 +159,12 @@ class Raft:
     """Not None while votes are held: the last request of each candidate."""
     _heartbeat_elapsed_ticks = 0
     _is_log_stalled = False
-    _ticket = 0
-    """The ticket of the last forwarded batch or change."""
+    _last_request_id = 0
+    """The request id of the last forwarded batch or change."""
     _snapshot: SnapshotMeta | None = None
     """A snapshot that the next Ready tells the log writer of."""
-    _is_set_back_news = False
-    """The driver has yet to make durable that this member was set back."""
+    _is_rollback_pending = False
+    """The driver has yet to make durable that this member was rolled back."""
     _view_changed = False
     """The membership has changed since the last Ready."""
 
@@ -280,7 +280,7 @@ class Raft:
         if isinstance(message, ProposeReply):
             # True in whatever term it comes: the batch is in no log.
             if message.run_id == self.run_id:
-                self._dropped.append(DroppedProposal(message.ticket, message.reason))
+                self._dropped.append(DroppedProposal(message.request_id, message.reason))
         elif isinstance(message, ChangeReply):
             self._step_change_reply(message)
         elif message.term > self.term:
@@ -319,7 +319,7 @@ class Raft:
         match message:
             case AppendEntries() | Heartbeat():
                 # Its sender takes itself for the leader. Without an answer it would never learn better, since
-                # we ignore its appends and it ignores our pre-votes: a deadlock (trap 23, etcd #8501).
+                # we ignore its appends and it ignores our pre-votes: a deadlock (known bug 23, etcd #8501).
                 self._messages.append(
                     HeartbeatReply(
                         sender=self.node_id,
@@ -351,9 +351,9 @@ class Raft:
                     raise InvariantViolation(
                         f"two leaders in term {self.term}: {self.leader:x} and {message.sender:x}"
                     )
-                self.election_timer.put_off()
+                self.election_timer.reset()
                 if self.recovery.run:
-                    self.recovery.note_commit(message.commit_index)
+                    self.recovery.record_commit(message.commit_index)
                 if isinstance(message, AppendEntries):
                     self._step_append(message)
                 else:
@@ -404,7 +404,7 @@ class Raft:
             case ReadIndex():
                 leadership.read_requested(message)
             case Propose():
-                leadership.note_caller(message.sender)
+                leadership.record_caller(message.sender)
                 self._step_propose(message, leadership)
             case ChangeRequest():
                 self._step_change_request(message, leadership)
@@ -438,14 +438,14 @@ class Raft:
             raise InvariantViolation(f"term would fall from {self.term} to {term}")
         if term > self.term:
             self.term = term
-            # Only here: a step down within a term keeps the vote (trap 12, Hazelcast PR 16643).
+            # Only here: a step down within a term keeps the vote (known bug 12, Hazelcast PR 16643).
             self.voted_for = NO_NODE
             self.recovery.enter_term()
 
     def become_follower(self, term: Term, leader: NodeId) -> None:
         """Follow `leader` in `term`; nobody yet if it is NO_NODE."""
         # A higher term alone does not put our election off: it may come from a candidate that can never win
-        # (trap 26). A granted vote does, and a leader's message.
+        # (known bug 26). A granted vote does, and a leader's message.
         self._become(Role.FOLLOWER, keeps_timer=leader == NO_NODE and self.role is not Role.LEADER)
         self._enter_term(term)
         self.leader, self._reason = leader, LeaderReason.UNKNOWN
@@ -461,7 +461,7 @@ class Raft:
         self._become(Role.CANDIDATE)
         self._enter_term(self.term + 1)
         self.voted_for = self.node_id
-        if self.election_timer.is_doubting:
+        if self.election_timer.suspects_leader:
             self._reason = LeaderReason.GONE
         else:
             self._reason = LeaderReason.TIMEOUT if self._has_had_leader else LeaderReason.START
@@ -493,7 +493,7 @@ class Raft:
     def campaign(self) -> None:
         """Begin an election, with a pre-vote if that is on.
 
-        Nothing happens at a leader, or at a member that is not a voter (trap 27), is recovering or holds
+        Nothing happens at a leader, or at a member that is not a voter (known bug 27), is recovering or holds
         its votes, or whose log is stalled, so that its own vote could not count.
 
         A voter that was removed campaigns until it knows that its removal is committed, without counting
@@ -502,7 +502,7 @@ class Raft:
         """
         if self.role is Role.LEADER:
             return
-        self._note_committed_membership()
+        self._update_committed_membership()
         may_elect = self.configurations.may_elect(self.node_id)
         if self._is_log_stalled or self.is_recovering or self.holds_votes or not may_elect:
             # Forget the silent leader all the same. Otherwise this member would refuse votes for its sake,
@@ -561,7 +561,7 @@ class Raft:
         up_to_date = theirs >= self.log.last_position and not self.is_recovering
         if isinstance(message, PreVote):
             granted = up_to_date and message.term > self.term and not self._is_log_stalled
-            # A refusal carries our own term, so that a candidate that is behind learns of it (trap 23).
+            # A refusal carries our own term, so that a candidate that is behind learns of it (known bug 23).
             self._messages.append(
                 PreVoteReply(
                     sender=self.node_id,
@@ -576,8 +576,8 @@ class Raft:
         if granted:
             self.voted_for = message.sender
             # Only a granted vote puts off our own election: a refused candidate may be one that can never
-            # win (trap 26).
-            self.election_timer.put_off()
+            # win (known bug 26).
+            self.election_timer.reset()
         self._replies.append(
             RequestVoteReply(sender=self.node_id, to=message.sender, term=self.term, granted=granted)
         )
@@ -611,7 +611,8 @@ class Raft:
     #
     # A stalled member makes no promise that needs its disk: it does not campaign, and does not encourage
     # others by a pre-vote that it could not honour. A leader with such a disk would go on sending, and its
-    # followers committing, while nothing could be answered here (trap 31, hashicorp/raft #503, etcd #15247).
+    # followers committing, while nothing could be answered here (known bug 31, hashicorp/raft #503, etcd
+    # #15247).
     #
     # A member that has just started may have been given an older disk, and then must not vote. While its
     # driver finds out, it holds its votes: it does not campaign, and candidates are answered when that is
@@ -630,7 +631,7 @@ class Raft:
         if not (self.config.pre_vote and self.config.check_quorum):
             return
         self.become_follower(self.term, NO_NODE)
-        self.election_timer.doubt()
+        self.election_timer.suspect_leader()
 
     def log_stalled(self, is_stalled: bool) -> None:
         """A write of the log has not returned for an election timeout; or it has, after all.
@@ -647,7 +648,7 @@ class Raft:
             leadership.begin_transfer(successor, LeaderReason.STALLED)
 
     def report_delay(self, delay_ms: int) -> None:
-        """The driver reports how long its writes of the log have taken lately."""
+        """The driver reports how long its writes of the log have taken recently."""
         self.placement.speed.delay_ms = delay_ms
 
     @property
@@ -734,7 +735,7 @@ class Raft:
 
     def _check_committed(self, message: AppendEntries) -> None:
         """Compare the leader's entries with what is committed here, as far as `message` tells. Raises
-        LogsDiverged: committed entries are equal everywhere, unless a disk was lost or set back."""
+        LogsDiverged: committed entries are equal everywhere, unless a disk was lost or rolled back."""
         log, prev_index = self.log, message.prev_index
         conflict = 0
         if prev_index >= log.first_index - 1 and log.term(prev_index) != message.prev_term:
@@ -779,7 +780,7 @@ class Raft:
         """Take the leader's commit index from a message that names no log position."""
         # Only a log that ends in this term is surely a prefix of the leader's. What we have acknowledged
         # proves nothing, since our disk may have lost it, or be an older copy. And an index beyond our log
-        # must not end this process (trap 6, etcd #16220).
+        # must not end this process (known bug 6, etcd #16220).
         if not self.is_recovering and self.log.last_term == self.term:
             self.log.commit_to(min(index, self.log.last_index))
 
@@ -806,10 +807,10 @@ class Raft:
             self.become_recovered()
         if done.term < self.term:
             # Requested in an older term: what it wrote may be replaced in the log writer's queue by something
-            # equal and replaced again. The next append of this term reports the position again (trap 9).
+            # equal and replaced again. The next append of this term reports the position again (known bug 9).
             return
-        is_news = done.last_index > 0 and self.log.stable_to(done.last_index, done.last_term)
-        if is_news and self.leadership is not None and self.leadership.commit():
+        has_advanced = done.last_index > 0 and self.log.stable_to(done.last_index, done.last_term)
+        if has_advanced and self.leadership is not None and self.leadership.commit():
             self._continue_change(self.leadership)
         if self.role is Role.CANDIDATE and self.node_id not in self._votes:
             # Every append requested in this term carries, or follows, the vote for ourselves.
@@ -844,14 +845,14 @@ class Raft:
             self.leadership.gathers = is_busy
 
     @property
-    def owes_commits(self) -> bool:
+    def commit_broadcast_pending(self) -> bool:
         """Whether this leader has not told others of a commit yet (Config.delays_commits)."""
-        return self.leadership is not None and self.leadership.owes_commits
+        return self.leadership is not None and self.leadership.commit_broadcast_pending
 
-    def tell_commits(self) -> None:
-        """Tell them now. Call this soon after `owes_commits` was seen."""
+    def broadcast_commit(self) -> None:
+        """Tell them now. Call this soon after `commit_broadcast_pending` was seen."""
         if self.leadership is not None:
-            self.leadership.tell_commits()
+            self.leadership.broadcast_commit()
 
     @property
     def heard_quorum(self) -> bool:
@@ -869,7 +870,7 @@ class Raft:
 
         What it holds is committed, whoever sent it and in whatever term (paper section 7). One that is not
         newer than what is committed here must not roll anything back; and where the log holds the snapshot's
-        last entry, the log is kept (trap 45).
+        last entry, the log is kept (known bug 45).
         """
         if meta.index <= self.log.commit_index:
             return False
@@ -887,7 +888,7 @@ class Raft:
             # A candidate: its votes were asked of the voters of another configuration. Counted in this one,
             # they could elect a second leader of the term.
             self.become_follower(self.term, NO_NODE)
-        # A snapshot from a build before release c576c7b names no members: use the last committed ones.
+        # A snapshot from a build before release 0.1.0 names no members: use the last committed ones.
         membership = meta.membership if meta.membership.voters else self.membership.committed
         self.log.restore(meta.index, meta.term)
         self.configurations.restore(meta.index, membership)
@@ -986,7 +987,7 @@ class Raft:
     # The core reports no third outcome. A forwarded batch that is lost shows by an entry of a higher term
     # that is applied (messages.py, Propose).
 
-    def propose(self, payloads: Sequence[bytes], patience_us: int = 0) -> Proposed:
+    def propose(self, payloads: Sequence[bytes], max_batch_delay_us: int = 0) -> Proposed:
         """Append commands if this member leads, else forward them to the leader, all or none.
 
         Raises NotLeader if no leader is known, Transferring while this member hands leadership over,
@@ -999,24 +1000,24 @@ class Raft:
         if self.leadership is not None:
             first = self._append_commands(self.leadership, payloads)
             if not self.config.delays_commits:
-                self.leadership.prompt_index = self.log.last_index
+                self.leadership.eager_commit_index = self.log.last_index
             return Proposed(self.term, first, 0)
         self._check_size(payloads)
         if self.leader == NO_NODE:
             raise NotLeader
-        self._ticket += 1
+        self._last_request_id += 1
         self._messages.append(
             Propose(
                 sender=self.node_id,
                 to=self.leader,
                 term=self.term,
-                ticket=self._ticket,
+                request_id=self._last_request_id,
                 run_id=self.run_id,
                 payloads=payloads,
-                patience_us=patience_us,
+                max_batch_delay_us=max_batch_delay_us,
             )
         )
-        return Proposed(self.term, 0, self._ticket)
+        return Proposed(self.term, 0, self._last_request_id)
 
     def _check_size(self, payloads: Sequence[bytes]) -> None:
         size_max = max(map(len, payloads))
@@ -1041,14 +1042,14 @@ class Raft:
             return
         try:
             self._append_commands(leadership, message.payloads)
-            leadership.prompt_index = self.log.last_index  # the sender waits for it
+            leadership.eager_commit_index = self.log.last_index  # the sender waits for it
         except ProposalDropped as error:
             self._messages.append(
                 ProposeReply(
                     sender=self.node_id,
                     to=message.sender,
                     term=self.term,
-                    ticket=message.ticket,
+                    request_id=message.request_id,
                     run_id=message.run_id,
                     reason=_DROP_REASONS[type(error)],
                 )
@@ -1069,12 +1070,12 @@ class Raft:
     # A leader that is no longer a voter leads until that is committed, without counting itself (dissertation
     # 4.2.2). Then it hands over like one that was asked to.
     #
-    # Source: dissertation 4.1 to 4.3; its errata on the single-server change (trap 41).
+    # Source: dissertation 4.1 to 4.3; its errata on the single-server change (known bug 41).
 
     @property
     def membership(self) -> MembershipView:
         """Who the members are."""
-        self._note_committed_membership()
+        self._update_committed_membership()
         newest, committed = self.configurations.newest, self.configurations.committed
         return MembershipView(newest.membership, newest.index, committed.membership, committed.index)
 
@@ -1091,7 +1092,7 @@ class Raft:
             self.leadership.reconfigure(membership)
         self._view_changed = True
 
-    def _note_committed_membership(self) -> None:
+    def _update_committed_membership(self) -> None:
         if self.configurations.commit_to(self.log.commit_index):
             self._view_changed = True
 
@@ -1105,18 +1106,18 @@ class Raft:
             return Proposed(self.term, self._change(change), 0)
         if self.leader == NO_NODE:
             raise NotLeader
-        self._ticket += 1
+        self._last_request_id += 1
         self._messages.append(
             ChangeRequest(
                 sender=self.node_id,
                 to=self.leader,
                 term=self.term,
-                ticket=self._ticket,
+                request_id=self._last_request_id,
                 run_id=self.run_id,
                 change=change,
             )
         )
-        return Proposed(self.term, 0, self._ticket)
+        return Proposed(self.term, 0, self._last_request_id)
 
     def _change(self, change: MembershipChange) -> LogIndex:
         leadership, previous = self._leading(), self.configurations.newest
@@ -1148,7 +1149,7 @@ class Raft:
                 sender=self.node_id,
                 to=message.sender,
                 term=self.term,
-                ticket=message.ticket,
+                request_id=message.request_id,
                 run_id=message.run_id,
                 index=index,
                 refusal=refusal,
@@ -1160,7 +1161,9 @@ class Raft:
         # True in whatever term it comes.
         if message.run_id == self.run_id:
             self._answers.append(
-                ChangeAnswer(message.ticket, message.term, message.index, message.refusal, message.refused_id)
+                ChangeAnswer(
+                    message.request_id, message.term, message.index, message.refusal, message.refused_id
+                )
             )
 
     def _continue_change(self, leadership: Leadership) -> None:
@@ -1173,7 +1176,7 @@ class Raft:
             return
         if membership.is_joint:
             if membership.auto_leave:
-                self.append_membership(left(membership))
+                self.append_membership(leave_joint(membership))
         else:
             leadership.begin_transfer(leadership.best_successor(), LeaderReason.REMOVED)
 
@@ -1241,7 +1244,7 @@ class Raft:
         """Whether this member lost durable data, and has not got all of it back."""
         return self.recovery.run > 0
 
-    def set_back(self, acknowledged_index: LogIndex = 0) -> None:
+    def disk_rolled_back(self, acknowledged_index: LogIndex = 0) -> None:
         """This member runs with an older copy of its disk, as its driver has learned: it is recovering, as if
         the start had found the end of the log lost. `acknowledged_index`: what its leader says it had."""
         if self.role is not Role.FOLLOWER:
@@ -1255,11 +1258,11 @@ class Raft:
         if message.sender != self.leader:
             return
         if message.run_id:
-            self.recovery.take_goal(message)
+            self.recovery.handle_goal(message)
         elif not self.is_recovering and self.log.commit_index < message.index:
             # If this member has committed more, it has recovered or caught up since: that goal is late.
-            self.set_back(message.index)
-            self._is_set_back_news = True
+            self.disk_rolled_back(message.index)
+            self._is_rollback_pending = True
 
     def become_recovered(self) -> None:
         """It is durable that this member has recovered: promise again, and let the leader know."""
@@ -1316,7 +1319,7 @@ class Raft:
         """Whether `ready` would ask for anything."""
         log = self.log
         if self.configurations.newest is not self.configurations.committed:
-            self._note_committed_membership()
+            self._update_committed_membership()
         return bool(
             self._messages
             or self._replies
@@ -1328,7 +1331,7 @@ class Raft:
             or self._view_changed
             or self._snapshot is not None
             or (self.recovery.run and self.recovery.may_end(self.log))
-            or self._is_set_back_news
+            or self._is_rollback_pending
             or (self.leadership is not None and self.leadership.has_changed)
             or self._last_soft_state != (self.role, self.leader, self.term)
             or self._last_hard_state[:2] != (self.term, self.voted_for)
@@ -1354,11 +1357,11 @@ class Raft:
             reads=self._read_states,
             dropped=self._dropped,
             changes=self._answers,
-            is_set_back=self._is_set_back_news,
+            is_rolled_back=self._is_rollback_pending,
         )
-        self._is_set_back_news = False
+        self._is_rollback_pending = False
         if self.configurations.newest is not self.configurations.committed:
-            self._note_committed_membership()
+            self._update_committed_membership()
         if self._view_changed:
             self._view_changed = False
             ready.membership = self.membership
@@ -1367,7 +1370,7 @@ class Raft:
         self._messages, self._read_states, self._dropped, self._answers = [], [], [], []
         if self.leadership is not None:
             ready.snapshots_wanted, self.leadership.snapshots_wanted = self.leadership.snapshots_wanted, []
-            ready.owes_commits = self.leadership.owes_commits
+            ready.commit_broadcast_pending = self.leadership.commit_broadcast_pending
             ready.has_partial_round = bool(self.leadership.reads.unasked)
         return ready
 

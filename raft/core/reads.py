@@ -2,8 +2,8 @@
 
 In each run, a node numbers its reads 1, 2, 3, ... A confirmation does not name a read but a position, and
 holds for every read up to it, so one round serves all waiting reads. Elsewhere, names chosen by users were
-reused or retried, matched old answers, and served stale reads (trap 37; etcd #20418). There are two state
-machines:
+reused or retried, matched old answers, and served stale reads (known bug 37; etcd #20418). There are two
+state machines:
 
 `ReadRequests`, at every node: the positions that were issued, asked for, and confirmed.
 
@@ -15,7 +15,7 @@ machines:
 heartbeats with a number. When a quorum has echoed that number in this term, all who waited before the round
 began get the commit index *at its beginning*. One round is under way at a time; reads that arrive meanwhile
 wait for the next. No round begins before an entry of the leader's own term is committed: until then its
-commit index may be old (trap 36; paper section 8).
+commit index may be old (known bug 36; paper section 8).
 
 A round proves that each member of a quorum was still in the leader's term at some moment after the reads
 began, so that no later leader had been elected by then. A follower's question proves the same of that

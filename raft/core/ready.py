@@ -29,7 +29,7 @@ policy.
 Steps 4 and 5 run independently (etcd doc.go, "Usage with Asynchronous Storage Writes"). The leader's appends
 are in `messages`, so they leave while its own disk writes (dissertation 10.2.1). Votes, requests for votes,
 acknowledgements and refusals are in `append.replies`, and leave only after the write: a crash must not take
-back what they promise (traps 11 and 14).
+back what they promise (known bugs 11 and 14).
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class StorageAppendDone(NamedTuple):
 
     It carries the term in which the append was requested and the position of its last entry. A later leader
     may have replaced that entry meanwhile, and the report of the first write must not be taken for that of
-    the second (trap 9, append A-B-A).
+    the second (known bug 9, append A-B-A).
     """
 
     term: Term
@@ -92,9 +92,9 @@ class StorageAppend:
     done: StorageAppendDone
     snapshot: SnapshotMeta | None = None
     """A snapshot that replaces the log up to its index, before `entries` are written. What the log has after
-    it is kept if the log has the snapshot's last entry; otherwise the whole log is dropped (trap 45). This is
-    written only after the snapshot's state is durable: it drops the log from which another state could be
-    built."""
+    it is kept if the log has the snapshot's last entry; otherwise the whole log is dropped (known bug 45).
+    This is written only after the snapshot's state is durable: it drops the log from which another state
+    could be built."""
     ends_recovery: bool = False
     """A member that lost durable data has recovered. When this append and everything before it is written,
     note durably that it is no longer recovering."""
@@ -117,19 +117,19 @@ class ReadState(NamedTuple):
 class DroppedProposal(NamedTuple):
     """A forwarded batch that the leader refused: certainly not applied."""
 
-    ticket: int
+    request_id: int
     reason: DropReason
 
 
 class Proposed(NamedTuple):
-    """Where a proposal went. Exactly one of `first_index` and `ticket` is set, the other is 0."""
+    """Where a proposal went. Exactly one of `first_index` and `request_id` is set, the other is 0."""
 
     term: Term
     """Term of the leader that was asked. Once an entry of a higher term is applied, a proposal of this term
     that was not applied before never will be."""
     first_index: LogIndex
     """Index of the first payload, if this node leads."""
-    ticket: int
+    request_id: int
     """Number of the forwarded batch, if another node leads."""
 
 
@@ -148,7 +148,7 @@ class ChangeAnswer(NamedTuple):
     """The outcome of a change that this member asked its leader for: appended at `index` in `term`, or
     refused."""
 
-    ticket: int
+    request_id: int
     term: Term
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
     refusal: ChangeRefusal | None
@@ -171,12 +171,12 @@ class Ready:
     membership: MembershipView | None = None
     """Set when it changed. At the start, read `core.membership`."""
     changes: list[ChangeAnswer] = field(default_factory=list)
-    owes_commits: bool = False
+    commit_broadcast_pending: bool = False
     """This leader has not told others of a commit, because its next append will. If none follows soon, call
-    core.tell_commits() (Config.delays_commits)."""
+    core.broadcast_commit() (Config.delays_commits)."""
     has_partial_round: bool = False
     """This leader has sent a round of reads to only some members. If core.partial_round is still the same a
     little later, call core.widen_round() (Config.asks_quorum_first)."""
-    is_set_back: bool = False
+    is_rolled_back: bool = False
     """The leader says that this member has less than it acknowledged, so it is recovering. Make that durable
     before anything of this Ready is sent."""

@@ -1,7 +1,7 @@
 """What a member that lost durable data may promise, and when it has recovered.
 
     normal --the log's end is found lost--> recovering --goal reached--> ending --durable--> normal
-      '--another member knows that this one had more (set_back)--^
+      '--another member knows that this one had more (disk_rolled_back)--^
 
 A member X that lost the end of its log has forgotten entries that it acknowledged. If its disk was rolled
 back to an older copy, it may also have forgotten terms, votes and configurations. So it cannot tell the
@@ -57,40 +57,40 @@ _RUN_MAX = (1 << 64) - 1
 class Recovery:
     """The part of the member that lost data. The leader's part is in leader.py."""
 
-    __slots__ = ("_goal_index", "_last_run", "_leader_commit", "_owed", "is_ending", "run")
+    __slots__ = ("_goal_index", "_last_run", "_leader_commit", "_unreached_goal", "is_ending", "run")
 
     def __init__(self, run: int) -> None:
         self.run = run
         """Under which run id this member is recovering; 0 if it is not."""
         self._last_run = 0
-        """Under which run id it was set back last."""
+        """Under which run id it was rolled back last."""
         self._goal_index: LogIndex = 0
         """The goal that the leader of this term has set; 0 if it has set none."""
         self._leader_commit: LogIndex = 0
         """The highest commit index that the leader of this term has reported."""
-        self._owed: RecoveryGoal | None = None
+        self._unreached_goal: RecoveryGoal | None = None
         """The goal of a leader that has heard of the loss, and not yet of its end."""
         self.is_ending = False
         """The log writer was asked to note that it has recovered."""
 
     def begin(self, run_id: int, acknowledged_index: LogIndex) -> None:
-        """It was set back, in the run `run_id` of its process. See `Raft.set_back`."""
+        """It was rolled back, in the run `run_id` of its process. See `Raft.disk_rolled_back`."""
         # A new id: a leader that has seen this member recover takes the old one for a late message. If the
         # same image of a machine's memory is restored twice, only the leader's index differs.
         self.run = self._last_run = (max(self._last_run, run_id) + acknowledged_index) % _RUN_MAX + 1
         self._goal_index = 0
-        self._owed = None
+        self._unreached_goal = None
         self.is_ending = False
 
     def enter_term(self) -> None:
         """Forget what the previous term's leader has said. The next one sets a goal of its own."""
         self._goal_index = self._leader_commit = 0
 
-    def note_commit(self, index: LogIndex) -> None:
+    def record_commit(self, index: LogIndex) -> None:
         """The leader of this term reports that its log is committed through `index`."""
         self._leader_commit = max(self._leader_commit, index)
 
-    def take_goal(self, goal: RecoveryGoal) -> None:
+    def handle_goal(self, goal: RecoveryGoal) -> None:
         """The leader of this term has set a goal for the run that `goal` names."""
         if goal.run_id == self.run:
             self._goal_index = goal.index
@@ -98,13 +98,13 @@ class Recovery:
             # An earlier leader set the goal by which this member recovered, or that run is over. Until it has
             # reached this leader's goal, its answers cannot be told from those before the loss unless it goes
             # on telling its run id: the leader would count none, fill its window, and send no more.
-            self._owed = goal
+            self._unreached_goal = goal
 
     def answering_run(self, term: Term, stable_index: LogIndex) -> int:
         """Return the run id for acknowledgements, by which the leader of `term` knows them to be recent."""
-        owed = self._owed
-        if owed is not None and owed.term == term and stable_index < owed.index:
-            return owed.run_id
+        goal = self._unreached_goal
+        if goal is not None and goal.term == term and stable_index < goal.index:
+            return goal.run_id
         return self.run
 
     def may_end(self, log: RaftLog) -> bool:

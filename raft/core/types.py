@@ -18,7 +18,7 @@ from zlib import crc32
 from raft.core.acks.types import NO_ACKS, AckPolicy, AckSettings
 
 NodeId: TypeAlias = int
-"""Identifies a member for all time. Never 0, never used twice (trap 47). 1 .. 2**64 - 1."""
+"""Identifies a member for all time. Never 0, never used twice (known bug 47). 1 .. 2**64 - 1."""
 
 Labels: TypeAlias = tuple[tuple[str, str], ...]
 """Labels of a member, e.g. (("zone", "dr"),): sorted by name, each name once."""
@@ -91,7 +91,7 @@ class HardState(NamedTuple):
     """What must survive a crash besides the log (paper Figure 2, persistent state).
 
     `commit_index` is a hint that saves waiting after a restart. It need not be synced, and is limited to the
-    log's end when it is read back (trap 17).
+    log's end when it is read back (known bug 17).
     """
 
     term: Term = 0
@@ -100,8 +100,8 @@ class HardState(NamedTuple):
 
 
 def _majority_index(voters: frozenset[NodeId], acked: Mapping[NodeId, int]) -> int:
-    # Sorted here, not by the caller: elsewhere, unsorted progress led to commits without a quorum (trap 8,
-    # openraft #1802).
+    # Sorted here, not by the caller: elsewhere, unsorted progress led to commits without a quorum (known bug
+    # 8, openraft #1802).
     indexes = sorted([acked.get(voter, 0) for voter in voters])
     return indexes[(len(indexes) - 1) // 2]
 
@@ -123,13 +123,13 @@ class Membership:
     details: tuple[tuple[NodeId, bytes], ...] = ()
     """By id, what the runtime keeps about members, such as addresses. The core does not look at it."""
     removed: tuple[NodeId, ...] = ()
-    """Ids of removed members, in the order of their removal. They are never used again (trap 47)."""
+    """Ids of removed members, in the order of their removal. They are never used again (known bug 47)."""
     labels: tuple[tuple[NodeId, Labels], ...] = ()
     """By id, the labels of members that have any. The rules of ack policies refer to them."""
     ack: AckSettings = NO_ACKS
     command_kinds: tuple[int, ...] = ()
     """Kinds of commands that the log may contain although the application's first release did not know them,
-    in rising order. The application chooses the numbers, and none is ever taken back. Release c576c7b cannot
+    in rising order. The application chooses the numbers, and none is ever taken back. Release 0.1.0 cannot
     read such a configuration, so it cannot skip a command."""
 
     def __post_init__(self) -> None:
@@ -218,7 +218,7 @@ class SnapshotMeta:
     index: LogIndex
     term: Term
     membership: Membership
-    """The configuration at `index`, not the newest one (trap 22)."""
+    """The configuration at `index`, not the newest one (known bug 22)."""
 
 
 class LogReader(Protocol):

@@ -302,7 +302,7 @@ class StateRequest(_message.Message):
     def __init__(self, index: _Optional[int] = ...) -> None: ...
 
 class StateReport(_message.Message):
-    __slots__ = ("applied_index", "failures", "digest_index", "digest", "next_digest_index", "vote", "has_state", "doubted_index")
+    __slots__ = ("applied_index", "failures", "digest_index", "digest", "next_digest_index", "vote", "has_state", "suspect_index")
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     DIGEST_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -310,7 +310,7 @@ class StateReport(_message.Message):
     NEXT_DIGEST_INDEX_FIELD_NUMBER: _ClassVar[int]
     VOTE_FIELD_NUMBER: _ClassVar[int]
     HAS_STATE_FIELD_NUMBER: _ClassVar[int]
-    DOUBTED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    SUSPECT_INDEX_FIELD_NUMBER: _ClassVar[int]
     applied_index: int
     failures: _containers.RepeatedScalarFieldContainer[int]
     digest_index: int
@@ -318,8 +318,8 @@ class StateReport(_message.Message):
     next_digest_index: int
     vote: _containers.RepeatedScalarFieldContainer[int]
     has_state: bool
-    doubted_index: int
-    def __init__(self, applied_index: _Optional[int] = ..., failures: _Optional[_Iterable[int]] = ..., digest_index: _Optional[int] = ..., digest: _Optional[str] = ..., next_digest_index: _Optional[int] = ..., vote: _Optional[_Iterable[int]] = ..., has_state: _Optional[bool] = ..., doubted_index: _Optional[int] = ...) -> None: ...
+    suspect_index: int
+    def __init__(self, applied_index: _Optional[int] = ..., failures: _Optional[_Iterable[int]] = ..., digest_index: _Optional[int] = ..., digest: _Optional[str] = ..., next_digest_index: _Optional[int] = ..., vote: _Optional[_Iterable[int]] = ..., has_state: _Optional[bool] = ..., suspect_index: _Optional[int] = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
     __slots__ = ("reason",)
@@ -348,36 +348,36 @@ class ReadIndexReply(_message.Message):
     def __init__(self, position: _Optional[int] = ..., run_id: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class Propose(_message.Message):
-    __slots__ = ("ticket", "run_id", "payloads", "patience_us")
-    TICKET_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("request_id", "run_id", "payloads", "max_batch_delay_us")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     PAYLOADS_FIELD_NUMBER: _ClassVar[int]
-    PATIENCE_US_FIELD_NUMBER: _ClassVar[int]
-    ticket: int
+    MAX_BATCH_DELAY_US_FIELD_NUMBER: _ClassVar[int]
+    request_id: int
     run_id: int
     payloads: _containers.RepeatedScalarFieldContainer[bytes]
-    patience_us: int
-    def __init__(self, ticket: _Optional[int] = ..., run_id: _Optional[int] = ..., payloads: _Optional[_Iterable[bytes]] = ..., patience_us: _Optional[int] = ...) -> None: ...
+    max_batch_delay_us: int
+    def __init__(self, request_id: _Optional[int] = ..., run_id: _Optional[int] = ..., payloads: _Optional[_Iterable[bytes]] = ..., max_batch_delay_us: _Optional[int] = ...) -> None: ...
 
 class ProposeReply(_message.Message):
-    __slots__ = ("ticket", "run_id", "reason")
-    TICKET_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("request_id", "run_id", "reason")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    ticket: int
+    request_id: int
     run_id: int
     reason: int
-    def __init__(self, ticket: _Optional[int] = ..., run_id: _Optional[int] = ..., reason: _Optional[int] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., run_id: _Optional[int] = ..., reason: _Optional[int] = ...) -> None: ...
 
 class ChangeRequest(_message.Message):
-    __slots__ = ("ticket", "run_id", "change")
-    TICKET_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("request_id", "run_id", "change")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     CHANGE_FIELD_NUMBER: _ClassVar[int]
-    ticket: int
+    request_id: int
     run_id: int
     change: MembershipChange
-    def __init__(self, ticket: _Optional[int] = ..., run_id: _Optional[int] = ..., change: _Optional[_Union[MembershipChange, _Mapping]] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., run_id: _Optional[int] = ..., change: _Optional[_Union[MembershipChange, _Mapping]] = ...) -> None: ...
 
 class MembershipChange(_message.Message):
     __slots__ = ("voters", "learners", "removes", "details", "auto_leave", "leaves", "is_strict", "labels", "ack_policy", "ack_policy_before", "command_kinds")
@@ -422,18 +422,18 @@ class MemberDetails(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class ChangeReply(_message.Message):
-    __slots__ = ("ticket", "run_id", "index", "refusal", "refused_id")
-    TICKET_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("request_id", "run_id", "index", "refusal", "refused_id")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     REFUSED_ID_FIELD_NUMBER: _ClassVar[int]
-    ticket: int
+    request_id: int
     run_id: int
     index: int
     refusal: int
     refused_id: int
-    def __init__(self, ticket: _Optional[int] = ..., run_id: _Optional[int] = ..., index: _Optional[int] = ..., refusal: _Optional[int] = ..., refused_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., run_id: _Optional[int] = ..., index: _Optional[int] = ..., refusal: _Optional[int] = ..., refused_id: _Optional[int] = ...) -> None: ...
 
 class SnapshotFrame(_message.Message):
     __slots__ = ("header", "accept", "piece", "end", "result")

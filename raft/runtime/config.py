@@ -79,7 +79,7 @@ class NodeConfig:
         proposal_batch_max, proposal_batch_bytes_max: The most proposals that are appended, or forwarded to
             the leader, as one batch, and their total size. A larger proposal goes alone.
         proposal_window_bytes_min: This much may always be in flight. Beyond it, proposals wait unless the
-            cluster has lately committed as much (raft.runtime.proposal_window).
+            cluster has recently committed as much (raft.runtime.proposal_window).
         orders_proposals: Whether this node's proposals that succeed are applied in the order of the calls.
             If not, a lost proposal is retried even after later ones, which suits independent clients.
         reads_waiting_max: The most pending calls of `read_barrier`. Beyond it, they raise Overloaded.

@@ -47,22 +47,22 @@ class DeferredMessages:
         self._expects_append = self._loop.time() - self._last_deferred_s <= COMMIT_DELAY_S
 
     def commit_deferred(self) -> None:
-        """Handle `Ready.owes_commits`."""
+        """Handle `Ready.commit_broadcast_pending`."""
         self._last_deferred_s = self._loop.time()
         if not self._expects_append:
             # Writes are rare, so no append is likely to follow, and watches may wait at the followers.
-            self._core.tell_commits()
+            self._core.broadcast_commit()
         elif self._commit_timer is None:
             self._check_commit(0)
 
     def _check_commit(self, overdue_index: LogIndex) -> None:
         core, self._commit_timer = self._core, None
-        if not core.owes_commits:
+        if not core.commit_broadcast_pending:
             return
         if core.commit_index > overdue_index:  # an append has probably carried the earlier commit
             self._commit_timer = self._loop.call_later(COMMIT_DELAY_S, self._check_commit, core.commit_index)
         else:
-            core.tell_commits()
+            core.broadcast_commit()
             self._wake()
 
     def round_deferred(self) -> None:

@@ -363,7 +363,7 @@ class Driver:
         self._fail(error)
 
     def on_greeted(self, node_id: NodeId, incarnation: int) -> None:
-        self.group.note_incarnation(node_id, incarnation)
+        self.group.record_incarnation(node_id, incarnation)
         if self.snapshots is not None:
             self.snapshots.member_connected(node_id)
 
@@ -524,7 +524,7 @@ class Driver:
         self.reads.expire(now_s)
         if now_s >= self._next_high_water_s:
             self._next_high_water_s = now_s + self._config.high_water_interval_s
-            self.writer.note_high_water()
+            self.writer.record_high_water()
 
     # Turns
 
@@ -559,7 +559,7 @@ class Driver:
             if is_writable and self.leader_acks is not None:
                 self.leader_acks.feed()
             has_own = is_writable and bool(self.proposals.fresh)
-            if self._rounds.present or (has_own and self.proposals.patience_s and core.leadership):
+            if self._rounds.present or (has_own and self.proposals.max_batch_delay_s and core.leadership):
                 self._share_round(has_own=has_own)
             elif has_own:
                 self.proposals.feed()
@@ -593,7 +593,7 @@ class Driver:
         """Give the core the proposals of all members together, unless the round still waits for a member."""
         core, rounds = self._core, self._rounds
         if has_own:
-            rounds.note(core.node_id, self.proposals.patience_s)
+            rounds.add_member(core.node_id, self.proposals.max_batch_delay_s)
         if core.leadership is None or not rounds.is_waiting:
             for batch in rounds.begin():
                 core.step(batch)
@@ -612,9 +612,9 @@ class Driver:
         unsent, self._unsent = self._unsent, []
         for message in unsent:
             if isinstance(message, Propose):
-                self.proposals.dropped(message.ticket, DropReason.NOT_LEADER)
+                self.proposals.dropped(message.request_id, DropReason.NOT_LEADER)
             elif isinstance(message, ChangeRequest):
-                self.group.changes.unsent(message.ticket)
+                self.group.changes.unsent(message.request_id)
 
     def _finish(self, append: StorageAppend, outgoing: list[Message]) -> None:
         """Do what had to wait until `append` was durable, in this order (ready.py, step 4)."""
@@ -640,7 +640,7 @@ class Driver:
                 message = self._messages.popleft()
                 if isinstance(message, _STATE_MESSAGES):
                     self._step_state_message(message)
-                elif isinstance(message, Propose) and (message.patience_us or self._rounds.present):
+                elif isinstance(message, Propose) and (message.max_batch_delay_us or self._rounds.present):
                     self._rounds.hold(message)
                 elif self.tracker.is_needed or isinstance(message, ACK_MESSAGES):
                     self.tracker.step(message)
@@ -678,8 +678,8 @@ class Driver:
         """Process a Ready. Add the messages that may be sent immediately to `outgoing`."""
         if ready.soft_state is not None or self._core.role is not Role.LEADER:
             self.quiet_time.take(ready, self._core.role, self._core.commit_index)
-        if ready.is_set_back:
-            self.first_vote.set_back()
+        if ready.is_rolled_back:
+            self.first_vote.disk_rolled_back()
         if self.tracker.is_needed or ready.membership is not None or ready.soft_state is not None:
             self._tell_acks(ready)
         outgoing.extend(ready.messages)
@@ -693,7 +693,7 @@ class Driver:
             elif ready.append.snapshot is not None and self.snapshots is not None:
                 self.snapshots.append_held_back()
             self.applier.prefetch(ready.append.entries)
-        if ready.owes_commits:
+        if ready.commit_broadcast_pending:
             self._deferred.commit_deferred()
         if ready.has_partial_round:
             self._deferred.round_deferred()
@@ -712,7 +712,7 @@ class Driver:
             index = self._core.applied_index if self.comparison is None else self.comparison.confirmed_index
             self.reads.confirmed(state, index)
         for dropped in ready.dropped:
-            self.proposals.dropped(dropped.ticket, dropped.reason)
+            self.proposals.dropped(dropped.request_id, dropped.reason)
         for answer in ready.changes:
             self.group.changes.answered(answer)
         if ready.membership is not None:

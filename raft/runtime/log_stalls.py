@@ -4,10 +4,10 @@
                                                 |
                                                 '--the same job takes `exit_ticks`--> the node stops
 
-A leader whose disk hung for half a minute kept sending heartbeats, so nobody replaced it (etcd #15247, trap
-31). Here the core is notified after an election timeout, and transfers leadership. After a longer limit the
-process exits: everyone notices a process that is gone, and hardly anyone one that is slow (CockroachDB: after
-20 s).
+A leader whose disk hung for half a minute kept sending heartbeats, so nobody replaced it (etcd #15247, known
+bug 31). Here the core is notified after an election timeout, and transfers leadership. After a longer limit
+the process exits: everyone notices a process that is gone, and hardly anyone one that is slow (CockroachDB:
+after 20 s).
 
 The time of the current job is counted in ticks, not in seconds. After a pause of the whole process (SIGSTOP,
 a stalled loop) only a few ticks are delivered, and a job that returned long ago is reported before more come.

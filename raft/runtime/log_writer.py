@@ -10,7 +10,7 @@ time of a single write, but a disk that hangs would then also stop heartbeats an
 The high-water mark has a worker of its own. On a slow disk, its sync would double the latency of a write.
 
 An append that replaces the log with a snapshot, and all that follow it, are held back until `release`: the
-log may start after the snapshot only once the state itself is durable (trap 19).
+log may start after the snapshot only once the state itself is durable (known bug 19).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class WritableLog(Protocol):
 
     def write(self, appends: Sequence[StorageAppend]) -> None: ...
 
-    def note_high_water(self) -> None: ...
+    def record_high_water(self) -> None: ...
 
     def prepare_segment(self) -> None: ...
 
@@ -79,7 +79,7 @@ class LogWriter:
         self.is_busy = False
         """Whether a write is in progress, so that a new append has to wait anyway."""
         self._broken = False
-        self._is_high_water_stale = self._is_noting_high_water = False
+        self._is_high_water_stale = self._is_recording_high_water = False
         self._jobs_begun = 0
         self._jobs_done = 0
 
@@ -161,16 +161,16 @@ class LogWriter:
         if left:
             self.discard_dropped()
 
-    def note_high_water(self) -> None:
+    def record_high_water(self) -> None:
         """Record the log's high-water mark and prepare the next segment, if anything was written since the
         last time."""
-        if self._is_high_water_stale and not (self._is_noting_high_water or self._broken):
-            self._is_high_water_stale, self._is_noting_high_water = False, True
-            self._high_water_worker.submit(self._log.note_high_water, self._noted_high_water)
+        if self._is_high_water_stale and not (self._is_recording_high_water or self._broken):
+            self._is_high_water_stale, self._is_recording_high_water = False, True
+            self._high_water_worker.submit(self._log.record_high_water, self._high_water_recorded)
             self._submit(self._log.prepare_segment, lambda _: None)
 
-    def _noted_high_water(self, _: None, error: BaseException | None) -> None:
-        self._is_noting_high_water = False
+    def _high_water_recorded(self, _: None, error: BaseException | None) -> None:
+        self._is_recording_high_water = False
         if error is not None:
             self._break(error)
 

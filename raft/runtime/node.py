@@ -60,7 +60,7 @@ from raft.runtime.membership.members import (
 )
 from raft.runtime.membership.role_changes import RoleChange
 from raft.runtime.parts import Closing, Parts, open_parts
-from raft.runtime.shared_rounds import PATIENCE_S_MAX
+from raft.runtime.shared_rounds import BATCH_DELAY_S_MAX
 from raft.runtime.snapshots import queries
 from raft.runtime.state_machine import Command, StateMachine, check_machine
 from raft.runtime.stats import NodeStats
@@ -316,8 +316,8 @@ class Node:
         data = command if type(command) is bytes else encode_command(command)
         if len(data) > self.config.command_bytes_max or not 0 < timeout_s <= TIMEOUT_S_MAX:
             self._refuse(data, timeout_s)
-        if not 0 <= patience_s <= PATIENCE_S_MAX:
-            raise ValueError(f"patience_s must be from 0 to {PATIENCE_S_MAX}, not {patience_s}")
+        if not 0 <= patience_s <= BATCH_DELAY_S_MAX:
+            raise ValueError(f"patience_s must be from 0 to {BATCH_DELAY_S_MAX}, not {patience_s}")
         due_s = self._loop.time() + timeout_s
         return driver.proposals.submit(
             data, due_s, self._loop, None, patience_s, waits_for_acks=waits_for_acks, is_urgent=is_urgent
@@ -603,7 +603,7 @@ class Node:
         """Permanently allow commands of this kind (0 to 255) in the log: a feature gate for rolling upgrades.
 
         The caller must make sure that all members understand the kind, since this shuts out members that run
-        release c576c7b of this library. If such a member is the leader, this returns without effect: check
+        release 0.1.0 of this library. If such a member is the leader, this returns without effect: check
         `command_kinds`.
         """
         await self._change_idempotently(MembershipChange(command_kinds=(kind,)), timeout_s)

@@ -25,7 +25,7 @@ from typing import Final
 from raft.core.messages import Propose
 from raft.core.types import NodeId
 
-PATIENCE_S_MAX: Final = 0.05
+BATCH_DELAY_S_MAX: Final = 0.05
 """No batch waits longer, whatever its sender allows: callers would notice a longer delay."""
 HELD_MAX: Final = 64
 """The most forwarded batches to hold. This many justify a round of their own."""
@@ -53,14 +53,15 @@ class SharedRounds:
     def hold(self, batch: Propose) -> None:
         """Keep a forwarded batch for the next round."""
         self._held.append(batch)
-        self.note(batch.sender, batch.patience_us / 1e6)
+        self.add_member(batch.sender, batch.max_batch_delay_us / 1e6)
 
-    def note(self, member: NodeId, patience_s: float) -> None:
-        """Record that a member has a batch for the next round, which may be delayed by up to `patience_s`."""
+    def add_member(self, member: NodeId, max_batch_delay_s: float) -> None:
+        """Record that a member has a batch for the next round, which may be delayed by up to
+        `max_batch_delay_s`."""
         self.present.add(member)
-        if not patience_s or len(self._held) >= HELD_MAX:
+        if not max_batch_delay_s or len(self._held) >= HELD_MAX:
             self._is_due = True
-        ends_s = self._loop.time() + min(patience_s, PATIENCE_S_MAX)
+        ends_s = self._loop.time() + min(max_batch_delay_s, BATCH_DELAY_S_MAX)
         if ends_s < self._ends_s and self.is_waiting:
             self.cancel_timer()
             self._timer, self._ends_s = self._loop.call_at(ends_s, self._end_delay), ends_s

@@ -178,7 +178,7 @@ def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> F
                 f"{log.first_index}, cannot rebuild it. What to do: in a cluster of one, restore from a "
                 "backup; otherwise keep this directory aside, remove this member and add it again"
             )
-    return Found(applied_index, is_recovering or directory.starts.is_set_back, is_state_lost)
+    return Found(applied_index, is_recovering or directory.starts.is_rolled_back, is_state_lost)
 
 
 def is_state_ahead(log: LogStore, applied_index: LogIndex) -> bool:

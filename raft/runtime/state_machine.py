@@ -58,7 +58,7 @@ class StateMachine(Protocol):
     @property
     def applied_index(self) -> LogIndex:
         """The index of the last entry that the state contains. A start replays the log after it, so it must
-        be stored with the state in the same atomic write (trap 18; etcd #13766)."""
+        be stored with the state in the same atomic write (known bug 18; etcd #13766)."""
         ...
 
     def apply(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:

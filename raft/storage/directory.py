@@ -15,7 +15,7 @@
 
 The incarnation is a random number generated when the directory is created. Other members remember it. If a
 known node id presents a different incarnation, its disk was lost, and with it the votes and acknowledgements
-that it gave (trap 47).
+that it gave (known bug 47).
 
 What each crash leaves: the directory is made before identity.json, and log/ after it. So a directory without
 identity.json and without a log was never used, and is initialized again. One with a log but without
@@ -65,7 +65,7 @@ PEERS_MAX = 1024
 flood of handshakes."""
 
 NOT_KNOWN = Membership()
-"""Stands for the missing configuration in a file that a build before release c576c7b wrote."""
+"""Stands for the missing configuration in a file that a build before release 0.1.0 wrote."""
 
 _ID_MAX = (1 << 64) - 1
 
@@ -258,35 +258,35 @@ class DataDirectory:
     def begin_start(self, random_bits: int) -> None:
         """Persist a new start id, before any peer sees it. Blocks. Raises StorageError."""
         inodes = _inodes(self.path) if self._lock is not None else ()
-        self._note_starts(lambda: self.starts.begin(random_bits, inodes))
+        self._record_starts(lambda: self.starts.begin(random_bits, inodes))
 
     def trust_copy(self) -> None:
         """Accept this copied directory as current: no peer knows a later start. Raises StorageError:
         fatal."""
-        self._note_starts(self.starts.trust_copy)
+        self._record_starts(self.starts.trust_copy)
 
     def peer_remembers(self, start: int) -> bool:
         """Check `start`, the last start id of this member that a peer has seen. Return whether it is the
         first proof that this directory is a stale copy, which is then recorded. Raises StorageError:
         fatal."""
-        return self._note_starts(lambda: self.starts.peer_remembers(start))
+        return self._record_starts(lambda: self.starts.peer_remembers(start))
 
     def note_set_back(self) -> None:
         """Record that this directory is a stale copy, taken since the last start. Raises StorageError:
         fatal."""
-        self._note_starts(self.starts.lost_since_start)
+        self._record_starts(self.starts.lost_since_start)
 
     def remember_start(self, node_id: NodeId, start: int) -> None:
         """Persist the latest start id of a peer. Blocks if it is new. Raises StorageError:
         fatal."""
-        self._note_starts(lambda: self.starts.remember(node_id, start))
+        self._record_starts(lambda: self.starts.remember(node_id, start))
 
     def note_recovered(self) -> None:
         """Record that this member again has everything that it ever acknowledged. Raises StorageError:
         fatal."""
-        self._note_starts(self.starts.caught_up)
+        self._record_starts(self.starts.caught_up)
 
-    def _note_starts(self, step: Callable[[], T]) -> T:
+    def _record_starts(self, step: Callable[[], T]) -> T:
         try:
             return step()
         except OSError as error:

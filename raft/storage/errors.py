@@ -90,7 +90,7 @@ class CorruptIdentity(StorageError):
 
 class IncarnationMismatch(RaftError):
     """A peer has a different data directory from the one known under its id. The peer is refused; this node
-    is healthy. A wiped disk has forgotten its votes (trap 47)."""
+    is healthy. A wiped disk has forgotten its votes (known bug 47)."""
 
     def __init__(self, node_id: int, known: int, given: int) -> None:
         super().__init__(

@@ -12,7 +12,7 @@ this fact durable together, and a member whose file was removed cannot start.
 
 There are two slots on pages of their own, written alternately, each with a crc: while one is written, the
 other is intact. The slot with the higher sequence number is valid. The slot of a recovering member is longer
-and has version 2, so that a build before release c576c7b, which does not know this state, refuses to start.
+and has version 2, so that a build before release 0.1.0, which does not know this state, refuses to start.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ Two threads use a LogStore, and each owns one half of it:
 * The event loop calls `publish` and everything that reads. It owns the positions and the terms of published
   entries. To read entries it calls pread on a file to which the writer only appends.
 
-A third thread may call `note_high_water`, so that no write waits for its sync. A lock guards that file.
+A third thread may call `record_high_water`, so that no write waits for its sync. A lock guards that file.
 
 Two queues lead from the writer to the loop: `_placed` says where the writer put the entries, and `_dropped`
 what was removed from the beginning of the log. A write makes nothing visible. `publish` does, append by
@@ -202,7 +202,7 @@ class LogStore:
         self._allocator: SegmentAllocator | None = None
         self._segments = SegmentTable(scan.ends, scan.dropped_through, scan.positions.first_after)
         state = scan.hard_state
-        # The commit index is a hint. One above the end of the log is allowed, but must not be used (trap
+        # The commit index is a hint. One above the end of the log is allowed, but must not be used (known bug
         # 17).
         commit_index = max(min(state.commit_index, scan.terms.last_index), scan.terms.first_index - 1)
         self._hard_state = state._replace(commit_index=commit_index)
@@ -341,7 +341,7 @@ class LogStore:
         self.write([append])
         self.publish(append)
 
-    def note_high_water(self) -> None:
+    def record_high_water(self) -> None:
         """Update the high-water file to the last synced batch. Any thread may call this, but not during or
         after `close`. Raises StorageError like `write`."""
         self._check_usable()

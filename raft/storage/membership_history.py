@@ -33,7 +33,7 @@ class MembershipHistory:
 
     @property
     def has_command_kinds(self) -> bool:
-        """Whether the newest configuration allows commands that release c576c7b does not know."""
+        """Whether the newest configuration allows commands that release 0.1.0 does not know."""
         newest = self._entries[-1][1] if self._entries else self._previous
         return newest[:1] == bytes([VERSION_WITH_KINDS])
 

@@ -2,7 +2,7 @@
 
 They are written before the log is compacted, and when a snapshot replaces it. A crash leaves the terms that
 were written before. The log continues them if it still reaches back that far. If it does not, for instance
-because release c576c7b, which writes no terms, has compacted it, less is known, and nothing is wrong.
+because release 0.1.0, which writes no terms, has compacted it, less is known, and nothing is wrong.
 """
 
 from __future__ import annotations

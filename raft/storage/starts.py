@@ -1,20 +1,20 @@
-"""Detects that a data directory was *set back*: rolled back to an older copy, for example from a backup.
+"""Detects that a data directory was rolled back to an older copy, for example from a backup.
 
 Such a member has forgotten votes and acknowledgements, and cannot detect that on its own. So each start has
 an id, which is written to starts.json before any peer sees it. The other members store the last id that they
 have seen, and send it back in every handshake. A member that does not find this id in its own file was set
 back. It must not vote before it has caught up.
 
-    normal --another member remembers a start that is not here--> set back --caught up--> normal
+    normal --another member remembers a start that is not here--> rolled back --caught up--> normal
 
 An id consists of a number, one higher than that of the previous start, and 32 random bits. A member that was
-set back reuses numbers, so only whole ids are compared. After it has caught up, all numbers that may have
+rolled back reuses numbers, so only whole ids are compared. After it has caught up, all numbers that may have
 been lost are *settled*, which means ignored from then on: a member that was offline may remember one of them
 for years, and that is then no sign of another rollback. So that its own start is above these, a member that
 learns of a rollback takes a new id at once. Otherwise, if it is a copy that has stood in for the original
 (raft/transport/copies.py), the original could ignore that id when it returns.
 
-What each crash leaves: an id that no peer has seen; or a member that is set back, and remains so.
+What each crash leaves: an id that no peer has seen; or a member that is rolled back, and remains so.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class _Known(NamedTuple):
     settled: int = 0
     """An unknown start up to this number proves nothing."""
     lost: int = 0
-    """The highest number of a forgotten start if this member was set back, else 0."""
+    """The highest number of a forgotten start if this member was rolled back, else 0."""
     inodes: tuple[int, ...] = ()
     """The inode numbers of the directory and two of its files, or of the original if this is a copy. Empty if
     unknown."""
@@ -93,7 +93,7 @@ class Starts:
         return self._known.starts[-2] if len(self._known.starts) > 1 else 0
 
     @property
-    def is_set_back(self) -> bool:
+    def is_rolled_back(self) -> bool:
         return self._known.lost > 0
 
     def begin(self, random_bits: int, inodes: tuple[int, ...] = ()) -> None:
@@ -116,7 +116,7 @@ class Starts:
 
     def peer_remembers(self, start: int) -> bool:
         """Check `start`, the last start id of this member that a peer has seen. Return whether it is the
-        first proof that the directory was set back. If so, blocks to persist that. Raises OSError."""
+        first proof that the directory was rolled back. If so, blocks to persist that. Raises OSError."""
         known = self._known
         number = start >> _RANDOM_BITS
         if not max(known.settled, known.lost) < number <= _NUMBER_MAX or start in known.starts:

@@ -16,7 +16,7 @@ In a `ReplacementSimulation` the cluster has a target number of voters. Hosts ar
 others are launched: under new names or old ones, at new addresses or old ones, and also beside hosts that are
 only cut off. Replaced hosts keep running. The first two properties are checked, and these:
 
-    only_dead_members_go    nobody is removed who has lately answered a leader
+    only_dead_members_go    nobody is removed who has recently answered a leader
     enough_voters           no configuration has fewer voters than the target
     policy_stays            no configuration makes the ack policy impossible, or has a host in a wrong zone
     dead_voters_make_way    after the faults, every voter runs and has every acknowledged write
@@ -32,7 +32,7 @@ from random import Random
 from typing import Final
 
 from raft.core.acks.types import AckPolicy, AckRequirement, LabelRule, WaitPoint
-from raft.core.changes import impossible
+from raft.core.changes import unsatisfiable_reasons
 from raft.core.errors import RaftError
 from raft.core.types import NO_NODE, Membership, NodeId
 from raft.runtime.node import Node
@@ -47,7 +47,7 @@ SECOND: Final[Time] = int(TICK / TICK_S)
 FAULTS: Final = 60
 RECOVERY_S_MAX: Final = 200
 HOSTS_MAX: Final = 14
-ANSWERED_LATELY: Final[Time] = 5 * SECOND
+REPLIED_RECENTLY: Final[Time] = 5 * SECOND
 """Half of the dead-voter timeout: a deposed leader may still get answers while its successor counts."""
 
 
@@ -106,7 +106,7 @@ class JoinSimulation:
     def reached(self, sender: Host, address: str) -> Process | None:
         return None if (sender.address, address) in self._cut else self.hosts[address].process
 
-    def note_speaker(self, process: Process) -> None:
+    def record_speaker(self, process: Process) -> None:
         """Check a process that sends Raft messages, and record the configuration that it may spread."""
         if process.node is None or not process.node.term:
             return  # a pre-vote promises nothing
@@ -117,7 +117,7 @@ class JoinSimulation:
         sets = (view.effective.voters, view.effective.voters_outgoing)
         self._quorums[view.effective_index] = tuple({*known, *filter(None, sets)})
 
-    def note_answer(self, receiver: Process, sender: NodeId) -> None:
+    def record_reply(self, receiver: Process, sender: NodeId) -> None:
         """Record that a member has answered a heartbeat or an append."""
 
     # Faults
@@ -248,12 +248,12 @@ class ReplacementSimulation(JoinSimulation):
 
     # Properties
 
-    def note_answer(self, receiver: Process, sender: NodeId) -> None:
+    def record_reply(self, receiver: Process, sender: NodeId) -> None:
         if receiver.node is not None and receiver.node.leader == receiver.node.node_id:
             self._answered[sender] = self.clock.now
 
-    def note_speaker(self, process: Process) -> None:
-        super().note_speaker(process)
+    def record_speaker(self, process: Process) -> None:
+        super().record_speaker(process)
         if process.node is None:
             return
         view = process.node._core.membership
@@ -266,14 +266,14 @@ class ReplacementSimulation(JoinSimulation):
     def _violation(self, new: Membership) -> Violation | None:
         """Check a configuration when it is first sent."""
         for node_id in new.voters_outgoing - new.voters:
-            if self.clock.now - self._answered.get(node_id, -ANSWERED_LATELY) < ANSWERED_LATELY:
+            if self.clock.now - self._answered.get(node_id, -REPLIED_RECENTLY) < REPLIED_RECENTLY:
                 if node_id not in self._proposed:
-                    return Violation("only_dead_members_go", f"{node_id:x} has answered a leader lately")
+                    return Violation("only_dead_members_go", f"{node_id:x} has answered a leader recently")
             self._proposed.add(node_id)
             self.counts["succeeded" if new.voters - new.voters_outgoing else "removed"] += 1
         if len(new.voters) < self.target_voters:
             return Violation("enough_voters", f"{len(new.voters)} voters")
-        if unmet := impossible(new.ack.policy.requirement, new):
+        if unmet := unsatisfiable_reasons(new.ack.policy.requirement, new):
             return Violation("policy_stays", unmet[0])
         labels = dict(new.labels)
         for host in self._launched:

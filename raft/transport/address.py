@@ -27,7 +27,7 @@ def address_of(url: str, *, may_be_https: bool = False) -> str:
 
 def stored_address_of(url: str, *, may_be_https: bool = False) -> str:
     """Like `address_of`, for a URL from a log. It does not check the host, because builds before release
-    c576c7b accepted invalid ones. Raises ValueError."""
+    0.1.0 accepted invalid ones. Raises ValueError."""
     try:
         parts = urlsplit(url)
         port = parts.port

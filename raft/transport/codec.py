@@ -277,12 +277,12 @@ def _change_request(message: m.ChangeRequest, _: BlockCache) -> pb.ChangeRequest
         ack_policy_before=None if change.ack_before is None else encode_policy(change.ack_before),
         command_kinds=bytes(change.command_kinds),
     )
-    return pb.ChangeRequest(ticket=message.ticket, run_id=message.run_id, change=body)
+    return pb.ChangeRequest(request_id=message.request_id, run_id=message.run_id, change=body)
 
 
 def _change_reply(message: m.ChangeReply, _: BlockCache) -> pb.ChangeReply:
     return pb.ChangeReply(
-        ticket=message.ticket,
+        request_id=message.request_id,
         run_id=message.run_id,
         index=message.index,
         refusal=None if message.refusal is None else int(message.refusal),
@@ -353,7 +353,7 @@ _ENCODERS: Final[dict[type, tuple[str, _Encoder]]] = {
             next_digest_index=x.next_digest_index,
             vote=x.vote,
             has_state=x.has_state,
-            doubted_index=x.doubted_index,
+            suspect_index=x.suspect_index,
         ),
     ),
     m.TimeoutNow: ("timeout_now", lambda x, _: pb.TimeoutNow(reason=x.reason)),
@@ -367,11 +367,16 @@ _ENCODERS: Final[dict[type, tuple[str, _Encoder]]] = {
     ),
     m.Propose: (
         "propose",
-        lambda x, _: dict(ticket=x.ticket, run_id=x.run_id, payloads=x.payloads, patience_us=x.patience_us),
+        lambda x, _: dict(
+            request_id=x.request_id,
+            run_id=x.run_id,
+            payloads=x.payloads,
+            max_batch_delay_us=x.max_batch_delay_us,
+        ),
     ),
     m.ProposeReply: (
         "propose_reply",
-        lambda x, _: pb.ProposeReply(ticket=x.ticket, run_id=x.run_id, reason=int(x.reason)),
+        lambda x, _: pb.ProposeReply(request_id=x.request_id, run_id=x.run_id, reason=int(x.reason)),
     ),
     m.ChangeRequest: ("change_request", _change_request),
     m.ChangeReply: ("change_reply", _change_reply),
@@ -525,7 +530,9 @@ def _decode_propose(e: pb.PeerMessage, body: pb.Propose) -> m.Propose:
         raise CodecError("no payload")
     if len(body.payloads) > PAYLOADS_MAX:
         raise CodecError(f"{len(body.payloads)} payloads; the limit is {PAYLOADS_MAX}")
-    return m.Propose(e.sender, e.to, e.term, body.ticket, body.run_id, body.payloads[:], body.patience_us)
+    return m.Propose(
+        e.sender, e.to, e.term, body.request_id, body.run_id, body.payloads[:], body.max_batch_delay_us
+    )
 
 
 def _decode_change_request(e: pb.PeerMessage, body: pb.ChangeRequest) -> m.ChangeRequest:
@@ -550,7 +557,7 @@ def _decode_change_request(e: pb.PeerMessage, body: pb.ChangeRequest) -> m.Chang
         command_kinds=tuple(named.command_kinds),
     )
     check_change(change)
-    return m.ChangeRequest(e.sender, e.to, e.term, body.ticket, body.run_id, change)
+    return m.ChangeRequest(e.sender, e.to, e.term, body.request_id, body.run_id, change)
 
 
 def check_change(change: MembershipChange) -> None:
@@ -600,7 +607,7 @@ def _decode_change_reply(e: pb.PeerMessage, body: pb.ChangeReply) -> m.ChangeRep
     if (refusal is None) != (body.index > 0):
         raise CodecError("neither an index nor a refusal, or both")
     return m.ChangeReply(
-        e.sender, e.to, e.term, body.ticket, body.run_id, body.index, refusal, body.refused_id
+        e.sender, e.to, e.term, body.request_id, body.run_id, body.index, refusal, body.refused_id
     )
 
 
@@ -637,14 +644,14 @@ _DECODERS: Final[dict[str, _Decoder]] = {
         x.next_digest_index,
         tuple(x.vote),
         x.has_state,
-        x.doubted_index,
+        x.suspect_index,
     ),
     "timeout_now": lambda e, x: m.TimeoutNow(e.sender, e.to, e.term, x.reason),
     "read_index": lambda e, x: m.ReadIndex(e.sender, e.to, e.term, x.position, x.run_id, x.confirms_leader),
     "read_index_reply": lambda e, x: m.ReadIndexReply(e.sender, e.to, e.term, x.position, x.run_id, x.index),
     "propose": _decode_propose,
     "propose_reply": lambda e, x: m.ProposeReply(
-        e.sender, e.to, e.term, x.ticket, x.run_id, DropReason(x.reason)
+        e.sender, e.to, e.term, x.request_id, x.run_id, DropReason(x.reason)
     ),
     "change_request": _decode_change_request,
     "change_reply": _decode_change_reply,

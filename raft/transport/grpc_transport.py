@@ -389,7 +389,7 @@ class GrpcTransport:
                         self.stats.legacy_peers.add(hello.sender)
                     if self._handler is not None:
                         self._handler.on_greeted(hello.sender, hello.incarnation)
-                    await self._receive(own, hello, context, self._take_frame)
+                    await self._receive(own, hello, context, self._handle_frame)
             finally:
                 if hello.sender not in self._inbound and hello.sender in self._senders:
                     self._senders[hello.sender].inbound_ended()
@@ -398,7 +398,7 @@ class GrpcTransport:
         hello = await self._accept(context)
         if hello is not None:
             with self._track(hello), _replacing(self._inbound_heartbeats, hello) as own:
-                await self._receive(own, hello, context, self._take_heartbeats)
+                await self._receive(own, hello, context, self._handle_heartbeats)
 
     async def _serve_pipe(self, _: Any, context: Context) -> None:
         hello = await self._accept(context)
@@ -437,7 +437,7 @@ class GrpcTransport:
         if refusal := self._admission.misdirection(hello):
             return refusal
         if (hello.sender, hello.incarnation) == (own.node_id, own.incarnation) and hello.run_id != own.run_id:
-            self._note_outsider(OutsiderKind.COPY, hello)
+            self._record_outsider(OutsiderKind.COPY, hello)
         return codec.HandshakeReply(pb.REFUSAL_NONE, "", own.incarnation, own.run_id)
 
     async def _admit(self, hello: codec.Handshake) -> codec.HandshakeReply | None:
@@ -449,7 +449,7 @@ class GrpcTransport:
         configured = () if peer is None else peer.addresses
         why = await self._processes.refusal(hello.sender, hello.incarnation, hello.run_id, configured)
         if why is Refusal.COPY:
-            self._note_outsider(OutsiderKind.COPY, hello)
+            self._record_outsider(OutsiderKind.COPY, hello)
         if why is not None:
             return codec.HandshakeReply(pb.REFUSAL_COPY, why.value)
         if refusal := self._refusal_of_member(hello):  # the members may have changed meanwhile
@@ -463,16 +463,16 @@ class GrpcTransport:
         refusal = self._admission.refusal(hello)
         match refusal and refusal.refusal:
             case pb.REFUSAL_CLUSTER_ID:
-                self._note_outsider(OutsiderKind.OTHER_CLUSTER, hello)
+                self._record_outsider(OutsiderKind.OTHER_CLUSTER, hello)
             case pb.REFUSAL_FOUNDING:
-                self._note_outsider(OutsiderKind.OTHER_FOUNDING, hello)
+                self._record_outsider(OutsiderKind.OTHER_FOUNDING, hello)
             case pb.REFUSAL_INCARNATION:
                 self._log_once(hello.sender, f"it was refused: {OTHER_DISK}")
                 if hello.sender in self._senders:
                     self._senders[hello.sender].other_disk_found()
         return refusal
 
-    def _note_outsider(self, kind: OutsiderKind, hello: codec.Handshake) -> None:
+    def _record_outsider(self, kind: OutsiderKind, hello: codec.Handshake) -> None:
         self._stats.outsiders.note(kind, hello.sender, next(filter(is_address, hello.addresses), ""))
 
     def _accepted(self, hello: codec.Handshake) -> bytes:
@@ -509,13 +509,13 @@ class GrpcTransport:
             own.task.uncancel()
             await context.abort(ngrpc.StatusCode.ABORTED, own.cause)
 
-    def _take_heartbeats(self, inbound: _Inbound, data: bytes) -> None:
+    def _handle_heartbeats(self, inbound: _Inbound, data: bytes) -> None:
         """Without a stream of messages from the same process, heartbeats would only hide that it is gone."""
         messages = self._inbound.get(inbound.sender)
         if messages is not None and messages.run_id == inbound.run_id:
-            self._take_frame(inbound, data, only_heartbeats=True)
+            self._handle_frame(inbound, data, only_heartbeats=True)
 
-    def _take_frame(self, inbound: _Inbound, data: bytes, *, only_heartbeats: bool = False) -> None:
+    def _handle_frame(self, inbound: _Inbound, data: bytes, *, only_heartbeats: bool = False) -> None:
         if inbound.cause is not None:
             return  # a newer stream took its place
         frame = codec.decode_frame(data)

@@ -15,7 +15,7 @@ for the whole stream. These are the refusals, in the order in which they are che
                         (unlisted_peers.py): it gives no address, or there are too many. It dials forever.
     incarnation         The sender's data directory is not the one that the receiver has seen under
                         this id: its disk was wiped or replaced, and its votes are lost. Fatal to the
-                        sender, since it could vote twice in a term (trap 11).
+                        sender, since it could vote twice in a term (known bug 11).
     copy                Another process is this member (copies.py). Releases up to 0.6.0 instead refuse the
                         older of two processes as *superseded*, which is fatal to it.
 

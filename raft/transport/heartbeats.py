@@ -50,7 +50,7 @@ class HeartbeatSender:
         self._copies: asyncio.Queue[bytes] = asyncio.Queue(1)
         self._task: asyncio.Task[None] | None = None
 
-    def note_data(self, size_bytes: int) -> None:
+    def record_data(self, size_bytes: int) -> None:
         """Count entries or proposals that were queued on the stream of messages."""
         self._data_bytes += size_bytes
         if self._data_bytes >= DATA_BYTES_MIN:

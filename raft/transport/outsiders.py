@@ -70,7 +70,7 @@ class Outsiders:
         """The number of handshakes with outsiders since the start."""
 
     def recent(self) -> list[Outsider]:
-        """Return those that were met lately."""
+        """Return those that were met recently."""
         now_s = self._clock_s()
         self._listed_until_s = {each: end_s for each, end_s in self._listed_until_s.items() if end_s > now_s}
         return list(self._listed_until_s)

@@ -150,7 +150,7 @@ class PeerSender:
             self._stats.dropped_no_stream += 1
             return False
         if is_data := isinstance(message, _DATA):
-            self._heartbeats.note_data(len(data))
+            self._heartbeats.record_data(len(data))
         elif isinstance(message, HEARTBEATS):
             self._heartbeats.offer(data)
         full = len(self._queue) >= self._options.queue_messages_max or (
@@ -220,11 +220,11 @@ class PeerSender:
                     kind = SecondCluster if self._detects_second_cluster else IdentityRefused
                     self._handler.on_fatal(kind(f"{self.peer} refuses this member: {failure}"))
                     return
-                self._note_failure(failure)
+                self._record_failure(failure)
             except StreamFailed as failure:
                 if isinstance(failure, TakenForCopy):
                     self._on_taken_for_copy()
-                self._note_failure(failure)
+                self._record_failure(failure)
             except (IdentityRefused, MemberRemoved) as error:
                 if self.is_unlisted and self._detects_second_cluster and OTHER_DISK in str(error):
                     self._handler.on_fatal(SecondCluster(str(error)))
@@ -233,7 +233,7 @@ class PeerSender:
                 if is_known or (isinstance(error, IdentityRefused) and not self._has_peers()):
                     self._handler.on_fatal(error)
                     return
-                self._note_failure(StreamFailed(str(error)))
+                self._record_failure(StreamFailed(str(error)))
             if self._was_live:
                 self._plan_probes()
             if not await self._is_listening():
@@ -292,7 +292,7 @@ class PeerSender:
             call: Call = channel.stream_stream(STREAM_PATH, None, None)(None)
             try:
                 reply = await self._handshaker.shake_hands(call, self.peer, address)
-                self._note_process(reply.run_id)
+                self._record_process(reply.run_id)
                 self._handler.on_greeted(self.peer.node_id, reply.incarnation)
                 await self._pump(call)
             except (ngrpc.RpcError, asyncio.InvalidStateError) as error:
@@ -302,7 +302,7 @@ class PeerSender:
                 # Without this, closing the channel would wait for the call.
                 call.cancel()
 
-    def _note_process(self, run_id: int) -> None:
+    def _record_process(self, run_id: int) -> None:
         """Keep both directions with one process: the one at a configured address is the member (copies.py).
         Raises StreamFailed."""
         self.run_id = run_id
@@ -389,7 +389,7 @@ class PeerSender:
             self._has_other_disk = True
             self._stats.unreached[self.peer.node_id] = OTHER_DISK
 
-    def _note_failure(self, failure: StreamFailed) -> None:
+    def _record_failure(self, failure: StreamFailed) -> None:
         """Log a failure once, not for every attempt."""
         if isinstance(failure, OtherDisk):
             self.other_disk_found()

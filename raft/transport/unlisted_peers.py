@@ -18,8 +18,8 @@ reaches the peer port and knows the cluster's id can
   addresses at a time, each once in `reconnect_max_s`.
 * take all UNLISTED_PEERS_MAX slots. Members that are not listed here yet then get no answers until slots are
   free. Listed members are not affected.
-* say that this member was set back (raft/runtime/membership/first_vote.py). It then has no vote until it has
-  caught up with a leader.
+* say that this member was rolled back (raft/runtime/membership/first_vote.py). It then has no vote until it
+  has caught up with a leader.
 
 A refusal by an unlisted peer is not fatal to this member, because anybody could send one. There is one
 exception. A member that knows no other may be the first one of a cluster that has grown, with a wiped disk.

@@ -170,8 +170,8 @@ class Member(Node):
 
     def take_ready(self) -> Ready:
         ready = super().take_ready()
-        for ticket, _ in ready.dropped:
-            self.proposals -= self.forwarded.get(ticket, frozenset())
+        for request_id, _ in ready.dropped:
+            self.proposals -= self.forwarded.get(request_id, frozenset())
         return ready
 
     def observe(self) -> Observation:
@@ -225,8 +225,8 @@ class Member(Node):
             self.on_tick()
 
     def on_send_deferred(self) -> None:
-        _require(self.core.owes_commits or self.core.partial_round)
-        self.core.tell_commits()
+        _require(self.core.commit_broadcast_pending or self.core.partial_round)
+        self.core.broadcast_commit()
         self.core.widen_round()
 
     def on_suspect(self) -> None:
@@ -259,8 +259,8 @@ class Member(Node):
         proposed = self.core.propose(payloads)
         proposals = frozenset(Proposal(payload, proposed.term) for payload in payloads)
         self.proposals |= proposals
-        if proposed.ticket:
-            self.forwarded[proposed.ticket] = proposals
+        if proposed.request_id:
+            self.forwarded[proposed.request_id] = proposals
 
     def on_read(self) -> None:
         _require(self.core.leader != NO_NODE or self.forwards)

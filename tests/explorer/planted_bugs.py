@@ -102,7 +102,7 @@ class SuspicionSkipsLogCheck(Raft):
     """Votes for the first candidate while it suspects its leader, to fail over faster."""
 
     def _step_vote_request(self, message: RequestVote | PreVote) -> None:
-        if self.election_timer.is_doubting:
+        if self.election_timer.suspects_leader:
             message = replace(message, last_term=message.term)
         super()._step_vote_request(message)
 
@@ -159,7 +159,7 @@ class AppendsEveryCopy(Raft):
     """Appends a forwarded proposal again if the network has duplicated it."""
 
     def _step_propose(self, message: Propose, leadership: Leadership) -> None:
-        leadership._tickets.clear()
+        leadership._forwarded.clear()
         super()._step_propose(message, leadership)
 
 

@@ -50,7 +50,7 @@ def hunt(recording: Recording, scratch: Path, replayed: Replayed, tmp_path: Path
 def test_what_a_power_cut_leaves_is_a_replay(
     scenario: str, scratch: Path, replayed: Replayed, tmp_path: Path
 ) -> None:
-    """After a power cut, LevelDB's own log may have holes. Ours has everything (trap 18).
+    """After a power cut, LevelDB's own log may have holes. Ours has everything (known bug 18).
 
     This command checks a finding again, with DIR in the directory of this test:
 

@@ -80,7 +80,7 @@ async def test_a_disk_that_fails_ends_the_member_and_loses_nothing(make_cluster:
 
 
 async def test_a_leader_whose_disk_hangs_is_replaced_and_ends(make_cluster: MakeCluster) -> None:
-    """Trap 31: the leader continued to send heartbeats, so nobody replaced it. The history shows whether
+    """Known bug 31: the leader continued to send heartbeats, so nobody replaced it. The history shows whether
     the old leader served a stale read while its disk hung."""
     cluster = make_cluster(extra_args=["--log-stall-exit", "4"])
     await started(cluster)

@@ -75,7 +75,7 @@ async def test_directories_of_another_node_and_of_another_cluster_are_refused(
 
 
 async def test_a_wiped_node_under_its_old_id_is_refused(make_cluster: MakeCluster) -> None:
-    """It could vote a second time in the same term (trap 47)."""
+    """It could vote a second time in the same term (known bug 47)."""
     cluster = await started(make_cluster)
     await write(cluster, 0, 3)
     await cluster.stop(2)
@@ -103,7 +103,7 @@ def flip(path: Path, offset: int) -> None:
 
 
 async def test_a_flipped_bit_in_the_middle_of_the_log_is_refused(make_cluster: MakeCluster) -> None:
-    """A power cut tears only the end. Damage before that means lost data (trap 16)."""
+    """A power cut tears only the end. Damage before that means lost data (known bug 16)."""
     cluster = await started(make_cluster)
     await write(cluster, 0)
     await cluster.stop(1)

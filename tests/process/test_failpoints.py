@@ -40,7 +40,7 @@ LOAD = 20
 
 @pytest.mark.slow
 async def test_a_member_dies_at_several_steps_in_turn(tmp_path: Path) -> None:
-    """Also at the steps that install a snapshot (trap 20)."""
+    """Also at the steps that install a snapshot (known bug 20)."""
     # A member must die in its planned role, and must not lose that role because of a slow disk.
     with FailingCluster(tmp_path / "cluster", kind=KIND, election_ms=2000) as cluster:
         cluster.start()

@@ -126,7 +126,7 @@ async def test_pause_of_the_leader_beyond_the_election_timeout(make_cluster: Mak
     #20418).
 
     Reads and writes sent during the pause wait in its socket. It sees them first when it continues, after
-    its successor has acknowledged other writes. The reads must include those writes (trap 37). For its
+    its successor has acknowledged other writes. The reads must include those writes (known bug 37). For its
     own writes, the answer is the truth or an unknown outcome.
     """
     cluster = make_cluster()

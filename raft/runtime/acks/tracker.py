@@ -94,7 +94,7 @@ def member_acks(core: Raft, leadership: Leadership, *, includes_applied: bool = 
                 MemberAcks(member, p.match_index, core.applied_index if includes_applied else 0, True)
             )
         else:
-            is_heard = p.was_heard_lately or (leadership.is_young and not p.recovering_run)
+            is_heard = p.was_heard_recently or (leadership.is_young and not p.recovering_run)
             found.append(MemberAcks(member, p.counted_index, p.applied_index, is_heard))
     return found
 
@@ -333,8 +333,8 @@ class AckTracker:
             if self.watch is not None and self.watch.wants_applied:
                 # Writes wait for what the members do after the commit, so send the commit index without
                 # delay.
-                core.leadership.tell_commits()
-                core.leadership.prompt_index = core.last_index
+                core.leadership.broadcast_commit()
+                core.leadership.eager_commit_index = core.last_index
         if self.watch is not None:
             ready.messages[:0] = self.watch.take(view, ready.messages)
         elif (

@@ -4,14 +4,14 @@ A StateReport is complete in itself, so any may be lost. Votes go to the leader 
 vote and decisions go to all. Besides, each member reports to all others in every tick in which it has news,
 and once per election timeout. A member judges only its own state:
 
-    serving --an outcome contradicts a decision--> in doubt --its digest is a sound voter's--> serving
+    serving --an outcome contradicts a decision--> suspect ---its digest is a sound voter's--> serving
        |                                              '--it is not--> diverged --backoff--> rebuilding
        |--with a version: a majority has another digest--> diverged --restart--> rebuilding
        '--a command of a newer version--> outdated --restart with that version--> serving
 
     rebuilding --a voter's snapshot--> serving                          A new member starts as rebuilding.
 
-A voter is *sound* if it has a state that is not in doubt. Calls at a member in doubt wait. A difference in
+A voter is *sound* if it has a state that is not suspect. Calls at a suspect member wait. A difference in
 digests alone needs a restart, since it would come back, and reads would show it until the next comparison.
 
 A member votes in elections and stores the log in all of these states, so the cluster keeps its quorum.
@@ -53,7 +53,7 @@ HANDOVER_PERIODS: Final = 10
 CHANGE_PERIODS_MAX: Final = 10
 """How long after a change of the voters the former ones may still be needed for a decision."""
 
-DOUBT_PERIODS_MAX: Final = 60
+SUSPECT_PERIODS_MAX: Final = 60
 """A state that could not be compared for this long counts as diverged."""
 
 BACKOFF_PERIODS_MAX: Final = 300
@@ -115,7 +115,7 @@ class Comparison:
             parts.core.membership.committed, CHANGE_PERIODS_MAX * self._period_ticks
         )
         self._peers: dict[NodeId, _Peer] = {}
-        self._ticks = self._leader_ticks = self._doubt_ticks = self._next_handover_ticks = 0
+        self._ticks = self._leader_ticks = self._suspect_ticks = self._next_handover_ticks = 0
         self._news: object = None
         self._progress: object = None
         self._has_input = True
@@ -155,7 +155,7 @@ class Comparison:
 
     @property
     def may_send_state(self) -> bool:
-        return self._is_voter and not self._replica.doubted_index
+        return self._is_voter and not self._replica.suspect_index
 
     def version_of(self, command: bytes) -> int:
         """Return the version with which to propose a command. Raises Stopping unless this member serves."""
@@ -171,16 +171,16 @@ class Comparison:
             self._forget_absent()
             self._results.forget_ended()
             for node_id, index in self._contradictions().items():
-                self._note_mismatch(node_id, f"the command at index {index} had another outcome there")
+                self._record_mismatch(node_id, f"the command at index {index} had another outcome there")
             self._is_sync_due = self._synced != replica.vote.outcomes
-            if self._core.leadership is not None and (is_lost or (self.refusal and replica.doubted_index)):
+            if self._core.leadership is not None and (is_lost or (self.refusal and replica.suspect_index)):
                 self._hand_over()
         if self._is_new:
             self._fetch_first_state()
         elif not is_lost and not self._snapshots.installer.is_busy:
             self._begin_digest_round()
             self._compare_digests()
-            self._limit_doubt()
+            self._limit_suspicion()
         self._count_votes()
         self._update_refusal()
         connected = self._parts.transport.connected()
@@ -239,7 +239,7 @@ class Comparison:
             next_digest_index,
             vote=(saved.last_index, decided_index, *saved.encode()),
             has_state=has_state,
-            doubted_index=replica.doubted_index if has_state else 0,
+            suspect_index=replica.suspect_index if has_state else 0,
         )
 
     def _forget_absent(self) -> None:
@@ -257,7 +257,7 @@ class Comparison:
         return membership.voters | membership.voters_outgoing
 
     def _voters(self) -> dict[NodeId, _Peer]:
-        """Return the other voters that have reported lately."""
+        """Return the other voters that have reported recently."""
         voters = self._voter_ids
         return {node_id: peer for node_id, peer in self._peers.items() if node_id in voters}
 
@@ -266,7 +266,7 @@ class Comparison:
         return {
             node_id: peer
             for node_id, peer in self._voters().items()
-            if peer.has_state and not peer.report.doubted_index and node_id not in contradicting
+            if peer.has_state and not peer.report.suspect_index and node_id not in contradicting
         }
 
     # Votes
@@ -290,7 +290,7 @@ class Comparison:
         saved = {node_id: other.outcomes for node_id, other in votes.items()} | {core.node_id: self._saved}
         replica.vote = vote = electorate.count(vote, saved, assenting)
         self._save_vote()
-        same_index, doubted_index = replica.outcomes.compare(vote.outcomes)
+        same_index, suspect_index = replica.outcomes.compare(vote.outcomes)
         self.confirmed_index = 0 if is_lost else min(same_index, vote.decided_index)
         self._proposals.is_paused = is_lost
         self._results.release(self.confirmed_index)
@@ -298,7 +298,7 @@ class Comparison:
         if self._proposals.fresh and not is_lost:
             self._wake()  # they may have waited for the state, or for the results of earlier ones
         is_leader = core.leadership is not None
-        progress = (self._saved, doubted_index, is_leader and vote.decided_index)
+        progress = (self._saved, suspect_index, is_leader and vote.decided_index)
         if progress != self._progress:
             self._progress = progress
             self._send(i for i, peer in self._peers.items() if peer.votes and (is_leader or i == core.leader))
@@ -351,8 +351,11 @@ class Comparison:
     def _begin_digest_round(self) -> None:
         if self._core.leadership is None or not self._peers:
             return
-        doubted = [self._replica.doubted_index, *(peer.report.doubted_index for peer in self._peers.values())]
-        if self._digests.is_due(max(doubted)):
+        suspects = [
+            self._replica.suspect_index,
+            *(peer.report.suspect_index for peer in self._peers.values()),
+        ]
+        if self._digests.is_due(max(suspects)):
             index = self._core.log.last_index
             self._send(self._peers, next_digest_index=index)
             self._digests.request(index)
@@ -368,36 +371,36 @@ class Comparison:
             if digest == own:
                 self.mismatched.discard(node_id)
             else:
-                self._note_mismatch(node_id, f"the digests at index {index} do not match")
+                self._record_mismatch(node_id, f"the digests at index {index} do not match")
         sound = self._sound_voters()
         answers = {i: digests[i] for i in digests.keys() & sound if sound[i].report.applied_index >= index}
-        if 0 < replica.doubted_index <= index:
+        if 0 < replica.suspect_index <= index:
             if own in answers.values():
-                logger.warning("%s, but the states are equal", self._doubt)
+                logger.warning("%s, but the states are equal", self._suspicion)
                 replica.adopt_outcomes(index)
-                self._doubt_ticks = 0
-            elif answers and (answers.keys() == sound.keys() or self._doubt_ticks > self._lifetime_ticks):
-                self._diverge(self._doubt, needs_restart=False)
+                self._suspect_ticks = 0
+            elif answers and (answers.keys() == sound.keys() or self._suspect_ticks > self._lifetime_ticks):
+                self._diverge(self._suspicion, needs_restart=False)
         elif replica.version and own:
             for digest in set(answers.values()) - {own}:
                 if self._core.membership.committed.has_quorum(i for i in answers if answers[i] == digest):
                     self._diverge(f"its digest at index {index} is not the majority's", needs_restart=True)
 
-    def _note_mismatch(self, node_id: NodeId, reason: str) -> None:
+    def _record_mismatch(self, node_id: NodeId, reason: str) -> None:
         if node_id not in self.mismatched:
             self.mismatched.add(node_id)
             logger.error("the state of member %x differs from this one: %s", node_id, reason)
 
-    def _limit_doubt(self) -> None:
+    def _limit_suspicion(self) -> None:
         replica = self._replica
-        is_decided = not self._snapshots.is_lost and 0 < replica.doubted_index <= replica.vote.decided_index
-        self._doubt_ticks = self._doubt_ticks + 1 if is_decided and self._sound_voters() else 0
-        if self._doubt_ticks > DOUBT_PERIODS_MAX * self._period_ticks:
-            self._diverge(self._doubt, needs_restart=False)
+        is_decided = not self._snapshots.is_lost and 0 < replica.suspect_index <= replica.vote.decided_index
+        self._suspect_ticks = self._suspect_ticks + 1 if is_decided and self._sound_voters() else 0
+        if self._suspect_ticks > SUSPECT_PERIODS_MAX * self._period_ticks:
+            self._diverge(self._suspicion, needs_restart=False)
 
     @property
-    def _doubt(self) -> str:
-        index, outcomes = self._replica.doubted_index, self._replica.outcomes
+    def _suspicion(self) -> str:
+        index, outcomes = self._replica.suspect_index, self._replica.outcomes
         if not (outcomes.covers(index) and self._replica.vote.outcomes.covers(index)):
             return f"a command up to index {index} had another outcome here than the recorded one"
         here, recorded = ("failed", "success") if outcomes.has_failed(index) else ("succeeded", "failure")
@@ -445,11 +448,11 @@ class Comparison:
         if self._divergence:
             return partial(StateDiverged, self._divergence)
         has_met_others = self._ticks > self._period_ticks
-        if replica.doubted_index and has_met_others and not (self._snapshots.is_lost or self._sound_voters()):
+        if replica.suspect_index and has_met_others and not (self._snapshots.is_lost or self._sound_voters()):
             return partial(
                 StateDiverged,
-                f"this member's state has diverged: {self._doubt}, and no voter has the right state. What to "
-                "do: start a voter with the program that first applied the command",
+                f"this member's state has diverged: {self._suspicion}, and no voter has the right state. "
+                "What to do: start a voter with the program that first applied the command",
             )
         return None
 

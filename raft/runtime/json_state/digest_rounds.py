@@ -42,13 +42,13 @@ class DigestRounds:
         self._spent_s = self._duration_s = 0.0
         self._last_round_s = clock()
 
-    def is_due(self, doubted_index: LogIndex) -> bool:
-        """At the leader: whether to begin a round. `doubted_index` is the highest index that a member needs
+    def is_due(self, suspect_index: LogIndex) -> bool:
+        """At the leader: whether to begin a round. `suspect_index` is the highest index that a member needs
         to have compared before it can serve."""
         if self._steps is not None:
             return False
-        factor = URGENT_INTERVAL_PER_DURATION if doubted_index else INTERVAL_PER_DURATION
-        periods = 0 if doubted_index > self._requested_index else INTERVAL_PERIODS_MIN
+        factor = URGENT_INTERVAL_PER_DURATION if suspect_index else INTERVAL_PER_DURATION
+        periods = 0 if suspect_index > self._requested_index else INTERVAL_PERIODS_MIN
         return self._clock() - self._last_round_s >= max(factor * self._duration_s, periods * self._period_s)
 
     def request(self, index: LogIndex) -> None:

@@ -4,7 +4,7 @@ The state is in memory. Its image serves as the file on disk, as the snapshot fo
 point to roll back to when a command fails halfway.
 
 A command whose outcome is in this member's vote (votes.py) must have that outcome again, whatever the program
-has become. A failure can be enforced, by a rollback. A success cannot: the state is then *in doubt*, and is
+has become. A failure can be enforced, by a rollback. A success cannot: the state is then *suspect*, and is
 neither saved nor sent until comparison.py has settled that.
 
 A state that cannot be encoded does not stop the member: all members would stop at once, and again after each
@@ -124,7 +124,7 @@ class Replica(Generic[S]):
         return self.outcomes.last_index
 
     @property
-    def doubted_index(self) -> LogIndex:
+    def suspect_index(self) -> LogIndex:
         """The first command whose outcome in this state contradicts the vote; 0 if there is none."""
         return self.outcomes.compare(self.vote.outcomes).different_index
 
@@ -242,7 +242,7 @@ class Replica(Generic[S]):
         try:
             digest = self._digest or (yield from digest_steps(state, self.defaultdicts))
         except UnsupportedState as error:
-            self._note_unsupported(error)
+            self._record_unsupported(error)
             return ""
         except RuntimeError:
             logger.error("the state has changed outside of `apply`. Treat `state` as read-only")
@@ -260,7 +260,7 @@ class Replica(Generic[S]):
 
     def flush_wanted(self) -> bool:
         bytes_max = max(self._flush_after_bytes, 2 * self.image_bytes, self._retry_after_bytes)
-        return self._kept_bytes >= bytes_max and not self.doubted_index
+        return self._kept_bytes >= bytes_max and not self.suspect_index
 
     def flush(self) -> LogIndex:
         if not self.files.path or self.rebuild is not None:
@@ -288,9 +288,9 @@ class Replica(Generic[S]):
             self._set_image(Image(outcomes, encode_state(self.state, self.defaultdicts), self._state_version))
         except UnsupportedState as error:
             self._retry_after_bytes = self._kept_bytes + max(self._kept_bytes // 4, self._flush_after_bytes)
-            self._note_unsupported(error)
+            self._record_unsupported(error)
 
-    def _note_unsupported(self, error: UnsupportedState) -> None:
+    def _record_unsupported(self, error: UnsupportedState) -> None:
         text = f"{error}, so it cannot be saved. The log and the memory grow until a command changes that"
         if text != self.save_error:
             self.save_error = text
@@ -320,8 +320,8 @@ class Replica(Generic[S]):
         self._require_version(image.version)
 
     def set_aside(self) -> None:
-        """Keep the state on disk if it has diverged or is in doubt. Blocking. Raises StorageError."""
-        if self.files.path and self.applied_index and (self.rebuild is not None or self.doubted_index):
+        """Keep the state on disk if it has diverged or is suspect. Blocking. Raises StorageError."""
+        if self.files.path and self.applied_index and (self.rebuild is not None or self.suspect_index):
             try:
                 self.files.set_aside(self.take_image())
             except OSError as error:

@@ -198,7 +198,7 @@ class JoinRequests:
         else:
             change = join_rules.admission(request, current, names, silent)
         self._core.propose_change(change)
-        dead_voters.note_proposed(change.removes)
+        dead_voters.record_proposed(change.removes)
         self._driver.wake()
         role = " and ".join(f"in place of {old:x}" for old in sorted(change.removes)) or "as a learner"
         logger.info(

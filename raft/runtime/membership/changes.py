@@ -59,7 +59,7 @@ class _Waiter:
     """The committed members when the change was requested."""
     refused: RaftError | None = None
     """Why it still waits."""
-    ticket: int = 0
+    request_id: int = 0
     """Not 0 if the leader was asked."""
     term: Term = 0
     index: LogIndex = 0
@@ -95,25 +95,25 @@ class MembershipChanges:
                 self.waiting.remove(waiter)
             elif now_s >= waiter.due_s:
                 self._fail(waiter, self._at_deadline(waiter))
-            elif not waiter.ticket and not waiter.index:
+            elif not waiter.request_id and not waiter.index:
                 self._try(waiter)
 
     def answered(self, answer: ChangeAnswer) -> None:
         """Handle the leader's reply."""
         for waiter in self.waiting:
-            if waiter.ticket == answer.ticket:
-                waiter.ticket = 0
+            if waiter.request_id == answer.request_id:
+                waiter.request_id = 0
                 if answer.refusal is None:
                     waiter.term, waiter.index = answer.term, answer.index
                 else:
                     self._refused(waiter, ChangeRefused(answer.refusal, answer.refused_id))
                 return
 
-    def unsent(self, ticket: int) -> None:
-        """Retry at the next tick, since the request `ticket` was certainly never sent."""
+    def unsent(self, request_id: int) -> None:
+        """Retry at the next tick, since the request `request_id` was certainly never sent."""
         for waiter in self.waiting:
-            if waiter.ticket == ticket:
-                waiter.ticket = 0
+            if waiter.request_id == request_id:
+                waiter.request_id = 0
 
     def committed(self, entries: Sequence[Entry]) -> None:
         """Look for awaited changes among `entries`, which are committed."""
@@ -154,7 +154,7 @@ class MembershipChanges:
     def fail_all(self, fault: BaseException | None = None) -> None:
         """Fail all pending changes, because this node is stopping. `fault` is the fatal error, if any."""
         for waiter in list(self.waiting):
-            if waiter.ticket or waiter.index:
+            if waiter.request_id or waiter.index:
                 text = "this node stopped; see the list of members"
                 self._fail(waiter, OutcomeUnknown(text).because_of(fault))
             else:
@@ -167,10 +167,10 @@ class MembershipChanges:
         except (ChangeRefused, NotLeader) as error:
             self._refused(waiter, error)
         else:
-            waiter.term, waiter.index, waiter.ticket = (
+            waiter.term, waiter.index, waiter.request_id = (
                 proposed.term,
                 proposed.first_index,
-                proposed.ticket,
+                proposed.request_id,
             )
 
     def _check_urls(self, waiter: _Waiter) -> None:
@@ -189,7 +189,7 @@ class MembershipChanges:
             waiter.refused = error
 
     def _at_deadline(self, waiter: _Waiter) -> RaftError:
-        if waiter.ticket or waiter.index:
+        if waiter.request_id or waiter.index:
             return OutcomeUnknown("timed out waiting for the membership change; see the list of members")
         return waiter.refused or NotLeader()
 

@@ -49,7 +49,7 @@ class DeadVoters:
         if self._target and self._core.role is Role.LEADER:
             self._remove_one()
 
-    def note_proposed(self, removes: Set[NodeId]) -> None:
+    def record_proposed(self, removes: Set[NodeId]) -> None:
         """Count these dead members once their removal is committed."""
         self._uncommitted = self._uncommitted | removes
 
@@ -79,7 +79,7 @@ class DeadVoters:
             return
         self._logged_obstacle = ""
         if change is not None:
-            self.note_proposed(change.removes)
+            self.record_proposed(change.removes)
             logger.info(
                 "removing the dead voter %x: the cluster has %d voters, and needs %d",
                 *change.removes,

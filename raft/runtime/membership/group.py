@@ -111,7 +111,7 @@ class Group:
             cluster, leader=core.leader, applied_index=core.applied_index, state_bytes=self.state_bytes
         )
 
-    def note_incarnation(self, node_id: NodeId, incarnation: int) -> None:
+    def record_incarnation(self, node_id: NodeId, incarnation: int) -> None:
         """Record the incarnation of a member's data directory, which its handshake showed."""
         if node_id in self.members.effective:
             self._greeted[node_id] = incarnation

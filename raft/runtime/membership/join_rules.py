@@ -39,7 +39,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Final, NamedTuple, TypeAlias
 
-from raft.core.changes import impossible
+from raft.core.changes import unsatisfiable_reasons
 from raft.core.types import Labels, Membership, MembershipChange, NodeId
 from raft.runtime.membership.joining import NotYet, Place, overlap, place_of, started_ids
 from raft.runtime.membership.members import MemberInfo, encode_details, infos_of
@@ -109,8 +109,8 @@ class Liveness(NamedTuple):
 def decide(own: EmptyMember, answers: Answers) -> Place | Decision:
     """Decide the next step. `answers` has an entry for each address of every peer that is listed or known."""
     clusters = clusters_in(answers)
-    if own.auto_join and (doubt := _doubt(own, answers)):
-        return Decision(Step.WAIT, doubt)
+    if own.auto_join and (reason := _reason_to_wait(own, answers)):
+        return Decision(Step.WAIT, reason)
     if place := _added_place(own, clusters):
         if (own.auto_join or own.may_found) and not _is_confirmed(place, answers):
             reason = f"too few voters confirm that member {place.node_id:x} has never started"
@@ -160,7 +160,7 @@ def addresses_of(urls: Iterable[str]) -> set[str]:
     return set(map(stored_address_of, urls))
 
 
-def _doubt(own: EmptyMember, answers: Answers) -> str:
+def _reason_to_wait(own: EmptyMember, answers: Answers) -> str:
     """Return why the answers may not all come from this member's cluster, or ""."""
     begun = {
         at: each
@@ -332,7 +332,7 @@ def removal(current: Membership, target_voters: int, liveness: Liveness) -> Memb
     answering = replace(
         current, voters=current.voters & liveness.answering, learners=current.learners & liveness.answering
     )
-    if unmet := impossible(current.ack.policy.requirement, answering):
+    if unmet := unsatisfiable_reasons(current.ack.policy.requirement, answering):
         raise NotYet(
             f"the dead voter {dead:x} stays, since the members that answer cannot meet the ack policy: "
             + "; ".join(unmet)

@@ -6,7 +6,7 @@ The new member is identified by its peer URLs. All progress is in the cluster's 
 data directory. So the calls may come in either order, and after a crash or a timeout the same call resumes.
 
 The new member asks for its own promotion, since only it knows when its state machine is up to date. It never
-takes an id under which a member has run, whose votes it would not know (trap 47).
+takes an id under which a member has run, whose votes it would not know (known bug 47).
 
 The seeds are the addresses that `join` is given. A directory that is already used may belong to another
 cluster than they do: `check_cluster` has the rule.

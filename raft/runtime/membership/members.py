@@ -2,7 +2,7 @@
 
 The core carries a few bytes for each member and never looks at them. They hold the peer URLs and, as soon as
 another member has seen it, the incarnation of the data directory. So a member that comes back under its old
-id with another disk is refused even by members that were never connected to it (trap 47).
+id with another disk is refused even by members that were never connected to it (known bug 47).
 """
 
 from __future__ import annotations

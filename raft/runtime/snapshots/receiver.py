@@ -128,7 +128,7 @@ class SnapshotReceiver:
         else:
             self._serving = True
             try:
-                result = await self._take(node_id, header, pipe)
+                result = await self._receive(node_id, header, pipe)
             finally:
                 self._serving = False
         async with asyncio.timeout(self._config.snapshot_stall_s):
@@ -139,7 +139,7 @@ class SnapshotReceiver:
         self._stopped = True
         self._discard()
 
-    async def _take(self, node_id: NodeId, header: SnapshotHeader, pipe: Pipe) -> SnapshotResult:
+    async def _receive(self, node_id: NodeId, header: SnapshotHeader, pipe: Pipe) -> SnapshotResult:
         meta = header.meta
         if not self._installer.is_wanted(meta):
             return SnapshotResult(Outcome.NOT_NEEDED, "this member does not need the snapshot")
@@ -153,7 +153,7 @@ class SnapshotReceiver:
                 meta.index,
                 f"from piece {part.number + 1} on" if part.number else "from its beginning",
             )
-            await self._take_pieces(part, pipe)
+            await self._receive_pieces(part, pipe)
             return await asyncio.shield(self._finish(node_id, part))
         except _Refused as refused:
             self._discard()
@@ -190,7 +190,7 @@ class SnapshotReceiver:
             raise _Refused(Outcome.FAILED, "this member is stopping")
         return self._part
 
-    async def _take_pieces(self, part: _Part, pipe: Pipe) -> None:
+    async def _receive_pieces(self, part: _Part, pipe: Pipe) -> None:
         stall_s = self._config.snapshot_stall_s
         async with asyncio.timeout(stall_s):
             await pipe.send(encode(SnapshotAccept(part.number, part.position)))

@@ -148,7 +148,7 @@ class SnapshotSender:
         """Send a snapshot of at least `index` to `node_id`, unless one is already on its way."""
         if node_id not in self._tasks:
             if node_id in self._arrived and not index:
-                self._note_outpaced(node_id)
+                self._record_outpaced(node_id)
             task = asyncio.get_running_loop().create_task(
                 self._send(node_id, index), name=f"raft snapshot to {node_id:x}"
             )
@@ -188,7 +188,9 @@ class SnapshotSender:
                 if outcome is not None and outcome is not Outcome.BUSY:
                     self._release(node_id)
                 self._release_later(node_id)
-                await self._back_off(node_id, self._note_failure(node_id, text), until_connected=held is None)
+                await self._back_off(
+                    node_id, self._record_failure(node_id, text), until_connected=held is None
+                )
         finally:
             del self._tasks[node_id]
         self._ended(node_id, has_index)
@@ -370,7 +372,7 @@ class SnapshotSender:
         if node_id not in self._held:
             self.outpaced.discard(node_id)
 
-    def _note_outpaced(self, node_id: NodeId) -> None:
+    def _record_outpaced(self, node_id: NodeId) -> None:
         if self._match_index_of(node_id) >= self._log.first_index - 1:
             return
         self._forget_arrived(node_id)
@@ -384,7 +386,7 @@ class SnapshotSender:
         if arrived is not None:
             arrived[1].cancel()
 
-    def _note_failure(self, node_id: NodeId, text: str) -> float:
+    def _record_failure(self, node_id: NodeId, text: str) -> float:
         """Count a failure, log it if it differs from the last one, and return the backoff."""
         self._stats.snapshots_failed += 1
         if self._last_failure.get(node_id) != text:

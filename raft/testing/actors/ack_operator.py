@@ -23,7 +23,7 @@ from raft.core.acks.types import (
     OnTimeout,
     WaitPoint,
 )
-from raft.core.changes import impossible
+from raft.core.changes import unsatisfiable_reasons
 from raft.core.errors import ChangeRefused, NotLeader
 from raft.core.placement import PRIORITY_LABEL
 from raft.core.types import LogIndex, Membership, MembershipChange, NodeId
@@ -144,7 +144,9 @@ class AckOperator:
         newest = world.cluster.configurations.newest
         if not world.faults_stopped or not newest.ack.policy.is_on:
             return
-        if not world.still_broken & newest.members and not impossible(newest.ack.policy.requirement, newest):
+        if not world.still_broken & newest.members and not unsatisfiable_reasons(
+            newest.ack.policy.requirement, newest
+        ):
             return
         for node_id, node in sorted(world.nodes.items()):
             if node.up and not node.paused and world.cluster.nodes[node_id].leader_in:

@@ -448,8 +448,8 @@ class Cluster:
             record.applied_index = entry.index
 
     def with_snapshot(self, log: list[Entry], meta: SnapshotMeta) -> list[Entry]:
-        """Return what `log` is once the snapshot replaces its beginning (trap 45). The rest stays only if the
-        log has the snapshot's last entry."""
+        """Return what `log` is once the snapshot replaces its beginning (known bug 45). The rest stays only
+        if the log has the snapshot's last entry."""
         if meta.index < len(log) and log[meta.index].term == meta.term:
             return log
         return self.committed[: meta.index + 1]

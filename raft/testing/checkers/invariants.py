@@ -118,7 +118,7 @@ def committed_logs_agree(cluster: Cluster, record: NodeRecord, entry: Entry) -> 
 
 
 def commit_never_falls(record: NodeRecord, commit_index: LogIndex) -> None:
-    """commitIndex increases monotonically (Figure 2, volatile state; trap 2)."""
+    """commitIndex increases monotonically (Figure 2, volatile state; known bug 2)."""
     if commit_index < record.commit_index:
         raise Violation(
             "commit_never_falls",
@@ -127,7 +127,7 @@ def commit_never_falls(record: NodeRecord, commit_index: LogIndex) -> None:
 
 
 def commit_is_within_log(record: NodeRecord, commit_index: LogIndex, last: LogIndex) -> None:
-    """commitIndex never exceeds the last entry (Figure 2, AppendEntries 5; traps 6 and 17)."""
+    """commitIndex never exceeds the last entry (Figure 2, AppendEntries 5; known bugs 6 and 17)."""
     if commit_index > record.last_index or last != record.last_index:
         raise Violation(
             "commit_is_within_log",
@@ -137,7 +137,7 @@ def commit_is_within_log(record: NodeRecord, commit_index: LogIndex, last: LogIn
 
 
 def leader_commits_own_term(record: NodeRecord, commit_index: LogIndex, term: Term) -> None:
-    """A leader counts replicas only for entries of its own term (5.4.2, Figure 8; trap 1)."""
+    """A leader counts replicas only for entries of its own term (5.4.2, Figure 8; known bug 1)."""
     if record.log[commit_index].term != term:
         raise Violation(
             "leader_commits_own_term",
@@ -146,7 +146,7 @@ def leader_commits_own_term(record: NodeRecord, commit_index: LogIndex, term: Te
 
 
 def majority_keeps_committed(cluster: Cluster) -> None:
-    """A committed entry is durable on a majority from then on forever (5.3, 5.4; trap 14).
+    """A committed entry is durable on a majority from then on forever (5.3, 5.4; known bug 14).
 
     This is a majority of the newest committed configuration, since every later one overlaps with it. Nodes
     that are down count with what is on their disks.
@@ -167,7 +167,7 @@ def commit_by_configuration(
     cluster: Cluster, record: NodeRecord, index: LogIndex, counting: Sequence[Membership]
 ) -> None:
     """What a leader commits is durable at a quorum of the newest configuration in its log, in both halves if
-    that is joint (dissertation 4.1 to 4.3; trap 43).
+    that is joint (dissertation 4.1 to 4.3; known bug 43).
 
     A leader takes several inputs in a step, so any of those in `counting` may have been the newest.
     """
@@ -248,7 +248,7 @@ def acks_are_of_this_leader(cluster: Cluster, record: NodeRecord, view: AckView)
 
 def votes_only_from_voters(cluster: Cluster, record: NodeRecord, term: Term) -> None:
     """A leader has the votes of a quorum of the newest configuration in its log, in both halves if that is
-    joint. Nobody else's vote counts (5.2; dissertation 4.1 to 4.3; trap 27)."""
+    joint. Nobody else's vote counts (5.2; dissertation 4.1 to 4.3; known bug 27)."""
     index = record.last_index
     while index and record.log[index].term >= term:
         index -= 1
@@ -269,7 +269,7 @@ def one_change_at_a_time(record: NodeRecord, entry: Entry) -> None:
     """A leader changes the membership only when the previous change and an entry of its own term are
     committed. Changes of voters go through a joint configuration, and a removed id never returns. Only a
     state of the ack policy need not wait for the previous change, and no change need wait for
-    bookkeeping (dissertation 4.1, 4.3, and its errata on the single-server change; traps 41 and 47)."""
+    bookkeeping (dissertation 4.1, 4.3, and its errata on the single-server change; known bugs 41 and 47)."""
     trace = record.configurations
     index = trace.index_at(entry.index - 1)
     before, after = trace.at(index), trace.at(entry.index)
@@ -312,7 +312,7 @@ def one_change_at_a_time(record: NodeRecord, entry: Entry) -> None:
 
 def newest_configuration_counts(record: NodeRecord, view: MembershipView) -> None:
     """Each node uses the newest configuration in its log, committed or not, and returns to the previous one
-    if that entry is replaced (dissertation 4.1; trap 42). What it calls committed is committed."""
+    if that entry is replaced (dissertation 4.1; known bug 42). What it calls committed is committed."""
     trace = record.configurations
     for found, expected in (
         (view.effective, trace.newest),
@@ -328,7 +328,7 @@ def newest_configuration_counts(record: NodeRecord, view: MembershipView) -> Non
 
 def configuration_survives_restart(record: NodeRecord, found: Membership) -> None:
     """A node starts in the newest configuration of its log, even if that is joint, or if the log has dropped
-    its entry (dissertation 4.1; section 7; trap 21)."""
+    its entry (dissertation 4.1; section 7; known bug 21)."""
     expected = record.configurations.newest
     if found != expected:
         raise Violation(
@@ -339,7 +339,7 @@ def configuration_survives_restart(record: NodeRecord, found: Membership) -> Non
 
 def snapshot_has_its_configuration(cluster: Cluster, record: NodeRecord, meta: SnapshotMeta) -> None:
     """A snapshot has the configuration that held at its last entry, and not a newer one (section 7;
-    dissertation 5.1; trap 22)."""
+    dissertation 5.1; known bug 22)."""
     expected = cluster.configurations.at(meta.index)
     if meta.membership != expected:
         raise Violation(
@@ -350,8 +350,8 @@ def snapshot_has_its_configuration(cluster: Cluster, record: NodeRecord, meta: S
 
 
 def one_vote_a_term(cluster: Cluster, voter: NodeId, term: Term, candidate: NodeId) -> None:
-    """A node votes for at most one candidate in a term, whatever crashes lie in between (5.2; traps 11 and
-    12). A leader has voted for itself."""
+    """A node votes for at most one candidate in a term, whatever crashes lie in between (5.2; known bugs 11
+    and 12). A leader has voted for itself."""
     before = cluster.votes.get((voter, term), candidate)
     if before != candidate:
         raise Violation(
@@ -361,7 +361,7 @@ def one_vote_a_term(cluster: Cluster, voter: NodeId, term: Term, candidate: Node
 
 
 def vote_is_durable(record: NodeRecord, reply: RequestVoteReply) -> None:
-    """A node stores its vote before it sends it (Figure 2, persistent state; trap 11)."""
+    """A node stores its vote before it sends it (Figure 2, persistent state; known bug 11)."""
     stored = record.hard_state
     if stored.term < reply.term or (stored.term == reply.term and stored.voted_for != reply.to):
         raise Violation(
@@ -372,7 +372,7 @@ def vote_is_durable(record: NodeRecord, reply: RequestVoteReply) -> None:
 
 
 def acknowledged_entries_are_durable(record: NodeRecord, reply: AppendEntriesReply) -> None:
-    """A node stores entries before it acknowledges them (Figure 2; trap 14).
+    """A node stores entries before it acknowledges them (Figure 2; known bug 14).
 
     Once a later term is stored here the reply is void: its receiver no longer leads, or will learn so.
     """
@@ -410,7 +410,7 @@ def synced_state_survives(
     first_index: LogIndex,
     hard_state: HardState,
 ) -> None:
-    """Everything that was synced is there after a crash (Figure 2, persistent state; trap 14).
+    """Everything that was synced is there after a crash (Figure 2, persistent state; known bug 14).
 
     Of the writes without a confirmed sync, any number of the first ones may be there, each completely and in
     order. So a node must find exactly what was durable, with some of these added. A replaced tail may have
@@ -501,7 +501,7 @@ def dropped_is_committed(
 
 def dropped_is_flushed(record: NodeRecord) -> None:
     """A log drops only what the durable state has, since only both together are complete (section 7, Figure
-    12; traps 18 and 19)."""
+    12; known bugs 18 and 19)."""
     if record.first_index - 1 > record.state_index and not record.is_state_lost:
         raise Violation(
             "dropped_is_flushed",
@@ -511,7 +511,7 @@ def dropped_is_flushed(record: NodeRecord) -> None:
 
 
 def flushed_state_survives(record: NodeRecord, index: LogIndex) -> None:
-    """What a flush reported as durable is there at the next start (section 7, Figure 12; trap 18)."""
+    """What a flush reported as durable is there at the next start (section 7, Figure 12; known bug 18)."""
     if index < record.state_index:
         raise Violation(
             "flushed_state_survives",
@@ -521,7 +521,7 @@ def flushed_state_survives(record: NodeRecord, index: LogIndex) -> None:
 
 def state_is_within_log(record: NodeRecord, index: LogIndex) -> None:
     """A durable state never goes beyond the durable log, nor has other entries: the next start would find no
-    log for it, or take an uncommitted entry for its last one (Figure 2, lastApplied; trap 32)."""
+    log for it, or take an uncommitted entry for its last one (Figure 2, lastApplied; known bug 32)."""
     if index > record.durable_match:
         raise Violation(
             "state_is_within_log",
@@ -542,7 +542,7 @@ def snapshot_is_committed(cluster: Cluster, record: NodeRecord, meta: SnapshotMe
 
 
 def restore_goes_forward(record: NodeRecord, index: LogIndex) -> None:
-    """A snapshot never moves a running state back (Figure 13, 6 to 8; trap 45)."""
+    """A snapshot never moves a running state back (Figure 13, 6 to 8; known bug 45)."""
     if index <= record.applied_index:
         raise Violation(
             "restore_goes_forward",

@@ -283,7 +283,7 @@ class NodeSlowdowns:
     """Makes disks hang, nodes slow and clocks wrong until the faults stop.
 
     None of this loses anything. It moves what a node does to another time: a write returns when its leader
-    has long been replaced, a leader learns late that it was deposed, a follower doubts a healthy leader.
+    has long been replaced, a leader learns late that it was deposed, a follower suspects a healthy leader.
     """
 
     def __init__(self, world: World, victim: Callable[[], SimNode]) -> None:
@@ -300,8 +300,8 @@ class NodeSlowdowns:
             self._world.counts["clocks_off"] += len(self._world.nodes)
 
     def _stall(self) -> None:
-        """Let everything that the disk was asked for, or will be asked for, return only after a while (trap
-        31)."""
+        """Let everything that the disk was asked for, or will be asked for, return only after a while (known
+        bug 31)."""
         world, node = self._world, self._victim()
         longest = world.profile.environment.stall_ticks_max
         ticks = STALL_TICKS_MIN * (longest / STALL_TICKS_MIN) ** self._random.random()

@@ -7,10 +7,10 @@ faults stop for a quorum only, as in TigerBeetle's simulator. The other nodes st
     down, paused        forever, or as a process that hangs.
     cut_off             isolated from all other nodes.
     mute                receives messages, but none that it sends arrive.
-    deaf                sends messages, but receives none: it keeps asking for votes (trap 24, 25 c).
-    few_links           connected to too few nodes to form a majority (trap 25 a).
+    deaf                sends messages, but receives none: it keeps asking for votes (known bug 24, 25 c).
+    few_links           connected to too few nodes to form a majority (known bug 25 a).
     slow                has a disk fifty times as slow; but it is connected, and must catch up too.
-    stalled             has a disk that never answers, and so must not lead (trap 31). Real nodes only.
+    stalled             has a disk that never answers, and so must not lead (known bug 31). Real nodes only.
 
 Nodes that can still ask for votes are harmless only with pre-vote and with leaders that check their quorum.
 Without these Raft promises nothing (dissertation 6.4.2 and 9.6), and they are cut off instead.

@@ -3,7 +3,7 @@
 A complete partition into two halves is the easy case: each member reaches all of its half, and one half has
 no majority. Real outages came from partitions that every member sees differently: a partial partition, in
 which a member reaches only some nodes that all reach each other (Cloudflare, 2020-11-02: 6 h 33 min, from one
-switch; trap 25), an asymmetric link, or a flapping one.
+switch; known bug 25), an asymmetric link, or a flapping one.
 
 A shape is a list of cut links, each of them one-way. A plan is a shape that changes with time: FoundationDB's
 "swizzle-clog" (clog some members one by one, unclog them in another order) finds what no single cut does.
@@ -36,7 +36,7 @@ def all_but(kept: set[frozenset[NodeId]], ids: Sequence[NodeId]) -> list[Link]:
 
 
 def chain(ids: Sequence[NodeId], random: Random) -> list[Link]:
-    """Each is linked to the one before it and the one after it, in random order (trap 25 b)."""
+    """Each is linked to the one before it and the one after it, in random order (known bug 25 b)."""
     order = random.sample(ids, len(ids))
     return all_but({frozenset(pair) for pair in pairwise(order)}, ids)
 
@@ -57,7 +57,7 @@ def bridge(ids: Sequence[NodeId], random: Random) -> list[Link]:
 
 def partial(ids: Sequence[NodeId], random: Random) -> list[Link]:
     """A majority whose members are linked to each other. Every other member is linked to one of them, and to
-    nobody else (trap 25 a)."""
+    nobody else (known bug 25 a)."""
     order = random.sample(ids, len(ids))
     majority = order[: len(order) // 2 + 1]
     kept = {frozenset(pair) for pair in combinations(majority, 2)}

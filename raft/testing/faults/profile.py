@@ -316,10 +316,12 @@ def disks_lose_data(profile: Profile, random: Random) -> Profile:
 
 def _draw_older_disks(profile: Profile, random: Random) -> Profile:
     may_be = profile.membership.is_fixed and not profile.lose_data
-    return disks_are_set_back(profile, random) if may_be and random.random() < OLDER_DISKS_SHARE else profile
+    return (
+        disks_are_rolled_back(profile, random) if may_be and random.random() < OLDER_DISKS_SHARE else profile
+    )
 
 
-def disks_are_set_back(profile: Profile, random: Random) -> Profile:
+def disks_are_rolled_back(profile: Profile, random: Random) -> Profile:
     """Replace disks by older copies. This too shows when other nodes are down."""
     return replace(
         disks_lose_data(profile, random), lose_data=0.0, older_disks=random.choice((0.2, 0.5, 0.9))
@@ -333,7 +335,7 @@ def grows_from_one(profile: Profile, random: Random) -> Profile:
 
     The cluster is soon complete, and its clients soon turn to another member.
     """
-    profile = disks_are_set_back(profile, random)
+    profile = disks_are_rolled_back(profile, random)
     # Nobody could give its state back to a member that knows no other.
     snapshots = replace(profile.snapshots, lose_state=0.0)
     return replace(
@@ -522,8 +524,8 @@ def _states_are_lost(profile: Profile, random: Random) -> Profile:
 
 
 def _changes_meet(profile: Profile, random: Random) -> Profile:
-    """For the errata on membership changes (trap 41): with an even number of voters, a leader that has just
-    appended a change is cut off with it, and the next leader is asked for another."""
+    """For the errata on membership changes (known bug 41): with an even number of voters, a leader that has
+    just appended a change is cut off with it, and the next leader is asked for another."""
     core = replace(profile.core, election_timeout_ticks=6, heartbeat_ticks=1)
     network = replace(
         profile.network,

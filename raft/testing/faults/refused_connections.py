@@ -37,8 +37,8 @@ class Refusals:
         self._told = random.choice((0.5, 1.0)) if is_on else 0.0
         """Probability that a member which could learn of an end does."""
         self._wrong_ticks = random.choice((0.0, 20.0, 60.0)) if is_on else 0.0
-        self._doubts: dict[NodeId, tuple[Term, NodeId, int]] = {}
-        """Members that doubt their leader: the term, the leader, and which of its lives."""
+        self._suspicions: dict[NodeId, tuple[Term, NodeId, int]] = {}
+        """Members that suspect their leader: the term, the leader, and which of its lives."""
 
     def start(self) -> None:
         repeat(self._world, self._random, self._wrong_ticks, self._guess_wrong)
@@ -52,12 +52,12 @@ class Refusals:
             if random.random() < self._told:
                 # Most notice at the same moment, which splits votes.
                 delay = random.randrange(LATE_TICKS_MAX * TICK) if random.random() < 0.3 else TICK // 20
-                world.clock.call_later(delay, self._tell_of_end, node, node.life, node_id)
+                world.clock.call_later(delay, self._notify_of_exit, node, node.life, node_id)
 
-    def _tell_of_end(self, node: SimNode, life: int, node_id: NodeId) -> None:
+    def _notify_of_exit(self, node: SimNode, life: int, node_id: NodeId) -> None:
         gone = self._world.nodes.get(node_id)
         if node.life == life and (gone is None or not gone.up):
-            self._tell(node, node_id)
+            self._notify(node, node_id)
 
     def _guess_wrong(self) -> None:
         world, random = self._world, self._random
@@ -68,9 +68,9 @@ class Refusals:
         others = self._others(of)
         for node in random.sample(others, min(len(others), random.choice((1, 1, 2, 4)))):
             is_wrong = world.nodes[of].up
-            world.counts["refusals_wrong"] += self._tell(node, of) and is_wrong
+            world.counts["refusals_wrong"] += self._notify(node, of) and is_wrong
 
-    def _tell(self, node: SimNode, node_id: NodeId) -> bool:
+    def _notify(self, node: SimNode, node_id: NodeId) -> bool:
         world = self._world
         network, told = world.network, node.node_id
         if not node.up or node.paused or network.is_cut(told, node_id) or network.is_cut(node_id, told):
@@ -78,19 +78,19 @@ class Refusals:
         world.counts["refusals_told"] += 1
         world.note(told, "is refused a connection by node {}", node_id)
         if node.core.leader == node_id != NO_NODE:
-            world.counts["leaders_doubted"] += 1
+            world.counts["leaders_suspected"] += 1
             leader = world.nodes.get(node_id)
-            self._doubts[told] = (node.core.term, node_id, leader.life if leader is not None else 0)
+            self._suspicions[told] = (node.core.term, node_id, leader.life if leader is not None else 0)
         node.refused(node_id)
         return True
 
     def leads(self, node_id: NodeId, term: Term) -> None:
-        """Count an election that may have come from a doubted leader."""
-        doubt = self._doubts.pop(node_id, None)
-        if doubt is None or term != doubt[0] + 1:
+        """Count an election that may have come from a suspected leader."""
+        suspicion = self._suspicions.pop(node_id, None)
+        if suspicion is None or term != suspicion[0] + 1:
             return
-        leader = self._world.nodes.get(doubt[1])
-        lives = leader is not None and leader.up and leader.life == doubt[2]
+        leader = self._world.nodes.get(suspicion[1])
+        lives = leader is not None and leader.up and leader.life == suspicion[2]
         self._world.counts["failovers_wrong" if lives else "failovers_by_refusal"] += 1
 
     def _others(self, node_id: NodeId) -> list[SimNode]:

@@ -111,7 +111,7 @@ class ReplacedDisks:
             if not world.profile.membership.only_grows or self._is_alone():
                 self._copies = [*self._copies, (node.last_start, deepcopy(self._data()))][-COPIES_KEPT_MAX:]
         elif (older := self._older_copies()) and node.is_remembered() and node.random.random() < 0.5:
-            self._change("disks_set_back", deepcopy(node.random.choice(older)))
+            self._change("disks_rolled_back", deepcopy(node.random.choice(older)))
             if world.profile.membership.is_fixed:
                 self._copies.clear()
         else:

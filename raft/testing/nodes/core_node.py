@@ -217,7 +217,7 @@ class CoreNode(SimNode):
             self.run_on_disk(self._maintain_log)
 
     def _maintain_log(self) -> None:
-        self.store.note_high_water()
+        self.store.record_high_water()
         self.store.prepare_segment()
 
     def deliver(self, message: Message) -> None:
@@ -297,7 +297,7 @@ class CoreNode(SimNode):
             counts["proposals_refused"] += 1
             return
         counts["proposals"] += 1
-        counts["proposals_forwarded"] += bool(proposed.ticket)
+        counts["proposals_forwarded"] += bool(proposed.request_id)
         self.requests.mark_sent(proposed)
 
     def _carry_out(self, ready: Ready) -> None:
@@ -315,8 +315,8 @@ class CoreNode(SimNode):
             self.apply_next()
         for position, index in ready.reads:
             self.requests.confirm_reads(position, index)
-        for ticket, _ in ready.dropped:
-            world.counts["reproposals"] += self.requests.batch_refused(ticket)
+        for request_id, _ in ready.dropped:
+            world.counts["reproposals"] += self.requests.batch_refused(request_id)
         for member in ready.snapshots_wanted:
             self.sender.want(member)
         for answer in ready.changes:

@@ -276,19 +276,19 @@ class _Transport:
 
     def send(self, messages: Sequence[Message]) -> None:
         clock, connected = self._world.clock, self.connected()
-        self._world.note_speaker(self._process)
+        self._world.record_speaker(self._process)
         self._arrives_at = max(self._arrives_at, clock.now + self._world.delay())
         for message in messages:
             if message.to in connected:
                 other = self._streams[message.to]
                 clock.call_later(
-                    self._arrives_at - clock.now, other.loop.post, other.transport._take, message
+                    self._arrives_at - clock.now, other.loop.post, other.transport._receive, message
                 )
 
-    def _take(self, message: Message) -> None:
+    def _receive(self, message: Message) -> None:
         if self.handler is not None and message.sender not in self._removed:
             if isinstance(message, AppendEntriesReply | HeartbeatReply):
-                self._world.note_answer(self._process, message.sender)
+                self._world.record_reply(self._process, message.sender)
             self.handler.on_messages([message])
 
 

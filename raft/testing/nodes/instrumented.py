@@ -34,15 +34,15 @@ def watched(make: type[Raft], node: RuntimeNode) -> type[Raft]:
             node.world.counts["ticks"] += 1
             super().tick()
 
-        def propose(self, payloads: Sequence[bytes], patience_us: int = 0) -> Proposed:
+        def propose(self, payloads: Sequence[bytes], max_batch_delay_us: int = 0) -> Proposed:
             counts = node.world.counts
             try:
-                proposed: Proposed = super().propose(payloads, patience_us)
+                proposed: Proposed = super().propose(payloads, max_batch_delay_us)
             except ProposalDropped:
                 counts["proposals_refused"] += 1
                 raise
             counts["proposals"] += 1
-            counts["proposals_forwarded"] += bool(proposed.ticket)
+            counts["proposals_forwarded"] += bool(proposed.request_id)
             return proposed
 
         def ready(self) -> Ready:

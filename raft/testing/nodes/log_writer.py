@@ -6,7 +6,7 @@
 
 Batches are published in the order in which they were written. Between the two steps a compaction may also be
 written, because it needs the writer's thread and not the event loop. An append that replaces the log by a
-snapshot waits until the state is durable, and everything after it waits too (trap 19).
+snapshot waits until the state is durable, and everything after it waits too (known bug 19).
 """
 
 from __future__ import annotations

@@ -44,8 +44,8 @@ class PendingWrite:
     payload: bytes
     term: Term = 0
     """The term in which it was proposed; 0 if it is unsent."""
-    ticket: int = 0
-    """The ticket of the forwarded batch, if another node leads."""
+    request_id: int = 0
+    """The request id of the forwarded batch, if another node leads."""
 
 
 @dataclass(slots=True)
@@ -79,13 +79,13 @@ class RequestTable:
     def mark_sent(self, proposed: Proposed) -> None:
         """Note that all unsent writes were proposed as one batch."""
         for write in self.unsent:
-            write.term, write.ticket = proposed.term, proposed.ticket
+            write.term, write.request_id = proposed.term, proposed.request_id
             self.sent[write.sequence] = write
         self.unsent = []
 
-    def batch_refused(self, ticket: int) -> int:
+    def batch_refused(self, request_id: int) -> int:
         """Note that the leader refused a batch. Returns how many writes are unsent again."""
-        return self._fall_back([w for w in self.sent.values() if w.ticket == ticket])
+        return self._fall_back([w for w in self.sent.values() if w.request_id == request_id])
 
     def term_applied(self, term: Term) -> int:
         """Note that an entry of `term` was applied here. Returns how many writes it proves lost."""
@@ -102,7 +102,7 @@ class RequestTable:
     def _fall_back(self, writes: Sequence[PendingWrite]) -> int:
         for write in writes:
             del self.sent[write.sequence]
-            write.term = write.ticket = 0
+            write.term = write.request_id = 0
             self.unsent.append(write)
         return len(writes)
 

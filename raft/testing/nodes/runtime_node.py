@@ -496,7 +496,7 @@ class _Directory(DataDirectory):
     place: tuple[int, ...]
 
     def begin_start(self, random_bits: int) -> None:
-        self._note_starts(lambda: self.starts.begin(random_bits, self.place))
+        self._record_starts(lambda: self.starts.begin(random_bits, self.place))
 
 
 class _Power(PowerCutDisk):

@@ -88,7 +88,7 @@ class Transfer:
     # Sender to receiver and back
 
     def _header(self) -> None:
-        answer = self.receiver.receiver.take_header(self)
+        answer = self.receiver.receiver.handle_header(self)
         if isinstance(answer, Outcome):
             self.finish(answer)
         else:
@@ -105,13 +105,13 @@ class Transfer:
         # A chunk without data is only a yield point, and is not sent.
         chunk = next((chunk for chunk in self._chunks if chunk.data), None)
         if chunk is None:
-            self._hop(self.sender, self.receiver.receiver.take_end, self)
+            self._hop(self.sender, self.receiver.receiver.handle_end, self)
             self._world.clock.call_later(2 * TICK, self._watch)
         else:
             self._hop(self.sender, self._piece, chunk)
 
     def _piece(self, chunk: SnapshotChunk) -> None:
-        self.receiver.receiver.take_piece(chunk)
+        self.receiver.receiver.handle_piece(chunk)
         self.receiver.dies_after("receive")
         self._hop(self.receiver, self._send_next)
 
@@ -309,7 +309,7 @@ class Receiver:
 
     # Receiving
 
-    def take_header(self, transfer: Transfer) -> Outcome | tuple[bytes | None]:
+    def handle_header(self, transfer: Transfer) -> Outcome | tuple[bytes | None]:
         """Return where the sender should continue, or why it should not send at all."""
         held, before = transfer.held, self._incoming
         if self._install is not None or (before is not None and before.is_connected):
@@ -330,13 +330,13 @@ class Receiver:
             return meta.index >= node.store.first_index - 1
         return meta.index > node.core.commit_index
 
-    def take_piece(self, chunk: SnapshotChunk) -> None:
+    def handle_piece(self, chunk: SnapshotChunk) -> None:
         incoming = self._incoming
         assert incoming is not None
         incoming.sink.write(chunk.data)
         incoming.position = chunk.position
 
-    def take_end(self, transfer: Transfer) -> None:
+    def handle_end(self, transfer: Transfer) -> None:
         incoming = self._install = self._incoming
         assert incoming is not None and incoming.transfer is transfer
         self._incoming = None

@@ -41,7 +41,7 @@ class CoreBug:
     its consequences, since nobody has written an invariant for the next unknown bug."""
     node: type[CoreNode] = CoreNode
     traps: tuple[int, ...] = ()
-    """Numbers in the list of known traps (tests/raft/known-bugs.md)."""
+    """Numbers in tests/raft/known-bugs.md."""
     conditions: Conditions | None = None
     tracker: type[AckTracker] = AckTracker
 
@@ -193,7 +193,7 @@ CORE_BUGS = {
         ),
         CoreBug(
             "any-request-puts-election-off",
-            elections.AnyRequestPutsElectionOff,
+            elections.AnyRequestResetsTimer,
             traps=(26,),
             conditions=elections.somebody_stays_deaf,
         ),

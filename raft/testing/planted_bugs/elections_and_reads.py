@@ -34,7 +34,7 @@ class VoteNotDurable(Raft):
 
 
 class CountsVotesTwice(Raft):
-    """Counts answers instead of voters: a vote that arrives twice counts twice (PySyncObj 0.3.17; trap
+    """Counts answers instead of voters: a vote that arrives twice counts twice (PySyncObj 0.3.17; known bug
     28)."""
 
     def _step_candidate(self, message: Message) -> None:
@@ -46,7 +46,8 @@ class CountsVotesTwice(Raft):
 
 
 class ForgetsVoteOnStepDown(Raft):
-    """Forgets its vote when it becomes a follower again in the same term (Hazelcast PR 16643; trap 12)."""
+    """Forgets its vote when it becomes a follower again in the same term (Hazelcast PR 16643; known bug
+    12)."""
 
     def become_follower(self, term: Term, leader: NodeId) -> None:
         is_same = term == self.term
@@ -56,7 +57,7 @@ class ForgetsVoteOnStepDown(Raft):
 
 
 class ComparesLengthOnly(Raft):
-    """Votes for any candidate whose log is as long, whatever its terms (async-raft a48a3282; trap 7)."""
+    """Votes for any candidate whose log is as long, whatever its terms (async-raft a48a3282; known bug 7)."""
 
     def _step_vote_request(self, message: RequestVote | PreVote) -> None:
         last = self.log.last_position
@@ -92,7 +93,7 @@ class _OtherLeadership(Raft):
 
 class HeartbeatTellsRawCommit(_OtherLeadership):
     """Tells followers in heartbeats of commits that they have not acknowledged, and they believe it whatever
-    their own logs have (etcd #16220; trap 6)."""
+    their own logs have (etcd #16220; known bug 6)."""
 
     planted = _TellsRawCommit
 
@@ -138,7 +139,8 @@ class _ReadsAtOnce(Leadership):
 
 
 class ReadsBeforeOwnCommit(_OtherLeadership):
-    """Answers reads as a new leader before an entry of its own term is committed (etcd #7331; trap 36)."""
+    """Answers reads as a new leader before an entry of its own term is committed (etcd #7331; known bug
+    36)."""
 
     planted = _ReadsAtOnce
 
@@ -151,7 +153,8 @@ class _TakesAnyReply(Leadership):
 
 
 class ReadsByOldReplies(_OtherLeadership):
-    """Takes the answer to an older heartbeat for one to the newest round of reads (etcd #20418; trap 37)."""
+    """Takes the answer to an older heartbeat for one to the newest round of reads (etcd #20418; known bug
+    37)."""
 
     planted = _TakesAnyReply
 
@@ -169,13 +172,13 @@ class _StaysPaused(Leadership):
 
 
 class WindowStaysFull(_OtherLeadership):
-    """Sends a follower nothing more once everything on its way was lost (etcd PR 14633; trap 33)."""
+    """Sends a follower nothing more once everything on its way was lost (etcd PR 14633; known bug 33)."""
 
     planted = _StaysPaused
 
 
 class IgnoresLowerTerms(Raft):
-    """Does not answer a leader of an older term, which then leads on and on (etcd #8501; trap 23)."""
+    """Does not answer a leader of an older term, which then leads on and on (etcd #8501; known bug 23)."""
 
     def _step_lower_term(self, message: Message) -> None:
         pass
@@ -190,14 +193,15 @@ class _HasAlwaysQuorum(Leadership):
 
 
 class LeadsWithoutQuorum(_OtherLeadership):
-    """Goes on as a leader that hears nobody, and keeps all others from being elected (Cloudflare 2020; trap
-    25 c, d)."""
+    """Goes on as a leader that hears nobody, and keeps all others from being elected (Cloudflare 2020; known
+    bug 25 c, d)."""
 
     planted = _HasAlwaysQuorum
 
 
-class AnyRequestPutsElectionOff(Raft):
-    """Restarts its election timeout at every request for its vote, granted or not (braft #465; trap 26)."""
+class AnyRequestResetsTimer(Raft):
+    """Restarts its election timeout at every request for its vote, granted or not (braft #465; known bug
+    26)."""
 
     def _step_vote_request(self, message: RequestVote | PreVote) -> None:
         super()._step_vote_request(message)
@@ -260,7 +264,7 @@ def replies_are_late(profile: Profile, random: Random) -> Profile:
 
 
 def somebody_stays_deaf(profile: Profile, random: Random) -> Profile:
-    """No faults, except for members that everybody hears and that hear nobody, forever (trap 25 c)."""
+    """No faults, except for members that everybody hears and that hear nobody, forever (known bug 25 c)."""
     profile = left_out(profile, PARTS)
     core = replace(profile.core, pre_vote=True, check_quorum=True)
     return replace(profile, voters=5, core=core, environment=EnvironmentFaults(lasting=("deaf",)))

@@ -102,7 +102,7 @@ class SnapshotDropsAcknowledged(Raft):
 
 
 class CompactsWhatIsApplied(CoreNode):
-    """Cuts the log up to what is applied, even if it is not flushed (trap 18)."""
+    """Cuts the log up to what is applied, even if it is not flushed (known bug 18)."""
 
     def _apply(self) -> None:
         super()._apply()
@@ -127,7 +127,7 @@ class _MarksFirst(Receiver):
 
 
 class MarkBeforeState(CoreNode):
-    """Lets the log start after a snapshot before that is the state (etcd #10219, PR 11888; trap 19)."""
+    """Lets the log start after a snapshot before that is the state (etcd #10219, PR 11888; known bug 19)."""
 
     make_receiver = _MarksFirst
 
@@ -140,7 +140,7 @@ class RepeatsWhatWasSkipped(CoreNode):
 
 
 class SnapshotOfNewest(CoreNode):
-    """Labels a snapshot with the newest entry instead of the last one applied (trap 22)."""
+    """Labels a snapshot with the newest entry instead of the last one applied (known bug 22)."""
 
     def open_snapshot(self) -> SnapshotSource:
         assert isinstance(self.machine, KeyValueMachine)

@@ -30,7 +30,7 @@ class RecoversByAnyCommit(Raft):
         super()._step_append(message)
         if self.is_recovering and self.term_at(self.commit_index) == self.term:
             goal = RecoveryGoal(self.leader, self.node_id, self.term, self.recovery.run, self.commit_index)
-            self.recovery.take_goal(goal)
+            self.recovery.handle_goal(goal)
 
 
 class _CountsEverybody(Leadership):
@@ -56,9 +56,9 @@ class CountsTheRecovering(Raft):
 class _ForgetsNothing(Leadership):
     __slots__ = ()
 
-    def _note_recovering(self, progress: Progress, run_id: int) -> None:
+    def _record_recovering(self, progress: Progress, run_id: int) -> None:
         flow = (progress.match_index, progress.next_index, progress.flow, progress.paused)
-        super()._note_recovering(progress, run_id)
+        super()._record_recovering(progress, run_id)
         progress.match_index, progress.next_index, progress.flow, progress.paused = flow
 
 

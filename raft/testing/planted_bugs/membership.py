@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
-from raft.core.changes import changed, left
+from raft.core.changes import apply_change, leave_joint
 from raft.core.config import Config
 from raft.core.configurations import Configuration, Configurations
 from raft.core.errors import ChangeRefusal, ChangeRefused
@@ -16,14 +16,15 @@ from raft.core.types import Entry, HardState, LogIndex, Membership, MembershipCh
 
 
 class ChangesOneServerAtOnce(Raft):
-    """Changes one voter at a time, not jointly, and as soon as it leads (dissertation, errata; trap 41)."""
+    """Changes one voter at a time, not jointly, and as soon as it leads (dissertation, errata; known bug
+    41)."""
 
     def _change(self, change: MembershipChange) -> LogIndex:
         current = self.configurations.newest
         if current.index > self.log.commit_index:
             raise ChangeRefused(ChangeRefusal.PENDING)
-        new = changed(current.membership, change, self.config.learners_max)
-        new = left(new) if new.is_joint else new
+        new = apply_change(current.membership, change, self.config.learners_max)
+        new = leave_joint(new) if new.is_joint else new
         if len(new.voters ^ current.membership.voters) > 1:
             raise ChangeRefused(ChangeRefusal.MALFORMED)
         return self.append_membership(new)
@@ -53,7 +54,7 @@ class CountsLearners(Raft):
 
 
 class LosesJointAtRestart(Raft):
-    """Restarts in the last configuration that is not joint (canonical/raft #354; trap 21)."""
+    """Restarts in the last configuration that is not joint (canonical/raft #354; known bug 21)."""
 
     def __init__(
         self,
@@ -78,7 +79,7 @@ class LosesJointAtRestart(Raft):
         known = self.configurations
         simple = [found for found in known._history if not found.membership.is_joint]
         known._history, known._committed_position = simple or [Configuration(0, membership)], 0
-        known._note_changed()
+        known._refresh()
         known.commit_to(self.log.commit_index)
         self._membership = known.newest.membership
 
@@ -91,7 +92,8 @@ class _NothingReplaced(Configurations):
 
 
 class KeepsReplacedConfiguration(Raft):
-    """Stays in a configuration whose entry another leader has replaced (canonical/raft #354; trap 42)."""
+    """Stays in a configuration whose entry another leader has replaced (canonical/raft #354; known bug
+    42)."""
 
     def _append(self, entries: Sequence[Entry]) -> None:
         self.configurations.__class__ = _NothingReplaced
@@ -115,7 +117,7 @@ class _CountsItself(Leadership):
 
 
 class RemovedLeaderCountsItself(Raft):
-    """Counts its own log even when it is no longer a voter (hashicorp/raft #83; trap 43)."""
+    """Counts its own log even when it is no longer a voter (hashicorp/raft #83; known bug 43)."""
 
     def become_leader(self) -> None:
         super().become_leader()

@@ -49,7 +49,7 @@ class _RepliesAtOnce(Driver):
 
 
 class RepliesBeforeWrite(Node):
-    """Sends votes and acknowledgements with the other messages, while it still writes (trap 14)."""
+    """Sends votes and acknowledgements with the other messages, while it still writes (known bug 14)."""
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
@@ -74,13 +74,13 @@ class RepeatsWhatWasSkipped(Node):
 class _RetriesAtOnce(Proposals):
     def retry_backlog(self) -> None:
         for batch in list(self._batches):
-            if batch.ticket:
+            if batch.request_id:
                 self._retry(batch)
         super().retry_backlog()
 
 
 class RepeatsTheUnanswered(Node):
-    """Retries a proposal that another member has not answered yet (trap 36)."""
+    """Retries a proposal that another member has not answered yet (known bug 36)."""
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
@@ -129,7 +129,7 @@ class _CutsBehindApplied(Driver):
 
 
 class CompactsWhatIsApplied(Node):
-    """Cuts the log up to what is applied, even if it is not flushed (trap 18)."""
+    """Cuts the log up to what is applied, even if it is not flushed (known bug 18)."""
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
@@ -145,7 +145,7 @@ class _HoldsNothing(LogWriter):
 
 
 class MarkBeforeState(Node):
-    """Lets the log start after a snapshot that is not the state yet (etcd #10219, PR 11888; trap 19)."""
+    """Lets the log start after a snapshot that is not the state yet (etcd #10219, PR 11888; known bug 19)."""
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
@@ -177,7 +177,8 @@ class _SeesNoStall(StallDetector):
 
 
 class LeadsWithHungDisk(Node):
-    """Does not notice that a write of its log never returns, and leads on (hashicorp/raft #503; trap 31)."""
+    """Does not notice that a write of its log never returns, and leads on (hashicorp/raft #503; known bug
+    31)."""
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()

@@ -54,14 +54,14 @@ def describe(message: Message) -> str:
         case ReadIndexReply():
             text = f"ReadIndexReply: reads through {message.position} at index {message.index}"
         case Propose():
-            text = f"Propose, batch {message.ticket} of {len(message.payloads)}"
+            text = f"Propose, batch {message.request_id} of {len(message.payloads)}"
         case ProposeReply():
-            text = f"ProposeReply: batch {message.ticket} refused, {message.reason.name}"
+            text = f"ProposeReply: batch {message.request_id} refused, {message.reason.name}"
         case ChangeRequest():
-            text = f"ChangeRequest, ticket {message.ticket}"
+            text = f"ChangeRequest, request_id {message.request_id}"
         case ChangeReply():
             what = "appended" if message.refusal is None else f"refused, {message.refusal.name}"
-            text = f"ChangeReply: ticket {message.ticket} {what}"
+            text = f"ChangeReply: request_id {message.request_id} {what}"
         case StateRequest():
             text = f"StateRequest for a state at {message.index} or later"
         case _:

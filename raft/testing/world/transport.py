@@ -392,16 +392,16 @@ class VirtualLink:
         self._world.counts["snapshots_broken"] += 1
         for pipe in (self.near, self.far):
             if pipe.transport is by:
-                self._tell(pipe, cause)
+                self._notify(pipe, cause)
             else:
                 delay = self._world.network.hop_delay()
                 if not self._world.faults_stopped and self._random.random() < 0.3:
                     # No word of it arrives: this end notices only that nothing more comes.
                     delay += self._random.randrange(20 * TICK)
                 loop = pipe.transport.process.loop
-                self._world.clock.call_later(delay, loop.post, self._tell, pipe, cause)
+                self._world.clock.call_later(delay, loop.post, self._notify, pipe, cause)
 
-    def _tell(self, pipe: VirtualPipe, cause: str) -> None:
+    def _notify(self, pipe: VirtualPipe, cause: str) -> None:
         pipe.break_(cause)
         if pipe is self.far and self.task is not None:
             self.task.cancel()

@@ -177,7 +177,7 @@ def _is_true(packet: object, step: Transition, evidence: Evidence) -> bool:
     committed = step.history.committed
     match packet:
         case m.Heartbeat() if packet.commit_index > _acknowledged(packet, evidence):
-            return False  # it names no log position, so the receiver might commit other entries (trap 6)
+            return False  # it names no log position, so the receiver might commit other entries (known bug 6)
         case m.AppendEntries() | m.Heartbeat():
             return (packet.sender, packet.term) in evidence.tenures and packet.commit_index <= len(committed)
         case m.AppendEntriesReply(rejected=False) if step.member.hard_state.term == packet.term:
@@ -215,7 +215,7 @@ def read_is_confirmed(step: Transition, evidence: Evidence) -> str | None:
 
 def one_change_at_a_time(step: Transition, evidence: Evidence) -> str | None:
     """The voters change by way of a joint configuration (dissertation 4.3), and only after the previous
-    change and an entry of the leader's term are committed (trap 41)."""
+    change and an entry of the leader's term are committed (known bug 41)."""
     leader = step.after
     for entry in leader.log[len(step.before.log) :]:
         if entry.kind != EntryKind.MEMBERSHIP:

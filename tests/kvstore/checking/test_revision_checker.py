@@ -212,7 +212,7 @@ def test_a_value_of_two_unknown_writes_does_not_identify_its_writer(scribe: Scri
 
 
 def test_an_unknown_write_takes_effect_once(scribe: Scribe) -> None:
-    """That its answer got lost says nothing about its effect (trap 46)."""
+    """That its answer got lost says nothing about its effect (known bug 46)."""
     scribe.info(0, Put(A, b"1"))
     scribe.ok(10, 20, Put(B, b"3"), 4, PutResult())
     assert kinds(scribe.operations) == ["gap"]

@@ -50,7 +50,7 @@ def test_the_commits_of_groups_are_timed(store: Store) -> None:
 
 def test_unflushed_writes_are_not_believed(store: Store, tmp_path: Path) -> None:
     """LevelDB's log has them, even complete. But after a power cut it may have gaps, and nobody can tell
-    (trap 18)."""
+    (known bug 18)."""
     store.apply([put(1), put(2)], 2)
     assert store.flush() == 2
     store.apply([put(3, b"late")], 5)
@@ -156,7 +156,7 @@ def test_flush_is_wanted_by_bytes(tmp_path: Path) -> None:
 
 def test_a_flush_that_fails_says_so(store: Store) -> None:
     """compact_range itself reports nothing. Here a limit on the size of files makes writing the table fail
-    (trap 15)."""
+    (known bug 15)."""
     random_ = random.Random(4)
     store.apply([put(i, b"%d" % i, random_.randbytes(1000)) for i in range(1, 401)], 400)
     failures: list[Exception] = []
@@ -211,7 +211,7 @@ def test_a_flush_that_leveldb_forgot_is_repeated(store: Store) -> None:
 
 
 def test_a_flipped_bit_ends_it_and_the_next_start_rebuilds(tmp_path: Path) -> None:
-    """Damage must not pass for data. The log still has everything (trap 16)."""
+    """Damage must not pass for data. The log still has everything (known bug 16)."""
     path = str(tmp_path / "state")
     store = Store(path)
     store.apply([put(i, b"%03d" % i) for i in range(1, 200)], 199)
@@ -304,7 +304,7 @@ def test_one_directory_one_store(store: Store) -> None:
 
 
 def test_a_command_never_comes_twice(store: Store) -> None:
-    """Its effect and its index are stored in one write (trap 18)."""
+    """Its effect and its index are stored in one write (known bug 18)."""
     store.apply([put(1)], 1)
     with pytest.raises(AssertionError):
         store.apply([put(1)], 2)

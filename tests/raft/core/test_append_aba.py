@@ -1,4 +1,4 @@
-"""Append A-B-A (trap 9): the log writer reports an entry that was replaced by another one, and then came
+"""Append A-B-A (known bug 9): the log writer reports an entry that was replaced by another one, and then came
 back.
 
 Refusals wait for the disk, so a correct leader learns too late to resend the old entry for this race to

@@ -15,9 +15,9 @@ from tests.raft.core.helpers.one_node import accept, heartbeat, leader, leader_i
 
 
 def request(
-    change: MembershipChange, sender: int = 2, term: int = 1, ticket: int = 1, run: int = 77
+    change: MembershipChange, sender: int = 2, term: int = 1, request_id: int = 1, run: int = 77
 ) -> ChangeRequest:
-    return ChangeRequest(sender, 1, term, ticket, run, change)
+    return ChangeRequest(sender, 1, term, request_id, run, change)
 
 
 def leading() -> Node:
@@ -29,8 +29,8 @@ def leading() -> Node:
 def test_the_leader_appends_a_followers_request_and_answers() -> None:
     group = Group(3, 1)
     leader = group.elect(1)
-    term, index, ticket = group[2].core.propose_change(adds_learners(4))
-    assert (term, index, ticket) == (leader.core.term, 0, 1)
+    term, index, request_id = group[2].core.propose_change(adds_learners(4))
+    assert (term, index, request_id) == (leader.core.term, 0, 1)
     group.run()
     assert group[2].changes == [ChangeAnswer(1, term, 2, None, 0)]
     assert effective(group[2]).learners == ids(4)
@@ -70,7 +70,7 @@ def test_a_refusal_names_the_reason_and_the_member(
     node = leading()
     reply = the(ChangeReply, node.step(request(change)))
     assert (reply.refusal, reply.refused_id, reply.index) == (refusal, who, 0)
-    assert (reply.to, reply.ticket, reply.run_id) == (2, 1, 77)
+    assert (reply.to, reply.request_id, reply.run_id) == (2, 1, 77)
     assert node.core.last_index == 1
 
 
@@ -81,20 +81,20 @@ def test_a_repeated_request_is_neither_appended_nor_answered() -> None:
     assert the(ChangeReply, node.step(first)).index == 2
     assert of_kind(ChangeReply, node.step(first, first)) == []
     accept(node, 2, 2)
-    node.step(request(removes(4), ticket=2))
+    node.step(request(removes(4), request_id=2))
     accept(node, 2, 3)
     assert effective(node).removed == (4,)
     assert of_kind(ChangeReply, node.step(first)) == []
     assert node.core.last_index == 3
 
 
-def test_tickets_are_shared_with_proposals() -> None:
+def test_request_ids_are_shared_with_proposals() -> None:
     """With one series of numbers, no change is taken for a copy of a proposal."""
     group = Group(3, 1)
     group.elect(1)
-    assert group[2].core.propose([b"x"]).ticket == 1
-    assert group[2].core.propose_change(adds_learners(4)).ticket == 2
-    assert group[2].core.propose([b"y"]).ticket == 3
+    assert group[2].core.propose([b"x"]).request_id == 1
+    assert group[2].core.propose_change(adds_learners(4)).request_id == 2
+    assert group[2].core.propose([b"y"]).request_id == 3
     group.run()
     assert [entry.data for entry in group[2].disk.list if entry.kind == 0] == [b"x", b"y"]
     assert effective(group[1]).learners == ids(4)
@@ -122,8 +122,8 @@ def test_a_leader_that_is_too_new_or_too_busy_says_so() -> None:
     node = leader(size=3)
     assert the(ChangeReply, node.step(request(adds_learners(4)))).refusal is ChangeRefusal.NOT_READY
     accept(node, 2, 1)
-    assert the(ChangeReply, node.step(request(adds_learners(4), ticket=2))).index == 2
-    reply = the(ChangeReply, node.step(request(adds_learners(5), ticket=3)))
+    assert the(ChangeReply, node.step(request(adds_learners(4), request_id=2))).index == 2
+    reply = the(ChangeReply, node.step(request(adds_learners(5), request_id=3)))
     assert reply.refusal is ChangeRefusal.PENDING
     node = leading()
     node.core.transfer_leadership(2)
@@ -147,17 +147,17 @@ def test_an_answer_is_valid_in_any_term_but_only_for_the_run_that_asked() -> Non
     node = member(size=3)
     node.step(heartbeat(2, 1, 4))
     run = node.core.run_id
-    ticket = node.core.propose_change(adds_learners(4)).ticket
+    request_id = node.core.propose_change(adds_learners(4)).request_id
     node.settle()
-    assert answers(node, ChangeReply(2, 1, 4, ticket, run + 1, 9)) == []
+    assert answers(node, ChangeReply(2, 1, 4, request_id, run + 1, 9)) == []
     node.step(heartbeat(3, 1, 6))
-    refused = ChangeReply(2, 1, 4, ticket, run, 0, ChangeRefusal.PENDING, 0)
-    assert answers(node, refused) == [ChangeAnswer(ticket, 4, 0, ChangeRefusal.PENDING, 0)]
+    refused = ChangeReply(2, 1, 4, request_id, run, 0, ChangeRefusal.PENDING, 0)
+    assert answers(node, refused) == [ChangeAnswer(request_id, 4, 0, ChangeRefusal.PENDING, 0)]
     assert (node.core.term, node.core.leader) == (6, 3)
-    # The driver recognizes a copy by its ticket.
+    # The driver recognizes a copy by its request id.
     assert len(answers(node, refused)) == 2
     # An answer of a later term is no reason to enter that term: an append will do that.
-    node.step(ChangeReply(2, 1, 9, ticket, run, 5))
+    node.step(ChangeReply(2, 1, 9, request_id, run, 5))
     assert node.core.term == 6
 
 
@@ -176,7 +176,7 @@ def test_an_answer_to_an_earlier_run_is_ignored() -> None:
     group[2].crash()
     group[2].restart()
     group.tick(2)
-    assert group[2].core.propose_change(removes(4)).ticket == 1, "tickets start again"
+    assert group[2].core.propose_change(removes(4)).request_id == 1, "request_ids start again"
     group[2].core.step(*late)
     group.run()
     assert [answer.index for answer in group[2].changes] == [3]

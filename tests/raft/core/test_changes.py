@@ -23,7 +23,7 @@ from raft.core.acks.types import (
     OnTimeout,
     WaitPoint,
 )
-from raft.core.changes import changed, is_at_risk, left, with_state
+from raft.core.changes import apply_change, is_at_risk, leave_joint, with_state
 from raft.core.errors import ChangeRefusal, ChangeRefused
 from raft.core.membership_codec import (
     DETAILS_BYTES_MAX,
@@ -150,7 +150,7 @@ def test_any_sequence_of_changes_ends_as_in_the_model(
     twin = Twin(current)
     for change in changes:
         try:
-            new = changed(current, change, learners_max)
+            new = apply_change(current, change, learners_max)
         except ChangeRefused:
             assert twin.refuses(change, learners_max)
             continue
@@ -164,10 +164,10 @@ def test_any_sequence_of_changes_ends_as_in_the_model(
         if is_joint:
             assert (new.voters_outgoing, new.auto_leave) == (current.voters, change.auto_leave)
             with pytest.raises(ChangeRefused) as refused:
-                changed(new, change, learners_max)
+                apply_change(new, change, learners_max)
             assert refused.value.refusal is ChangeRefusal.PENDING
-            final = left(new)
-            assert changed(new, LEAVE, learners_max) == final
+            final = leave_joint(new)
+            assert apply_change(new, LEAVE, learners_max) == final
             check_step(new, final)
             new = final
         else:
@@ -198,11 +198,11 @@ def test_the_voters_change_jointly_and_nothing_else_does() -> None:
             }
             change = MembershipChange(wished[Place.VOTER], wished[Place.LEARNER], wished[Place.GONE])
             try:
-                new = changed(old, change, 4)
+                new = apply_change(old, change, 4)
             except ChangeRefused:
                 continue
             count += 1
-            final = left(new) if new.is_joint else new
+            final = leave_joint(new) if new.is_joint else new
             assert new.is_joint is (final.voters != old_voters)
             check_step(old, new)
             if new.is_joint:
@@ -216,12 +216,12 @@ def test_nobody_becomes_a_member_without_an_address() -> None:
     current = Membership(ids(1, 2, 3), details=((1, b"a"), (2, b"b"), (3, b"c")))
     for change in (adds(4), adds_learners(4), replace(adds(4), details=((2, b"x"),))):
         with pytest.raises(ChangeRefused) as refused:
-            changed(current, change, 1)
+            apply_change(current, change, 1)
         assert (refused.value.refusal, refused.value.node_id) == (ChangeRefusal.UNKNOWN_MEMBER, 4)
-    known = changed(current, replace(adds_learners(4), details=((4, b"d"),)), 1)
-    assert changed(known, adds(4), 1).details_of(4) == b"d"
+    known = apply_change(current, replace(adds_learners(4), details=((4, b"d"),)), 1)
+    assert apply_change(known, adds(4), 1).details_of(4) == b"d"
     # If no member has an address, they are reached in other ways.
-    assert 4 in changed(Membership(ids(1, 2, 3)), adds(4), 1).members
+    assert 4 in apply_change(Membership(ids(1, 2, 3)), adds(4), 1).members
 
 
 def test_refusals_and_their_reasons() -> None:
@@ -238,7 +238,7 @@ def test_refusals_and_their_reasons() -> None:
     }
     for refusal, change in cases.items():
         with pytest.raises(ChangeRefused) as refused:
-            changed(current, change, 1)
+            apply_change(current, change, 1)
         assert refused.value.refusal is refusal
     for change, refusal, who in (
         (adds_learners(9), ChangeRefusal.ID_USED, 9),
@@ -252,29 +252,31 @@ def test_refusals_and_their_reasons() -> None:
         (adds_learners(1, 2, 3), ChangeRefusal.NO_VOTERS, 0),
     ):
         with pytest.raises(ChangeRefused) as refused:
-            changed(current, change, 9)
+            apply_change(current, change, 9)
         assert (refused.value.refusal, refused.value.node_id) == (refusal, who)
 
 
 def test_too_many_learners_may_stay_but_not_grow() -> None:
     """The limit was lowered."""
     current = Membership(ids(1, 2), learners=ids(3, 4, 5))
-    assert changed(current, removes(3), 1).learners == ids(4, 5)
-    assert changed(current, MembershipChange(learners=ids(6), removes=ids(3)), 1).learners == ids(4, 5, 6)
-    assert left(changed(current, adds(3), 1)).learners == ids(4, 5)
+    assert apply_change(current, removes(3), 1).learners == ids(4, 5)
+    assert apply_change(current, MembershipChange(learners=ids(6), removes=ids(3)), 1).learners == ids(
+        4, 5, 6
+    )
+    assert leave_joint(apply_change(current, adds(3), 1)).learners == ids(4, 5)
     for change in (adds_learners(6), adds_learners(1)):
         with pytest.raises(ChangeRefused) as refused:
-            changed(current, change, 1)
+            apply_change(current, change, 1)
         assert refused.value.refusal is ChangeRefusal.TOO_MANY_LEARNERS
 
 
 def test_the_limit_of_members_counts_both_halves() -> None:
     half = frozenset(range(1, MEMBERS_MAX // 2 + 1))
     other = frozenset(range(MEMBERS_MAX // 2 + 1, MEMBERS_MAX + 1))
-    replaced = changed(Membership(half), MembershipChange(voters=other, removes=half), 1)
+    replaced = apply_change(Membership(half), MembershipChange(voters=other, removes=half), 1)
     assert len(replaced.members) == MEMBERS_MAX
     with pytest.raises(ChangeRefused) as refused:
-        changed(
+        apply_change(
             Membership(half), MembershipChange(voters=other | {MEMBERS_MAX + 1}, removes=half - ids(1)), 1
         )
     assert refused.value.refusal is ChangeRefusal.TOO_MANY_MEMBERS
@@ -282,7 +284,7 @@ def test_the_limit_of_members_counts_both_halves() -> None:
 
 def test_only_the_newest_removed_ids_are_kept() -> None:
     current = Membership(ids(1), removed=tuple(range(2, REMOVED_MAX + 2)))
-    current = left(changed(current, MembershipChange(voters=ids(9000), removes=ids(1)), 1))
+    current = leave_joint(apply_change(current, MembershipChange(voters=ids(9000), removes=ids(1)), 1))
     assert len(current.removed) == REMOVED_MAX
     assert (current.removed[0], current.removed[-1]) == (3, 1)
     assert decode_membership(encode_membership(current)) == current
@@ -291,10 +293,10 @@ def test_only_the_newest_removed_ids_are_kept() -> None:
 def test_details_are_dropped_when_their_member_has_left() -> None:
     """An outgoing voter still needs its details: it gets the log, and votes."""
     current = Membership(ids(1, 2), learners=ids(3), details=((1, b"a"), (2, b"b"), (3, b"c")))
-    joint = changed(current, MembershipChange(voters=ids(4), removes=ids(2, 3), details=((4, b"d"),)), 1)
+    joint = apply_change(current, MembershipChange(voters=ids(4), removes=ids(2, 3), details=((4, b"d"),)), 1)
     assert joint.details == ((1, b"a"), (2, b"b"), (4, b"d"))
-    assert (joint.removed, left(joint).removed) == ((3,), (3, 2))
-    assert left(joint).details == ((1, b"a"), (4, b"d"))
+    assert (joint.removed, leave_joint(joint).removed) == ((3,), (3, 2))
+    assert leave_joint(joint).details == ((1, b"a"), (4, b"d"))
 
 
 @given(
@@ -316,12 +318,12 @@ def test_a_change_is_risky_if_the_members_heard_could_not_commit_after_it(
 
 def test_a_cluster_of_one_may_add_members_that_are_not_heard() -> None:
     one = voters(1)
-    assert not is_at_risk(one, changed(one, adds(2), 1), {1})
-    assert not is_at_risk(one, changed(one, adds(2, 3), 1), {1})
-    assert is_at_risk(one, changed(one, MembershipChange(voters=ids(2), removes=ids(1)), 1), {1})
+    assert not is_at_risk(one, apply_change(one, adds(2), 1), {1})
+    assert not is_at_risk(one, apply_change(one, adds(2, 3), 1), {1})
+    assert is_at_risk(one, apply_change(one, MembershipChange(voters=ids(2), removes=ids(1)), 1), {1})
     two = voters(1, 2)
-    assert not is_at_risk(two, changed(two, adds(3), 1), {1, 2})
-    assert is_at_risk(two, changed(two, adds(3), 1), {1})
+    assert not is_at_risk(two, apply_change(two, adds(3), 1), {1, 2})
+    assert is_at_risk(two, apply_change(two, adds(3), 1), {1})
 
 
 ZONES = ((2, (("zone", "dr"),)), (3, (("zone", "a"),)))
@@ -331,26 +333,26 @@ DR = AckPolicy(AckRequirement(1, (LabelRule("zone", "dr", 1),)))
 
 def refusal(current: Membership, change: MembershipChange) -> ChangeRefusal:
     with pytest.raises(ChangeRefused) as refused:
-        changed(current, change, 4)
+        apply_change(current, change, 4)
     return refused.value.refusal
 
 
 def test_a_policy_is_the_only_thing_in_its_change_and_begins_in_sync() -> None:
-    new = changed(LABELLED, MembershipChange(ack=DR), 1)
+    new = apply_change(LABELLED, MembershipChange(ack=DR), 1)
     assert new == replace(LABELLED, ack=AckSettings(DR, AckState.SYNC))
     assert not new.is_joint
     degraded = with_state(new, AckState.DEGRADED)
     assert refusal(degraded, MembershipChange(ack=DR)) is ChangeRefusal.NOTHING_TO_DO
     patient = replace(DR, wait_timeout_ms=77, recover_hold_ms=78, wait_no_replica=False)
-    later = changed(degraded, MembershipChange(ack=patient), 1)
+    later = apply_change(degraded, MembershipChange(ack=patient), 1)
     assert later.ack == AckSettings(patient, AckState.DEGRADED), "the promise is the same as before"
     for other in (
         replace(DR, requirement=replace(DR.requirement, counts_learners=True)),
         replace(DR, wait_point=WaitPoint.BEFORE_APPLY),
         replace(DR, on_timeout=OnTimeout.DEGRADE),
     ):
-        assert changed(degraded, MembershipChange(ack=other), 1).ack == AckSettings(other)
-    assert changed(new, MembershipChange(ack=AckPolicy()), 1) == LABELLED
+        assert apply_change(degraded, MembershipChange(ack=other), 1).ack == AckSettings(other)
+    assert apply_change(new, MembershipChange(ack=AckPolicy()), 1) == LABELLED
     assert refusal(new, MembershipChange(ack=DR)) is ChangeRefusal.NOTHING_TO_DO
     for field in (
         {"voters": ids(5)},
@@ -365,13 +367,13 @@ def test_a_policy_is_the_only_thing_in_its_change_and_begins_in_sync() -> None:
 
 
 def test_command_kinds_are_the_only_thing_in_their_change_and_stay() -> None:
-    allowed = changed(voters(1, 2), MembershipChange(command_kinds=(7,)), 1)
+    allowed = apply_change(voters(1, 2), MembershipChange(command_kinds=(7,)), 1)
     assert allowed == replace(voters(1, 2), command_kinds=(7,))
-    allowed = changed(allowed, MembershipChange(command_kinds=(6,)), 1)
+    allowed = apply_change(allowed, MembershipChange(command_kinds=(6,)), 1)
     assert allowed.command_kinds == (6, 7)
-    grown = changed(allowed, adds(3), 1)
-    assert grown.is_joint and grown.command_kinds == left(grown).command_kinds == (6, 7)
-    assert changed(allowed, adds_learners(3), 1).command_kinds == (6, 7)
+    grown = apply_change(allowed, adds(3), 1)
+    assert grown.is_joint and grown.command_kinds == leave_joint(grown).command_kinds == (6, 7)
+    assert apply_change(allowed, adds_learners(3), 1).command_kinds == (6, 7)
     for change, refusal in (
         (MembershipChange(command_kinds=(6,)), ChangeRefusal.NOTHING_TO_DO),
         (MembershipChange(command_kinds=(8,), removes=ids(1)), ChangeRefusal.MALFORMED),
@@ -379,16 +381,16 @@ def test_command_kinds_are_the_only_thing_in_their_change_and_stay() -> None:
         (MembershipChange(command_kinds=(8,), leaves=True), ChangeRefusal.MALFORMED),
     ):
         with pytest.raises(ChangeRefused) as caught:
-            changed(allowed, change, 1)
+            apply_change(allowed, change, 1)
         assert caught.value.refusal is refusal
 
 
 def test_a_policy_derived_from_an_outdated_one_is_refused() -> None:
     more = replace(DR, wait_timeout_ms=77)
-    current = changed(LABELLED, MembershipChange(ack=DR, ack_before=AckPolicy()), 1)
+    current = apply_change(LABELLED, MembershipChange(ack=DR, ack_before=AckPolicy()), 1)
     assert refusal(current, MembershipChange(ack=more, ack_before=AckPolicy())) is ChangeRefusal.ACKS_CHANGED
-    assert changed(current, MembershipChange(ack=more, ack_before=DR), 1).ack.policy == more
-    assert changed(current, MembershipChange(ack=more), 1).ack.policy == more
+    assert apply_change(current, MembershipChange(ack=more, ack_before=DR), 1).ack.policy == more
+    assert apply_change(current, MembershipChange(ack=more), 1).ack.policy == more
     # The answer was lost, and the change is requested again: there is nothing to do.
     again = MembershipChange(ack=DR, ack_before=AckPolicy())
     assert refusal(current, again) is ChangeRefusal.NOTHING_TO_DO
@@ -407,24 +409,24 @@ def test_an_impossible_policy_is_refused_even_by_force() -> None:
         for is_strict in (True, False):
             change = MembershipChange(ack=AckPolicy(requirement), is_strict=is_strict)
             assert refusal(LABELLED, change) is ChangeRefusal.ACKS_IMPOSSIBLE
-    changed(LABELLED, MembershipChange(ack=AckPolicy(AckRequirement(3, counts_learners=True))), 1)
+    apply_change(LABELLED, MembershipChange(ack=AckPolicy(AckRequirement(3, counts_learners=True))), 1)
 
 
 def test_only_a_forced_change_may_make_the_policy_impossible() -> None:
-    current = changed(LABELLED, MembershipChange(ack=DR), 1)
+    current = apply_change(LABELLED, MembershipChange(ack=DR), 1)
     for change in (removes(2), MembershipChange(learners=ids(2)), MembershipChange(labels=((2, ()),))):
         assert refusal(current, change) is ChangeRefusal.ACKS_IMPOSSIBLE
-        forced = changed(current, replace(change, is_strict=False), 4)
+        forced = apply_change(current, replace(change, is_strict=False), 4)
         # If the policy is impossible already, that does not block the change that repairs it.
-        after = left(forced) if forced.is_joint else forced
+        after = leave_joint(forced) if forced.is_joint else forced
         for value in ("b", "dr"):
-            assert changed(after, MembershipChange(labels=((3, (("zone", value),)),)), 4)
-    assert changed(current, removes(3), 1).is_joint
+            assert apply_change(after, MembershipChange(labels=((3, (("zone", value),)),)), 4)
+    assert apply_change(current, removes(3), 1).is_joint
     # One change replaces a member by another one with the same label.
     swap = MembershipChange(voters=ids(5), removes=ids(2), labels=((5, (("zone", "dr"),)),))
-    joint = changed(current, swap, 1)
+    joint = apply_change(current, swap, 1)
     assert dict(joint.labels)[2] == (("zone", "dr"),), "it takes part while the configuration is joint"
-    assert [member for member, _ in left(joint).labels] == [3, 5]
+    assert [member for member, _ in leave_joint(joint).labels] == [3, 5]
 
 
 def test_labels_are_checked() -> None:
@@ -439,7 +441,7 @@ def test_labels_are_checked() -> None:
         assert refusal(LABELLED, MembershipChange(labels=labels)) is ChangeRefusal.MALFORMED
     assert refusal(LABELLED, MembershipChange(labels=((7, ()),))) is ChangeRefusal.UNKNOWN_MEMBER
     assert refusal(LABELLED, MembershipChange(labels=ZONES)) is ChangeRefusal.NOTHING_TO_DO
-    new = changed(LABELLED, MembershipChange(labels=((2, ()), (4, many[:LABELS_MAX]))), 1)
+    new = apply_change(LABELLED, MembershipChange(labels=((2, ()), (4, many[:LABELS_MAX]))), 1)
     assert [member for member, _ in new.labels] == [3, 4]
 
 
@@ -452,5 +454,5 @@ def test_a_leave_combined_with_other_changes_is_refused() -> None:
         MembershipChange(leaves=True, details=((1, b"x"),)),
     ):
         with pytest.raises(ChangeRefused) as refused:
-            changed(joint, change, 1)
+            apply_change(joint, change, 1)
         assert refused.value.refusal is ChangeRefusal.MALFORMED

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raft.core import leader
-from raft.core.changes import changed, left
+from raft.core.changes import apply_change, leave_joint
 from raft.core.configurations import Configurations
 from raft.core.raft import Raft
 from raft.core.types import LogIndex, Membership, MembershipChange, SnapshotMeta
@@ -100,8 +100,8 @@ def sends_the_newest_configuration_with_a_snapshot(patch: pytest.MonkeyPatch) ->
 
 def changes_all_at_once(patch: pytest.MonkeyPatch) -> None:
     def change(self: Raft, wish: MembershipChange) -> LogIndex:
-        new = changed(self.configurations.newest.membership, wish, 2)
-        return self.append_membership(left(new) if new.is_joint else new)
+        new = apply_change(self.configurations.newest.membership, wish, 2)
+        return self.append_membership(leave_joint(new) if new.is_joint else new)
 
     patch.setattr(Raft, "_change", change)
 

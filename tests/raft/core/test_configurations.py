@@ -1,4 +1,4 @@
-"""Configurations, compared with a model that searches the whole log each time (traps 21, 22, 42)."""
+"""Configurations, compared with a model that searches the whole log each time (known bugs 21, 22, 42)."""
 
 from __future__ import annotations
 

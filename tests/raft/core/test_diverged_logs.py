@@ -18,7 +18,7 @@ def write(group: Group, leader: int, *payloads: bytes) -> None:
         group.run()
 
 
-def set_back(node: Node, entries: list[Entry], hard_state: HardState) -> None:
+def disk_rolled_back(node: Node, entries: list[Entry], hard_state: HardState) -> None:
     """Replace its disk by an older copy."""
     node.crash()
     node.disk.list, node.hard_state = list(entries), hard_state
@@ -47,7 +47,7 @@ def test_a_member_whose_committed_entries_were_replaced_stops():
     entries, hard_state = list(group[3].disk.list), group[3].hard_state
     group.cut(2)
     write(group, 1, b"a", b"b")
-    set_back(group[3], entries, hard_state)
+    disk_rolled_back(group[3], entries, hard_state)
     group.heal()
     group.cut(1)
     group.elect(2)
@@ -61,7 +61,7 @@ def test_a_member_whose_committed_entries_were_replaced_stops():
 
 
 def test_different_commands_are_found_even_if_the_terms_are_equal():
-    """A member that was set back uses terms again that it has forgotten."""
+    """A member that was rolled back uses terms again that it has forgotten."""
     own = log_of((1, b"a"), (2, b"told OK"), (2, b"x"))
     others = log_of((1, b"a"), (2, b"b"), (2, b"c"), (3, b"d"))
     with pytest.raises(LogsDiverged, match="entry 2 of this member"):
@@ -116,7 +116,7 @@ def test_an_older_copy_whose_entries_were_replaced_later_catches_up():
     write(group, 1, b"c")
     group.tick(3, only=[1])
     assert group[3].disk.list == group[1].disk.list and len(entries) == len(group[1].disk.list)
-    set_back(group[3], entries, hard_state)
+    disk_rolled_back(group[3], entries, hard_state)
     group[1].core.report_unreachable(3)
     group.tick(5, only=[1])
     assert group[3].disk.list == group[1].disk.list

@@ -49,7 +49,7 @@ def test_a_late_grant_does_not_count_for_the_next_term() -> None:
 
 
 def test_a_learner_votes_once_its_leader_has_fallen_silent() -> None:
-    """A learner never campaigns (trap 27). But when its election timeout has passed, it grants votes."""
+    """A learner never campaigns (known bug 27). But when its election timeout has passed, it grants votes."""
     node = Node(
         1,
         Membership(voters=frozenset({2, 3}), learners=frozenset({1})),
@@ -97,8 +97,8 @@ def test_a_demoted_voter_does_not_campaign_once_its_demotion_is_committed() -> N
 
 
 def test_a_member_with_a_slow_disk_does_not_campaign_while_it_hears_the_leader() -> None:
-    """Trap 26 (braft #465): acknowledgements wait for the disk, but a leader's message puts the election off
-    at once."""
+    """Known bug 26 (braft #465): acknowledgements wait for the disk, but a leader's message puts the election
+    off at once."""
     node = member(check_quorum=1)
     node.core.step(append(2, 1, 1, (0, 0), 1))
     node.take_ready()
@@ -111,8 +111,8 @@ def test_a_member_with_a_slow_disk_does_not_campaign_while_it_hears_the_leader()
 
 
 def test_a_voter_does_not_campaign_while_its_vote_is_being_written() -> None:
-    """Trap 26 (braft #465): the candidate cannot win before the vote is sent. It has a whole election timeout
-    from the vote on, however near the voter's own election was."""
+    """Known bug 26 (braft #465): the candidate cannot win before the vote is sent. It has a whole election
+    timeout from the vote on, however near the voter's own election was."""
     node = member()
     node.tick(ELECTION_TICKS - 1)
     node.core.step(asks_vote(2, 1, 1))
@@ -125,8 +125,9 @@ def test_a_voter_does_not_campaign_while_its_vote_is_being_written() -> None:
 
 
 def test_a_candidate_uses_a_configuration_that_it_has_not_applied() -> None:
-    """Trap 29: in other systems a configuration is in force when it is applied. A member that has not applied
-    it yet would ask the wrong voters, and must not campaign. Here it is in force when it is appended."""
+    """Known bug 29: in other systems a configuration is in force when it is applied. A member that has not
+    applied it yet would ask the wrong voters, and must not campaign. Here it is in force when it is
+    appended."""
     five = voters(1, 2, 3, 4, 5)
     log = [
         Entry(1, 1, EntryKind.NOOP, b""),
@@ -140,7 +141,7 @@ def test_a_candidate_uses_a_configuration_that_it_has_not_applied() -> None:
 
 
 def test_a_candidate_uses_the_configuration_of_a_snapshot_being_installed() -> None:
-    """Trap 29: the snapshot is not installed yet, but its configuration is already in force."""
+    """Known bug 29: the snapshot is not installed yet, but its configuration is already in force."""
     node = Node(1, voters(1, 2, 3))
     node.step(heartbeat(2, 1, 1))
     assert node.offer(SnapshotMeta(9, 1, voters(1, 4, 5)))
@@ -151,7 +152,7 @@ def test_a_candidate_uses_the_configuration_of_a_snapshot_being_installed() -> N
 
 
 def test_a_leader_with_a_hung_disk_notices_that_it_has_no_quorum() -> None:
-    """Trap 30 (etcd #13527): the quorum check must not wait for a write that hangs."""
+    """Known bug 30 (etcd #13527): the quorum check must not wait for a write that hangs."""
     node = leader(check_quorum=1)
     node.core.propose([b"a"])
     node.take_ready()
@@ -163,8 +164,8 @@ def test_a_leader_with_a_hung_disk_notices_that_it_has_no_quorum() -> None:
 
 
 def test_a_member_elected_with_a_hung_disk_hands_over() -> None:
-    """Trap 31: its vote was durable before another write hung. Its driver reported that before it led, and
-    does not report it again."""
+    """Known bug 31: its vote was durable before another write hung. Its driver reported that before it led,
+    and does not report it again."""
     node = candidate(check_quorum=1)
     node.core.log_stalled(True)
     for peer in (2, 3):

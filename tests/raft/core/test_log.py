@@ -67,8 +67,8 @@ def test_a_short_message_does_not_copy_a_long_unstable_tail() -> None:
 @pytest.mark.parametrize("stable_count", range(6))
 @pytest.mark.parametrize("conflict", range(1, 6))
 def test_a_conflict_drops_all_later_entries_durable_or_not(stable_count: int, conflict: int) -> None:
-    """Trap 5: of five entries of term 1, `stable_count` are on the disk. Another leader has an entry of term
-    2 at `conflict`. If later entries of term 1 stayed, they would follow it in a log that no leader ever
+    """Known bug 5: of five entries of term 1, `stable_count` are on the disk. Another leader has an entry of
+    term 2 at `conflict`. If later entries of term 1 stayed, they would follow it in a log that no leader ever
     had."""
     log = RaftLog(MemoryLog(terms_log(*[1] * stable_count)), 0, 0)
     if stable_count < 5:
@@ -237,7 +237,7 @@ class LogModel(RuleBasedStateMachine):
 
     @invariant()
     def what_is_called_stable_is_on_the_disk(self) -> None:
-        """Trap 9: the report of one entry never makes another one count as durable."""
+        """Known bug 9: the report of one entry never makes another one count as durable."""
         stable = self.log.stable_index - 3
         assert self.disk.list[:stable] == self.model[:stable]
 

@@ -1,4 +1,4 @@
-"""After a crash, in every phase of a change, the configuration in the log is in force (traps 21, 22).
+"""After a crash, in every phase of a change, the configuration in the log is in force (known bugs 21, 22).
 
 If a member forgot it, two halves of a cluster could decide independently.
 """
@@ -133,7 +133,7 @@ def test_a_leader_elected_with_an_uncommitted_leave_needs_the_new_half_alone() -
 
 
 def test_an_uncommitted_change_that_only_the_leader_has_is_undone() -> None:
-    """The leader's log is overwritten, and the former configuration is in force again (trap 42)."""
+    """The leader's log is overwritten, and the former configuration is in force again (known bug 42)."""
     group = Group(3, 2)
     group.elect(1)
     until(group, 2)
@@ -157,7 +157,7 @@ def test_an_uncommitted_change_that_only_the_leader_has_is_undone() -> None:
 
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_snapshot_contains_the_configuration_at_its_index(crashes: bool) -> None:
-    """It is not the sender's newest configuration (trap 22)."""
+    """It is not the sender's newest configuration (known bug 22)."""
     group = Group(3, 1)
     leader = group.elect(1)
     group.cut(3)

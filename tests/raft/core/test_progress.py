@@ -99,7 +99,7 @@ def test_progress_keeps_its_invariants_under_any_events(events: list[tuple[str, 
 
 
 def test_match_does_not_fall_when_answers_arrive_in_reverse_order() -> None:
-    """Networks reorder messages. An older answer takes nothing back (trap 3)."""
+    """Networks reorder messages. An older answer takes nothing back (known bug 3)."""
     progress = Progress(1, Inflights(8, 1000))
     for match in (7, 5, 3, 1):
         progress.accepted(match)

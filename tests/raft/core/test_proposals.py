@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raft.core.errors import DropReason, Overloaded
-from raft.core.leader import TICKETS_KEPT_MAX, SeenTickets
+from raft.core.leader import REQUESTS_KEPT_MAX, SeenRequests
 from raft.core.messages import (
     AppendEntriesReply,
     Message,
@@ -16,19 +16,19 @@ from tests.raft.core.helpers.node import ELECTION_TICKS
 from tests.raft.core.helpers.one_node import heartbeat, leader, of_kind
 
 
-def forwarded(ticket: int, *payloads: bytes, sender: int = 2, run_id: int = 7) -> Message:
-    return Propose(sender, 1, 1, ticket=ticket, run_id=run_id, payloads=payloads or (b"x",))
+def forwarded(request_id: int, *payloads: bytes, sender: int = 2, run_id: int = 7) -> Message:
+    return Propose(sender, 1, 1, request_id=request_id, run_id=run_id, payloads=payloads or (b"x",))
 
 
 def test_a_repeated_batch_is_appended_once() -> None:
     node = leader()
     before = node.core.last_index
-    for ticket in (1, 2, 1, 2, 3, 1):
-        node.step(forwarded(ticket, b"%d" % ticket))
+    for request_id in (1, 2, 1, 2, 3, 1):
+        node.step(forwarded(request_id, b"%d" % request_id))
     assert node.core.last_index == before + 3
 
 
-def test_each_member_and_run_has_its_own_tickets() -> None:
+def test_each_member_and_run_has_its_own_request_ids() -> None:
     node = leader()
     before = node.core.last_index
     node.step(forwarded(1))
@@ -46,27 +46,27 @@ def test_a_refused_batch_is_not_appended_when_its_copy_comes() -> None:
     node.step(forwarded(1, b"x" * 80))
     before = node.core.last_index
     replies = of_kind(ProposeReply, node.step(forwarded(2, b"y" * 80)))
-    assert [(reply.ticket, reply.reason) for reply in replies] == [(2, DropReason.OVERLOADED)]
+    assert [(reply.request_id, reply.reason) for reply in replies] == [(2, DropReason.OVERLOADED)]
     node.step(AppendEntriesReply(2, 1, node.core.term, rejected=False, match_index=before))
     assert node.core.commit_index == before
     node.step(forwarded(2, b"y" * 80))
     assert node.core.last_index == before
 
 
-def test_few_tickets_are_remembered_and_forgotten_ones_count_as_seen() -> None:
-    seen = SeenTickets()
-    for ticket in range(2, 3 * TICKETS_KEPT_MAX):
-        assert seen.add(ticket)
-        assert len(seen._above) <= TICKETS_KEPT_MAX
+def test_few_request_ids_are_remembered_and_forgotten_ones_count_as_seen() -> None:
+    seen = SeenRequests()
+    for request_id in range(2, 3 * REQUESTS_KEPT_MAX):
+        assert seen.add(request_id)
+        assert len(seen._above) <= REQUESTS_KEPT_MAX
     assert not seen.add(1)
-    assert not seen.add(3 * TICKETS_KEPT_MAX - 1)
+    assert not seen.add(3 * REQUESTS_KEPT_MAX - 1)
 
 
 def test_a_former_leader_does_not_refuse_a_copy_of_an_appended_batch() -> None:
     """Refused means that the batch is in no log: the sender proposes it again, and it could be applied twice.
     So a former leader must not refuse it, whether it stepped down in the same term or a later one, or came
     back from a crash."""
-    batch = Propose(2, 1, 1, ticket=1, run_id=7, payloads=(b"x",))
+    batch = Propose(2, 1, 1, request_id=1, run_id=7, payloads=(b"x",))
     for later_term in (0, 2):
         node = leader(check_quorum=1)
         node.step(batch)

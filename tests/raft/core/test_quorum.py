@@ -50,7 +50,7 @@ def brute_role(membership: Membership, votes: Mapping[NodeId, bool]) -> Role:
 def test_quorum_index_is_the_best_that_some_quorum_has(
     membership: Membership, acked: dict[NodeId, int]
 ) -> None:
-    """Unsorted progress would commit entries without a quorum (trap 8)."""
+    """Unsorted progress would commit entries without a quorum (known bug 8)."""
     assert membership.quorum_index(acked) == brute_index(membership, acked)
 
 
@@ -79,7 +79,7 @@ def test_has_quorum(membership: Membership, members: frozenset[NodeId]) -> None:
 
 
 def test_every_size_and_every_set_of_acknowledgements() -> None:
-    """1 to 7 voters, each up to date or not: exactly the majorities decide (traps 7, 8)."""
+    """1 to 7 voters, each up to date or not: exactly the majorities decide (known bugs 7, 8)."""
     for size in range(1, 8):
         membership = Membership(voters=frozenset(range(1, size + 1)))
         for have in range(size + 1):

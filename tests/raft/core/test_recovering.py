@@ -377,13 +377,13 @@ def test_a_cluster_of_two_cannot_recover():
     assert group[1].core.commit_index == commit_index and group.leaders == []
 
 
-# Members that are set back while they run
+# Members that are rolled back while they run
 
 
-def test_a_leader_that_was_set_back_steps_down():
+def test_a_leader_that_was_rolled_back_steps_down():
     group = Group(3)
     group.elect(1)
-    group[1].core.set_back()
+    group[1].core.disk_rolled_back()
     assert not group[1].leads and group[1].core.is_recovering
     group.elect(2)
     group.tick(3)
@@ -391,12 +391,12 @@ def test_a_leader_that_was_set_back_steps_down():
     assert group[2].core._leading().progress[1].match_index == group[2].core.last_index
 
 
-def test_it_may_be_set_back_again_in_the_same_run():
+def test_it_may_be_rolled_back_again_in_the_same_run():
     """It uses another run id each time: the leader takes the old one for a late message."""
     group = Group(3)
     group.elect(2)
     for _ in range(3):
-        group[1].core.set_back()
+        group[1].core.disk_rolled_back()
         group.tick(3)
         assert not group[1].core.is_recovering
         assert not group[2].core._leading().is_recovering(1)
@@ -418,11 +418,11 @@ def test_it_recovers_each_time_that_the_same_image_of_its_memory_is_restored():
 def test_promises_that_were_not_sent_yet_are_dropped():
     node = Node(1, voters(1, 2, 3))
     node.core.step(RequestVote(2, 1, 1, 0, 0))
-    node.core.set_back()
+    node.core.disk_rolled_back()
     assert node.settle() == []
 
 
-# At a start, the driver finds out whether the disk was set back
+# At a start, the driver finds out whether the disk was rolled back
 
 
 def test_candidates_are_answered_when_held_votes_are_released():
@@ -460,7 +460,7 @@ def test_a_recovered_member_gives_no_second_vote_in_its_term():
     """It may have forgotten its vote, and then its leader too."""
     group = Group(3)
     group.campaign(1, without(3))
-    group[3].core.set_back()
+    group[3].core.disk_rolled_back()
     group.tick(3)
     group[3].restart()
     assert not group[3].core.is_recovering

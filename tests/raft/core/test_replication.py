@@ -107,7 +107,7 @@ def test_a_ready_has_one_append_per_member_however_far_behind() -> None:
 
 @pytest.mark.parametrize("is_refused", [False, True])
 def test_the_window_never_exceeds_its_limit(is_refused: bool) -> None:
-    """Trap 34 (hashicorp/raft #541): only acknowledgements make room, neither heartbeats nor other
+    """Known bug 34 (hashicorp/raft #541): only acknowledgements make room, neither heartbeats nor other
     answers."""
     node = leader(inflight_messages_max=2, append_bytes_max=1)
     node.step(AppendEntriesReply(2, 1, 1, rejected=False, match_index=1))
@@ -174,11 +174,11 @@ def test_a_delayed_commit_travels_with_the_next_append() -> None:
     node.core.propose([b"a"])
     node.settle()
     assert notices(accept(node, 2, 2)) == {}
-    assert node.core.commit_index == 2 and node.core.owes_commits
+    assert node.core.commit_index == 2 and node.core.commit_broadcast_pending
     node.core.propose([b"b"])
     sent = of_kind(AppendEntries, node.settle())
     assert [(m.to, len(m.entries), m.commit_index) for m in sent] == [(2, 1, 2), (3, 1, 2)]
-    assert not node.core.owes_commits
+    assert not node.core.commit_broadcast_pending
 
 
 def test_a_delayed_commit_is_told_on_demand() -> None:
@@ -186,14 +186,14 @@ def test_a_delayed_commit_is_told_on_demand() -> None:
     node.core.propose([b"a"])
     node.settle()
     accept(node, 2, 2)
-    node.core.tell_commits()
+    node.core.broadcast_commit()
     assert notices(node.settle()) == {2: 2, 3: 2}
-    assert not node.core.owes_commits
+    assert not node.core.commit_broadcast_pending
 
 
 def test_a_commit_for_which_a_follower_may_wait_is_not_delayed() -> None:
     node = leader_that_delays_commits()
-    node.step(Propose(2, 1, 1, ticket=1, run_id=7, payloads=[b"a"]))
+    node.step(Propose(2, 1, 1, request_id=1, run_id=7, payloads=[b"a"]))
     node.core.propose([b"own"])
     node.settle()
     assert notices(accept(node, 2, 2)) == {2: 2, 3: 2}

@@ -1,7 +1,8 @@
 """Snapshots for followers that need entries which the log no longer has (paper section 7).
 
 The bytes of a snapshot travel outside the core, so here a snapshot is only its last position. After
-it, the log, the commit index, the state and the configuration must fit together (traps 17, 20, 22 and 45).
+it, the log, the commit index, the state and the configuration must fit together (known bugs 17, 20, 22 and
+45).
 """
 
 from __future__ import annotations
@@ -175,7 +176,7 @@ def test_a_snapshot_replaces_a_log_that_ends_before_it() -> None:
 
 
 def test_a_snapshot_replaces_a_conflicting_log_durable_or_not() -> None:
-    """A deposed leader's entries are at and after the snapshot's index, durable or not (trap 45)."""
+    """A deposed leader's entries are at and after the snapshot's index, durable or not (known bug 45)."""
     node = follower(1, 1, 2, 2, 2, commit=2)
     node.core.step(append(2, 1, 2, (5, 2), 2, 2))
     node.take_ready()
@@ -225,7 +226,7 @@ def test_entries_may_follow_a_snapshot_that_is_not_installed_yet() -> None:
 
 
 def test_a_report_of_an_older_write_does_not_count_for_the_snapshot() -> None:
-    """Entries 2 and 3 were on their way to the disk when the snapshot came (trap 9)."""
+    """Entries 2 and 3 were on their way to the disk when the snapshot came (known bug 9)."""
     node = follower(1)
     node.core.step(append(2, 1, 1, (1, 1), 1, 1))
     node.take_ready()

@@ -60,15 +60,17 @@ class Table:
         self._answer: Answer = self.not_now
 
     def submit(
-        self, command: bytes = b"x", due_s: float = 5.0, patience_s: float = 0.0, **options: bool
+        self, command: bytes = b"x", due_s: float = 5.0, max_batch_delay_s: float = 0.0, **options: bool
     ) -> asyncio.Future[object]:
-        return self.table.submit(command, due_s, asyncio.get_running_loop(), None, patience_s, **options)
+        return self.table.submit(
+            command, due_s, asyncio.get_running_loop(), None, max_batch_delay_s, **options
+        )
 
-    def _propose(self, payloads: Sequence[bytes], patience_us: int) -> Proposed:
+    def _propose(self, payloads: Sequence[bytes], max_batch_delay_us: int) -> Proposed:
         """Stand for the core."""
         sequences = [ORIGIN.unpack_from(payload)[1] for payload in payloads]
         self._offered.append((sequences, payloads))
-        self.patience_us = patience_us
+        self.max_batch_delay_us = max_batch_delay_us
         return self._answer(sequences)
 
     @staticmethod
@@ -82,8 +84,8 @@ class Table:
             self.table.feed()
         return self._offered
 
-    def hand(self, term: int, *, ticket: int = 0, first_index: int = 1) -> list[int]:
-        [(sequences, _)] = self.offer(lambda _: Proposed(term, 0 if ticket else first_index, ticket))
+    def hand(self, term: int, *, request_id: int = 0, first_index: int = 1) -> list[int]:
+        [(sequences, _)] = self.offer(lambda _: Proposed(term, 0 if request_id else first_index, request_id))
         return sequences
 
     def applied(self, sequence: int, result: object, index: int = 1, term: int = 1) -> None:

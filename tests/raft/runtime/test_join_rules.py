@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from raft import ClusterDescription, DescribedMember, SecondCluster, members_at
-from raft.core.changes import changed
+from raft.core.changes import apply_change
 from raft.core.types import MembershipChange
 from raft.runtime.membership.join_rules import (
     EmptyMember,
@@ -132,8 +132,10 @@ def test_whom_the_leader_refuses(asked: JoinRequest, reason: str) -> None:
 @pytest.mark.parametrize("by_operator", [False, True])
 def test_a_learner_that_an_operator_added_stays_one_when_it_is_replaced(by_operator: bool) -> None:
     added = MembershipChange(learners=frozenset({4}), details=((4, encode_details(["http://n4:1"], 5)),))
-    before = changed(THREE, added if by_operator else admission(request("n4"), THREE, NAMES, ()), 1)
-    after = changed(before, admission(request("n4", incarnation=6), before, {4: "n4"}, before.learners), 1)
+    before = apply_change(THREE, added if by_operator else admission(request("n4"), THREE, NAMES, ()), 1)
+    after = apply_change(
+        before, admission(request("n4", incarnation=6), before, {4: "n4"}, before.learners), 1
+    )
     [new_id] = after.learners - before.learners
     assert promotes_itself(infos_of(after)[new_id], "n4") != by_operator
 

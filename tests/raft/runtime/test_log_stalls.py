@@ -1,7 +1,8 @@
 """A disk under the log that hangs: the leader hands over, the member waits, and after a limit the node ends.
 
 The disk is a worker that keeps back what it did until it is let go, so nothing here hangs longer than the
-test wants. Traps 31 (a leader that lives on with a hung disk) and 14 (what is not durable does not count).
+test wants. Known bugs 31 (a leader that lives on with a hung disk) and 14 (what is not durable does not
+count).
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ class RecordingLog:
         if self.fails_with is not None:
             raise self.fails_with
 
-    def note_high_water(self) -> None:
+    def record_high_water(self) -> None:
         self.notes += 1
         if self.fails_with is not None:
             raise self.fails_with
@@ -124,7 +124,7 @@ def test_after_a_failed_write_nothing_is_written_or_reported() -> None:
     worker.run_one()
     assert told == [] and isinstance(failures[0], StorageError)
     writer.submit(an_append(3))
-    writer.note_high_water()
+    writer.record_high_water()
     assert not worker.jobs and log.writes == [[1]] and log.notes == 0
 
 
@@ -134,7 +134,7 @@ def a_snapshot(index: int) -> StorageAppend:
 
 
 def test_a_snapshot_and_later_appends_wait_for_the_state() -> None:
-    """The log may begin after a snapshot only when the state itself is durable (trap 19)."""
+    """The log may begin after a snapshot only when the state itself is durable (known bug 19)."""
     writer, worker, log, told, _ = make_writer()
     writer.submit(an_append(1))
     assert not writer.submit(a_snapshot(10))
@@ -190,12 +190,12 @@ def test_a_compaction_is_told_in_the_order_of_the_writes_and_gives_its_space_bac
 def test_the_high_water_is_noted_only_after_something_was_written() -> None:
     beside = HeldWorker()
     writer, worker, log, _, _ = make_writer(beside)
-    writer.note_high_water()
+    writer.record_high_water()
     assert not worker.jobs and not beside.jobs
     writer.submit(an_append(1))
     worker.run_one()
-    writer.note_high_water()
-    writer.note_high_water()
+    writer.record_high_water()
+    writer.record_high_water()
     worker.run_one()
     beside.run_one()
     assert log.notes == log.preparations == 1 and not worker.jobs and not beside.jobs
@@ -208,10 +208,10 @@ def test_writes_do_not_wait_for_the_high_water_mark() -> None:
         writer.submit(an_append(index))
         while worker.jobs:
             worker.run_one()
-        writer.note_high_water()
+        writer.record_high_water()
     assert told == [1, 2, 3] and len(beside.jobs) == 1, "marks do not pile up behind a slow sync"
     beside.run_one()
-    writer.note_high_water()
+    writer.record_high_water()
     log.fails_with = OSError(5, "Input/output error")
     beside.run_one()
     assert log.notes == 2, "the writes since the first mark began get another one"

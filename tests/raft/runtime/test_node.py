@@ -136,7 +136,7 @@ async def test_committed_entries_are_replayed_without_any_other_member(tmp_path:
 
 async def test_nothing_that_promises_durability_leaves_before_its_sync(tmp_path: Path) -> None:
     """While a follower's disk hangs, it acknowledges and applies nothing, and the others go on without it.
-    Afterwards it acknowledges everything (trap 14)."""
+    Afterwards it acknowledges everything (known bug 14)."""
     async with Cluster(tmp_path) as cluster:
         assert cluster.network is not None
         slow = await cluster.a_follower()
@@ -213,7 +213,7 @@ async def test_all_stop_and_start_and_nothing_is_lost_or_repeated(tmp_path: Path
 
 async def test_a_proposal_lost_with_its_leader_is_proposed_again_and_applied_once(tmp_path: Path) -> None:
     """A proposal can be lost in the log of the old leader, or on the way to it. Each caller gets the result
-    of the second attempt, and each command is in the log once (trap 46)."""
+    of the second attempt, and each command is in the log once (known bug 46)."""
     async with Cluster(tmp_path) as cluster:
         assert cluster.network is not None
         old = await cluster.leader()
@@ -363,7 +363,7 @@ async def test_exceeding_a_limit_is_an_immediate_error(tmp_path: Path) -> None:
 async def test_a_log_that_cannot_be_written_ends_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another sync could report success for lost data (trap 15)."""
+    """Another sync could report success for lost data (known bug 15)."""
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         node = cluster.nodes[leader]

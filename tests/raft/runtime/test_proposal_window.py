@@ -155,7 +155,7 @@ async def test_a_batch_that_ends_unapplied_makes_room_at_once(end) -> None:
     window = ProposalWindow(len(VALUE), PERIOD_TICKS)
     t = Table(window=window, batch_bytes_max=MIB)
     futures = [t.submit(b"small"), t.submit(VALUE)]
-    t.hand(1, ticket=7)
+    t.hand(1, request_id=7)
     futures.append(t.submit(b"next", due_s=100.0))
     assert not t.offer(), "the window is full"
     end(t.table)

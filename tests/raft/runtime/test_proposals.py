@@ -106,7 +106,7 @@ async def test_a_proposal_that_the_core_never_took_was_not_applied() -> None:
 async def test_the_outcome_of_an_in_flight_proposal_is_unknown_at_its_deadline() -> None:
     t = Table()
     future = t.submit(due_s=1.0)
-    t.hand(3, ticket=1)
+    t.hand(3, request_id=1)
     t.expire(3.0)
     error = outcome(future)
     assert isinstance(error, OutcomeUnknown) and error.applied == "unknown"
@@ -128,11 +128,11 @@ async def test_a_proposal_whose_caller_left_early_is_not_proposed() -> None:
 async def test_a_refused_batch_is_proposed_again(reason: DropReason) -> None:
     t = Table()
     future = t.submit()
-    sequences = t.hand(3, ticket=7)
+    sequences = t.hand(3, request_id=7)
     t.table.dropped(7, reason)
     assert t.offer() == [], "not at once: the two would chase each other round the network"
     t.table.retry_backlog()
-    assert t.hand(3, ticket=8) == sequences
+    assert t.hand(3, request_id=8) == sequences
     t.table.dropped(7, reason)  # an answer to the first attempt, late
     t.table.retry_backlog()
     assert t.offer() == []
@@ -147,27 +147,27 @@ async def test_a_refused_batch_is_proposed_again(reason: DropReason) -> None:
 async def test_a_refusal_reaches_the_caller(reason: DropReason, kind: type[RaftError]) -> None:
     t = Table()
     futures = [t.submit(), t.submit()]
-    t.hand(3, ticket=7)
+    t.hand(3, request_id=7)
     t.table.dropped(7, reason)
     errors = [outcome(future) for future in futures]
     assert all(type(error) is kind and error.applied == "no" for error in errors)
     assert errors[0] is not errors[1] and len(t.table) == 0
 
 
-@pytest.mark.parametrize("ticket", [0, 7])
-async def test_an_entry_of_a_higher_term_proves_the_loss_of_what_was_not_applied(ticket: int) -> None:
+@pytest.mark.parametrize("request_id", [0, 7])
+async def test_an_entry_of_a_higher_term_proves_the_loss_of_what_was_not_applied(request_id: int) -> None:
     t = Table()
     applied, lost = t.submit(b"a"), t.submit(b"b")
-    first, second = t.hand(3, ticket=ticket)
+    first, second = t.hand(3, request_id=request_id)
     later = t.submit(b"c")
-    [third] = t.hand(4, ticket=ticket + 1 if ticket else 0)
+    [third] = t.hand(4, request_id=request_id + 1 if request_id else 0)
     t.applied(first, 1)
     t.table.applied_term(3)
     t.table.retry_backlog()
     assert t.offer() == [], "an entry of the same term proves nothing"
     t.table.applied_term(4)
     assert t.table.fresh, "whoever leads now can have it at once"
-    assert t.hand(4, ticket=9) == [second], "only what was handed in an older term is lost"
+    assert t.hand(4, request_id=9) == [second], "only what was handed in an older term is lost"
     t.applied(second, 2)
     t.applied(third, 3)
     assert [outcome(future) for future in (applied, lost, later)] == [1, 2, 3]
@@ -228,9 +228,9 @@ async def test_only_urgent_proposals_pass_one_that_may_be_lost() -> None:
 async def test_a_retry_waits_for_the_outcome_of_later_proposals(later: str) -> None:
     t = Table(is_ordered=True)
     first = t.submit()
-    t.hand(1, ticket=1)
+    t.hand(1, request_id=1)
     t.submit()
-    t.hand(1, ticket=2)
+    t.hand(1, request_id=2)
     t.submit()
     t.table.dropped(1, DropReason.TRANSFERRING)
     t.table.retry_backlog()
@@ -251,10 +251,10 @@ async def test_a_retry_waits_for_the_outcome_of_later_proposals(later: str) -> N
 async def test_an_unanswered_retry_in_a_handover_holds_up_the_queue_for_a_limited_time() -> None:
     t = Table(is_ordered=True)
     t.submit()
-    t.hand(1, ticket=1)
+    t.hand(1, request_id=1)
     t.table.dropped(1, DropReason.TRANSFERRING)
     t.table.retry_backlog()
-    t.hand(1, ticket=2)
+    t.hand(1, request_id=2)
     t.submit()
     for _ in range(ORDER_WAIT_TIMEOUTS * ELECTION_TICKS + 1):
         assert t.offer() == []
@@ -275,9 +275,9 @@ async def test_each_proposal_is_in_one_place_and_is_never_applied_twice(seed: in
     source = random.Random(seed)
     t = Table(is_ordered=is_ordered)
     futures: dict[int, asyncio.Future[object]] = {}
-    term, ticket, now = 1, 0, 0.0
+    term, request_id, now = 1, 0, 0.0
     log: list[int] = []  # of the current term, not applied
-    on_the_way: dict[int, tuple[int, list[int]]] = {}  # ticket -> (term, sequences)
+    on_the_way: dict[int, tuple[int, list[int]]] = {}  # request_id -> (term, sequences)
     applied: list[int] = []
 
     def apply(sequence: int) -> None:
@@ -286,12 +286,12 @@ async def test_each_proposal_is_in_one_place_and_is_never_applied_twice(seed: in
         t.applied(sequence, sequence)
 
     def forward(sequences: list[int]) -> Proposed:
-        nonlocal ticket
+        nonlocal request_id
         if source.random() < 0.2:
             raise NotLeader
-        ticket += 1
-        on_the_way[ticket] = (term, sequences)
-        return Proposed(term, 0, ticket)
+        request_id += 1
+        on_the_way[request_id] = (term, sequences)
+        return Proposed(term, 0, request_id)
 
     for _ in range(150):
         event = source.choice(EVENTS)
@@ -342,10 +342,10 @@ async def test_each_proposal_is_in_one_place_and_is_never_applied_twice(seed: in
 
 async def test_a_batch_has_the_shortest_delay_of_its_commands_and_none_when_it_is_retried() -> None:
     table = Table()
-    for patience_s in (0.03, 0.01, 0.02):
-        table.submit(patience_s=patience_s)
+    for max_batch_delay_s in (0.03, 0.01, 0.02):
+        table.submit(max_batch_delay_s=max_batch_delay_s)
     table.offer()
-    assert table.patience_us == 10_000
+    assert table.max_batch_delay_us == 10_000
     table.table.retry_backlog()
     table.offer()
-    assert table.patience_us == 0
+    assert table.max_batch_delay_us == 0

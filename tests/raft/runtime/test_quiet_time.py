@@ -19,14 +19,14 @@ class Member:
         self.quiet = QuietTime(lambda: self.now_s, 5, last_limit_s)
 
     def passes(
-        self, seconds: float, *, appends: bool = False, commits: int = 0, is_news: bool = False
+        self, seconds: float, *, appends: bool = False, commits: int = 0, has_advanced: bool = False
     ) -> None:
         self.now_s += seconds
         self.commit_index += commits
         done = StorageAppendDone(1, 6, 1)
         append = StorageAppend([Entry(6, 1, 0, b"")], None, True, (), done) if appends else None
-        state = SoftState(self.role, 1, 2) if is_news else None
-        if is_news or self.role is not Role.LEADER:
+        state = SoftState(self.role, 1, 2) if has_advanced else None
+        if has_advanced or self.role is not Role.LEADER:
             self.quiet.take(Ready(soft_state=state, append=append), self.role, self.commit_index)
 
     def ticks(self) -> None:
@@ -35,7 +35,7 @@ class Member:
     def wins(self, seconds: float) -> float:
         """Be elected, with the first entry of the term, and return the quiet time."""
         self.role = Role.LEADER
-        self.passes(seconds, appends=True, is_news=True)
+        self.passes(seconds, appends=True, has_advanced=True)
         return self.quiet.before_election_s
 
 
@@ -61,7 +61,7 @@ def test_a_leader_notes_its_commits_with_the_next_tick() -> None:
     member.passes(3)
     member.ticks()
     member.role = Role.FOLLOWER
-    member.passes(1, is_news=True)
+    member.passes(1, has_advanced=True)
     assert member.wins(10) == 14
 
 
@@ -70,7 +70,7 @@ def test_a_leader_that_steps_down_notes_its_latest_commits() -> None:
     member.wins(1)
     member.passes(1, commits=1)
     member.role = Role.FOLLOWER
-    member.passes(1, is_news=True)
+    member.passes(1, has_advanced=True)
     assert member.wins(10) == 10
 
 
@@ -81,7 +81,7 @@ def test_what_a_leader_appended_in_vain_was_answered_to_nobody() -> None:
     member.ticks()
     member.passes(1, appends=True)
     member.role = Role.FOLLOWER
-    member.passes(1, is_news=True)
+    member.passes(1, has_advanced=True)
     assert member.wins(10) == 12
 
 

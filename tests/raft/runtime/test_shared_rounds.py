@@ -11,7 +11,7 @@ import pytest
 from raft.core.messages import Propose
 from raft.runtime import node as node_module
 from raft.runtime import shared_rounds
-from raft.runtime.shared_rounds import HELD_MAX, PATIENCE_S_MAX, SharedRounds
+from raft.runtime.shared_rounds import BATCH_DELAY_S_MAX, HELD_MAX, SharedRounds
 from tests.support.raft.cluster import Cluster, until
 from tests.support.virtual_loop import run_virtually
 
@@ -22,15 +22,15 @@ class Leader:
     def __init__(self) -> None:
         self._rounds = SharedRounds(self._turn)
         self._results: dict[int, asyncio.Future[None]] = {}
-        self._tickets = iter(range(1, 1 << 30))
+        self._forwarded = iter(range(1, 1 << 30))
         self.rounds: list[tuple[int, list[int]]] = []
         """When each began, and whose batches it had."""
 
     async def propose(self, member: int, at: int, patience: int) -> None:
         await asyncio.sleep(at / 1000)
-        ticket = next(self._tickets)
-        result = self._results[ticket] = asyncio.get_running_loop().create_future()
-        self._rounds.hold(Propose(member, 9, 1, ticket, 7, [b"x"], patience * 1000))
+        request_id = next(self._forwarded)
+        result = self._results[request_id] = asyncio.get_running_loop().create_future()
+        self._rounds.hold(Propose(member, 9, 1, request_id, 7, [b"x"], patience * 1000))
         self._turn()
         await result
 
@@ -40,7 +40,7 @@ class Leader:
             now = round(asyncio.get_running_loop().time() * 1000)
             self.rounds.append((now, [batch.sender for batch in batches]))
             for batch in batches:
-                self._results.pop(batch.ticket).set_result(None)
+                self._results.pop(batch.request_id).set_result(None)
 
 
 def rounds_of(*batches: tuple[int, int, int]) -> list[tuple[int, list[int]]]:
@@ -72,7 +72,7 @@ def test_a_batch_without_a_delay_takes_the_others_along() -> None:
 
 
 def test_no_sender_can_make_others_wait_for_long() -> None:
-    assert rounds_of((1, 0, 10), (2, 1, 60_000))[1] == (1 + PATIENCE_S_MAX * 1000, [2])
+    assert rounds_of((1, 0, 10), (2, 1, 60_000))[1] == (1 + BATCH_DELAY_S_MAX * 1000, [2])
 
 
 def test_few_batches_are_held() -> None:
@@ -105,8 +105,8 @@ def test_members_that_miss_each_other_at_first_find_together() -> None:
 @pytest.fixture
 def hour_s(monkeypatch: pytest.MonkeyPatch) -> float:
     """A batching delay that never expires."""
-    monkeypatch.setattr(node_module, "PATIENCE_S_MAX", 3600.0)
-    monkeypatch.setattr(shared_rounds, "PATIENCE_S_MAX", 3600.0)
+    monkeypatch.setattr(node_module, "BATCH_DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(shared_rounds, "BATCH_DELAY_S_MAX", 3600.0)
     monkeypatch.setattr(shared_rounds, "FORGOTTEN_S", 3600.0)
     return 3600.0
 

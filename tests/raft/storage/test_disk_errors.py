@@ -36,10 +36,10 @@ def workload(log: LogStore, acknowledged: list[Image]) -> None:
     step(make_append(make_entries(1, 3), HardState(1, 0xA1, 0)))
     step(make_append(make_entries(4, 3, size=80)), make_append(make_entries(7, 2)))
     step(make_append(make_entries(8, 2, term=2), HardState(2, 0, 5)))
-    log.note_high_water()
+    log.record_high_water()
     log.prepare_segment()
     step(make_append(make_entries(10, 4, term=2, size=90)))
-    log.note_high_water()
+    log.record_high_water()
     log.prepare_segment()
     log.prepare_segment()
     step(make_append((), HardState(3, 0xB1, 9)))
@@ -72,7 +72,7 @@ def test_each_call_fails_in_turn(operation):
         else:
             break
         before = disk.operations
-        for call in (lambda log=log: log.write([make_append()]), log.note_high_water, log.prepare_segment):
+        for call in (lambda log=log: log.write([make_append()]), log.record_high_water, log.prepare_segment):
             with pytest.raises(StorageError):
                 call()
         assert disk.operations == before, "a store that has failed does not touch the disk"
@@ -91,7 +91,7 @@ def test_each_call_fails_in_turn(operation):
 
 
 def test_a_failed_sync_is_never_tried_again():
-    """The second fdatasync would succeed, and lie (trap 15)."""
+    """The second fdatasync would succeed, and lie (known bug 15)."""
     disk = MemoryDisk()
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1)))

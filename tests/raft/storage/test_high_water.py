@@ -35,7 +35,7 @@ def test_there_and_back(disk):
 
 
 def test_a_slot_torn_at_any_byte_leaves_the_other(disk):
-    """So a crash while one is written loses nothing (trap 13)."""
+    """So a crash while one is written loses nothing (known bug 13)."""
     water = HighWater.create(disk, DIRECTORY)
     for number in (1, 2, 3, 4):
         water.write(Mark(number, 7, 9))

@@ -65,7 +65,7 @@ def build() -> MemoryDisk:
     write(log, make_append([Entry(5, 1, EntryKind.COMMAND, SECRET.ljust(90)), *make_entries(6, 1)]))
     write(log, make_append(make_entries(6, 3, term=2), HardState(2, 0, 5)))
     write(log, make_append(make_entries(9, 2, term=2, size=200)))
-    log.note_high_water()
+    log.record_high_water()
     write(log, make_append(make_entries(11, 1, term=2)))
     write(log, make_append(make_entries(12, 2, term=2)))
     while len([name for name in disk.listdir(LOG) if name.endswith(".segment")]) < 3:

@@ -108,7 +108,7 @@ class LogModel(RuleBasedStateMachine):
 
     @rule()
     def note(self) -> None:
-        self.log.note_high_water()
+        self.log.record_high_water()
 
     @rule()
     def prepare(self) -> None:

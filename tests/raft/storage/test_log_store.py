@@ -90,10 +90,10 @@ def test_entries_reach_the_high_water_file_when_noted(disk):
     write(log, make_append(make_entries(1, 1), HardState(1, 0, 0)))
     write(log, make_append(make_entries(2, 1)))
     assert HighWater.open(disk, DIRECTORY).mark.batch == 1
-    log.note_high_water()
+    log.record_high_water()
     assert HighWater.open(disk, DIRECTORY).mark.batch == 2
     before = disk.operations
-    log.note_high_water()
+    log.record_high_water()
     assert disk.operations == before
 
 
@@ -109,7 +109,7 @@ def test_a_commit_index_alone_costs_nothing_and_rides_along(disk):
 
 
 def test_a_vote_is_synced_whatever_the_append_says(disk):
-    """After a crash, the member could otherwise vote again in the same term (trap 11)."""
+    """After a crash, the member could otherwise vote again in the same term (known bug 11)."""
     log = open_log(disk)
     log.write([make_append((), HardState(3, 9, 0), must_sync=False)])
     disk.crash(random.Random(0))
@@ -128,7 +128,7 @@ def test_close_writes_the_commit_index_that_waits(disk):
 
 
 def test_trap_17_a_commit_index_above_the_log_is_clamped(disk):
-    """It is only a hint, and the log may have lost its end (trap 17)."""
+    """It is only a hint, and the log may have lost its end (known bug 17)."""
     log = open_log(disk)
     write(log, make_append(make_entries(1, 5), HardState(1, 0, 99)))
     assert open_log(disk).hard_state == HardState(1, 0, 5)
@@ -337,7 +337,7 @@ def test_a_read_error_is_fatal_too(disk):
     with pytest.raises(StorageError, match=FIRST):
         log.entries(1, 3, 1 << 20)
     with pytest.raises(StorageError):
-        log.note_high_water()
+        log.record_high_water()
 
 
 def test_a_full_disk_says_so(disk):

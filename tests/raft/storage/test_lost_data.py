@@ -75,7 +75,7 @@ def test_recovering_is_remembered_until_it_ends(damaged):
     log = open_log(damaged)
     assert not log.report.loss
     write(log, make_append(make_entries(4, 4, term=7), HardState(7, 0xB2, 3)))
-    log.note_high_water()
+    log.record_high_water()
     assert open_log(clone(damaged)).lost_batch == 2
     write(log, ENDS)
     assert log.lost_batch == 0

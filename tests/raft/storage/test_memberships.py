@@ -357,7 +357,7 @@ def test_a_record_that_contradicts_an_entry(disk, kind):
 
 
 def test_a_snapshot_that_contradicts_the_log_is_a_defect(disk):
-    """It has the same last entry as the log, so it must have the same configuration there (trap 22)."""
+    """It has the same last entry as the log, so it must have the same configuration there (known bug 22)."""
     log = open_log(disk)
     fill(log, 10)
     put(log, A)

@@ -89,7 +89,7 @@ def test_a_log_on_a_real_disk(tmp_path: Path):
     log = open_log(OsDisk(), directory, IDENTITY, SMALL)
     for first in range(1, 100, 9):
         write(log, make_append(make_entries(first, 9), HardState(1, 5, first - 1)))
-        log.note_high_water()
+        log.record_high_water()
         log.prepare_segment()
     expected = image(log)
     log.close()
@@ -126,7 +126,7 @@ def test_reading_while_the_writer_writes(tmp_path: Path):
         for append, done in waiting:
             done.result()
             log.publish(append)
-        writer.submit(log.note_high_water).result()
+        writer.submit(log.record_high_water).result()
     assert image(log).entries == tuple(written)
     log.close()
 
@@ -183,7 +183,7 @@ def test_killed_in_the_middle_of_compaction(tmp_path: Path):
         "    else:\n"
         "        write(log, make_append(make_entries(first, 3, size=50), HardState(1, 0, first)))\n"
         "    compact(log, first - 10)\n"
-        "    log.note_high_water()\n"
+        "    log.record_high_water()\n"
         "    log.prepare_segment()\n"
         "    print(log.first_index, log.last_index, flush=True)\n"
     )

@@ -77,12 +77,12 @@ def test_an_undamaged_log_is_read_whole(small_log):
 @pytest.mark.parametrize("segment", [0, 1, 2])
 def test_every_byte_flipped(small_log, segment, is_high_water_exact):
     """A flip in a batch that has a successor is found as corruption. One in the last batch looks like a torn
-    write; then the high-water file decides. One in bytes that nobody wrote harms nothing (trap 16)."""
+    write; then the high-water file decides. One in bytes that nobody wrote harms nothing (known bug 16)."""
     disk, images, places = small_log
     if is_high_water_exact:
         disk = clone(disk)
         log = open_log(disk)
-        log.note_high_water()
+        log.record_high_water()
     for offset in range(SMALL.segment_bytes):
         hit = [n for n, (g, start, end) in enumerate(places, 1) if g == segment + 1 and start <= offset < end]
         for xor in (0xFF, 1 << offset % 8):
@@ -419,7 +419,7 @@ def test_other_files_are_left_alone(small_log):
 
 def test_a_log_end_that_is_only_in_the_page_cache_is_made_durable():
     """The process dies after a failed sync; the kernel shows its data and calls the pages clean. The next
-    start must not trust it to be on the disk (Rebello et al.; trap 15)."""
+    start must not trust it to be on the disk (Rebello et al.; known bug 15)."""
     disk = MemoryDisk()
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1), HardState(1, 1, 0)))

@@ -1,4 +1,4 @@
-"""A snapshot replaces the beginning of the log, or all of it (traps 19, 20 and 45)."""
+"""A snapshot replaces the beginning of the log, or all of it (known bugs 19, 20 and 45)."""
 
 from __future__ import annotations
 
@@ -218,7 +218,8 @@ def test_a_publish_out_of_order_is_a_defect(disk):
 
 
 def test_the_high_water_file_covers_the_mark_before_a_file_is_removed(disk):
-    """Without it, one bad bit in the mark would bring back the log that the snapshot replaced (trap 19)."""
+    """Without it, one bad bit in the mark would bring back the log that the snapshot replaced (known bug
+    19)."""
     log = filled(disk)
     write(log, make_append((), HardState(5, 0, 100), snapshot=(100, 4)))
     assert HighWater.open(disk, DIRECTORY).mark.batch == log.last_batch

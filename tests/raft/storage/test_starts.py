@@ -30,7 +30,7 @@ def test_what_others_remember_is_known_after_any_number_of_starts():
     assert len(set(starts)) == 4 and starts == sorted(starts)
     directory = opened(disk)
     assert not any(directory.peer_remembers(start) for start in starts)
-    assert not directory.starts.is_set_back
+    assert not directory.starts.is_rolled_back
 
 
 def test_an_older_copy_is_recognized_and_stays_so_until_it_has_caught_up():
@@ -42,10 +42,10 @@ def test_an_older_copy_is_recognized_and_stays_so_until_it_has_caught_up():
     directory = started(copy, 3)
     assert directory.starts.own >> 32 == forgotten >> 32
     assert directory.peer_remembers(forgotten) and not directory.peer_remembers(forgotten)
-    assert started(copy).starts.is_set_back
+    assert started(copy).starts.is_rolled_back
     directory = started(copy)
     directory.note_recovered()
-    assert not started(copy).starts.is_set_back
+    assert not started(copy).starts.is_rolled_back
 
 
 def test_who_was_away_while_it_caught_up_is_no_news_later():

@@ -79,7 +79,7 @@ def test_a_write_that_failed_may_not_be_committed_later(history: History) -> Non
 
 
 def test_an_unknown_write_may_come_later_but_only_once(history: History) -> None:
-    """That its answer got lost says nothing about its effect (trap 46)."""
+    """That its answer got lost says nothing about its effect (known bug 46)."""
     operation = history.put(1)
     history.answers.write_unknown(operation)
     history.commit(operation)

@@ -13,14 +13,14 @@ from tests.support.seeds import safe_runs
 def test_refusals_replace_leaders_that_are_gone_and_some_that_are_not() -> None:
     assert any(
         run.counts["refusals_told"] > run.counts["refusals_wrong"] > 0
-        and run.counts["leaders_doubted"] > run.counts["failovers_by_refusal"] > 0
+        and run.counts["leaders_suspected"] > run.counts["failovers_by_refusal"] > 0
         for run in safe_runs(partial(run_seed, steps=3000))
     )
 
 
 def test_transports_tell_real_nodes_of_refusals() -> None:
     runs = safe_runs(partial(run_runtime_seed, steps=2000))
-    assert any(run.counts["refusals_told"] > run.counts["leaders_doubted"] > 0 for run in runs)
+    assert any(run.counts["refusals_told"] > run.counts["leaders_suspected"] > 0 for run in runs)
 
 
 def test_refusals_can_be_left_out() -> None:

@@ -31,14 +31,14 @@ def run_under(conditions: Callable[[Profile, Random], Profile], seed: int) -> Re
 
 def test_members_return_with_older_and_empty_disks() -> None:
     """Some of them also start late."""
-    run_until_counted(partial(run_under, disks_are_old), "disks_set_back", "disks_emptied", "late_starts")
+    run_until_counted(partial(run_under, disks_are_old), "disks_rolled_back", "disks_emptied", "late_starts")
 
 
 def test_the_first_member_of_a_grown_cluster_may_found_it_anew() -> None:
     """It has an empty disk, or a copy from when it was alone, and stops when it meets the others."""
     run_until_counted(
         partial(run_under, grows_from_one),
-        "disks_set_back",
+        "disks_rolled_back",
         "disks_emptied",
         "members_recovered",
         "answers_of_a_second_history",
@@ -52,8 +52,8 @@ class _PatientNode(Node):
 
 
 def test_commands_that_wait_for_each_other_survive_all_faults(monkeypatch) -> None:
-    monkeypatch.setattr(node, "PATIENCE_S_MAX", 2 * TICK_S)
-    monkeypatch.setattr(shared_rounds, "PATIENCE_S_MAX", 2 * TICK_S)
+    monkeypatch.setattr(node, "BATCH_DELAY_S_MAX", 2 * TICK_S)
+    monkeypatch.setattr(shared_rounds, "BATCH_DELAY_S_MAX", 2 * TICK_S)
     monkeypatch.setattr(shared_rounds, "FORGOTTEN_S", 10 * TICK_S)
     sizes: Counter[int] = Counter()
     begin = shared_rounds.SharedRounds.begin

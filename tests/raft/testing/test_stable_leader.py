@@ -1,7 +1,7 @@
-"""Trap 25: partitions that every member sees differently. In each there is one stable leader, with pre-vote
-and a leader that checks its quorum, for 15 election timeouts, with both kinds of nodes. The same is in
-tests/raft/core/scenarios, step by step (partial_partition_five, partial_partition_chain, one_way_isolation,
-leader_in_a_minority)."""
+"""Known bug 25: partitions that every member sees differently. In each there is one stable leader, with
+pre-vote and a leader that checks its quorum, for 15 election timeouts, with both kinds of nodes. The same is
+in tests/raft/core/scenarios, step by step (partial_partition_five, partial_partition_chain,
+one_way_isolation, leader_in_a_minority)."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ def test_a_link_drops_and_repeats_messages() -> None:
 
 def test_a_forwarded_proposal_is_repeated_like_everything() -> None:
     wire = Wire(NetworkFaults(duplicate=1.0))
-    wire.network.send(Propose(sender=1, to=2, term=1, ticket=1, run_id=1, payloads=(b"x",)))
+    wire.network.send(Propose(sender=1, to=2, term=1, request_id=1, run_id=1, payloads=(b"x",)))
     wire.finish()
     assert len(wire.got) == 2
 

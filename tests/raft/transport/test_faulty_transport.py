@@ -69,12 +69,12 @@ def heartbeat(index: int, sender: NodeId = 1, to: NodeId = 2) -> m.Heartbeat:
     return m.Heartbeat(sender, to, 1, index)
 
 
-def proposal(ticket: int, size: int = 1) -> m.Propose:
-    return m.Propose(1, 2, 1, ticket, 9, [bytes(size)])
+def proposal(request_id: int, size: int = 1) -> m.Propose:
+    return m.Propose(1, 2, 1, request_id, 9, [bytes(size)])
 
 
-def change(ticket: int) -> m.ChangeRequest:
-    return m.ChangeRequest(1, 2, 1, ticket, 9, m.MembershipChange())
+def change(request_id: int) -> m.ChangeRequest:
+    return m.ChangeRequest(1, 2, 1, request_id, 9, m.MembershipChange())
 
 
 async def settle() -> None:

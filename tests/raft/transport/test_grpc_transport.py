@@ -185,7 +185,7 @@ async def test_another_protocol_version_is_refused(
 async def test_a_member_whose_data_directory_was_replaced_must_stop(
     start: Start, ports: dict[NodeId, int]
 ) -> None:
-    """It has forgotten its votes, and could vote twice in a term (trap 47)."""
+    """It has forgotten its votes, and could vote twice in a term (known bug 47)."""
     b = await start(2, ports, incarnations={1: 999})
     a = await start(1, ports)
     await until(lambda: a.handler.fatal, "the refused member is told to stop")
@@ -370,7 +370,7 @@ async def test_a_peer_that_speaks_out_of_turn_is_dialled_again(
     start: Start, ports: dict[NodeId, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     b = await start(2, ports)
-    real = b.transport._take_frame
+    real = b.transport._handle_frame
 
     def take_frame(*arguments: Any) -> None:
         real(*arguments)
@@ -385,7 +385,7 @@ async def test_a_peer_that_speaks_out_of_turn_is_dialled_again(
         await receive(hello, context, *rest)
 
     monkeypatch.setattr(b.transport, "_receive", remember)
-    monkeypatch.setattr(b.transport, "_take_frame", take_frame)
+    monkeypatch.setattr(b.transport, "_handle_frame", take_frame)
     a = await start(1, ports, dialled={2: ports[2]})
     await a.connected(2)
     a.transport.send([heartbeat(1, 2)])

@@ -107,7 +107,7 @@ MESSAGES = st.one_of(
         next_digest_index=NUMBERS,
         vote=st.tuples(NUMBERS, NUMBERS),
         has_state=st.booleans(),
-        doubted_index=NUMBERS,
+        suspect_index=NUMBERS,
     ),
     st.builds(m.TimeoutNow, **ENVELOPE),
     st.builds(m.ReadIndex, **ENVELOPE, position=NUMBERS, run_id=IDS, confirms_leader=st.booleans()),
@@ -115,18 +115,18 @@ MESSAGES = st.one_of(
     st.builds(
         m.Propose,
         **ENVELOPE,
-        ticket=NUMBERS,
+        request_id=NUMBERS,
         run_id=IDS,
         payloads=st.lists(st.binary(max_size=30), min_size=1, max_size=5),
-        patience_us=st.integers(0, 2**32 - 1),
+        max_batch_delay_us=st.integers(0, 2**32 - 1),
     ),
-    st.builds(m.ProposeReply, **ENVELOPE, ticket=NUMBERS, run_id=IDS, reason=st.sampled_from(DropReason)),
-    st.builds(m.ChangeRequest, **ENVELOPE, ticket=NUMBERS, run_id=IDS, change=CHANGES),
-    st.builds(m.ChangeReply, **ENVELOPE, ticket=NUMBERS, run_id=IDS, index=st.integers(1, 2**63)),
+    st.builds(m.ProposeReply, **ENVELOPE, request_id=NUMBERS, run_id=IDS, reason=st.sampled_from(DropReason)),
+    st.builds(m.ChangeRequest, **ENVELOPE, request_id=NUMBERS, run_id=IDS, change=CHANGES),
+    st.builds(m.ChangeReply, **ENVELOPE, request_id=NUMBERS, run_id=IDS, index=st.integers(1, 2**63)),
     st.builds(
         m.ChangeReply,
         **ENVELOPE,
-        ticket=NUMBERS,
+        request_id=NUMBERS,
         run_id=IDS,
         index=st.just(0),
         refusal=st.sampled_from(ChangeRefusal),
@@ -179,7 +179,7 @@ def test_compiled_code_writes_the_bytes_of_protobuf(messages: list[m.Message]) -
     [
         m.Heartbeat(1, 2, 3, commit_index=-1),
         m.Heartbeat(1, 2**64, 3, commit_index=1),
-        m.Propose(1, 2, 3, 4, 5, [b"a"], patience_us=2**32),
+        m.Propose(1, 2, 3, 4, 5, [b"a"], max_batch_delay_us=2**32),
         m.Propose(1, 2, 3, 4, 5, [b"a", None]),
         m.Propose(1, 2, 3, 4, 5, ["text"]),
         m.Propose(1, 2, 3, 4, 5, [b"", bytearray(b"a")]),
@@ -339,7 +339,7 @@ def configuration(data: bytes) -> pb.PeerMessage:
 
 
 def change(**fields: object) -> pb.PeerMessage:
-    request = pb.ChangeRequest(ticket=1, change=pb.MembershipChange(**fields))  # type: ignore[arg-type]
+    request = pb.ChangeRequest(request_id=1, change=pb.MembershipChange(**fields))  # type: ignore[arg-type]
     return pb.PeerMessage(sender=1, to=2, term=9, change_request=request)
 
 
@@ -401,7 +401,7 @@ def block(*entries: Entry) -> bytes:
             ),
             "3 checksums of entries up to 2",
         ),
-        (pb.PeerMessage(sender=1, to=2, term=9, propose=pb.Propose(ticket=1)), "no payload"),
+        (pb.PeerMessage(sender=1, to=2, term=9, propose=pb.Propose(request_id=1)), "no payload"),
         (
             pb.PeerMessage(sender=1, to=2, term=2**64 - 1, pre_vote=pb.PreVote()),
             "of term 18446744073709551615",
@@ -443,9 +443,9 @@ def block(*entries: Entry) -> bytes:
         (acks(3, 2), "out of order, or duplicated"),
         (acks(0, 2), "out of order, or duplicated"),
         (acks(*range(1, MEMBERS_MAX + 2)), "acknowledgements of 257 members"),
-        (change_reply(ticket=1), "neither an index nor a refusal"),
-        (change_reply(ticket=1, index=5, refusal=0), "neither an index nor a refusal, or both"),
-        (change_reply(ticket=1, refusal=77), "77 is not a valid ChangeRefusal"),
+        (change_reply(request_id=1), "neither an index nor a refusal"),
+        (change_reply(request_id=1, index=5, refusal=0), "neither an index nor a refusal, or both"),
+        (change_reply(request_id=1, refusal=77), "77 is not a valid ChangeRefusal"),
     ],
 )
 def test_malformed_data_is_refused_with_the_reason(body: pb.PeerMessage, text: str) -> None:

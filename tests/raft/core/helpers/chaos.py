@@ -139,8 +139,8 @@ class Chaos:
             self._check_entries(node, ready.append.entries)
         for position, index in node.reads[seen:]:
             self._check_reads(node, position, index)
-        for ticket, _ in ready.dropped:
-            self.refused.update(self.forwarded[node.node_id, node.run, ticket])
+        for request_id, _ in ready.dropped:
+            self.refused.update(self.forwarded[node.node_id, node.run, request_id])
             assert not self.refused & self.committed_data, "refused, and yet committed"
         self._send(ready.messages)
 
@@ -174,11 +174,11 @@ class Chaos:
             self.proposed += 1
             payloads.append(b"%d" % self.proposed)
         try:
-            ticket = node.core.propose(payloads).ticket
+            request_id = node.core.propose(payloads).request_id
         except RaftError:
             return
-        if ticket:
-            self.forwarded[node.node_id, node.run, ticket] = payloads
+        if request_id:
+            self.forwarded[node.node_id, node.run, request_id] = payloads
 
     def _read(self, node: Node, _: int) -> None:
         position = node.core.read_index()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, NamedTuple
 
-from raft.core.changes import changed
+from raft.core.changes import apply_change
 from raft.core.errors import RaftError
 from raft.core.types import Entry, LogIndex, Membership, MembershipChange, NodeId
 from tests.raft.core.helpers.chaos import WEIGHTS, Chaos
@@ -28,7 +28,7 @@ class Reports(Chaos):
 
     stalled: frozenset[NodeId] = frozenset()
 
-    def _doubt(self, node: Node, number: int) -> None:
+    def _suspicion(self, node: Node, number: int) -> None:
         """Report a member as unreachable: mostly the leader, and mostly although it is running."""
         of = node.core.leader if number % 4 else number // 4 % self.size + 1
         node.core.leader_unreachable(of)
@@ -150,7 +150,7 @@ class MemberFailoverChaos(FailoverChaos, MemberChaos):
         if change.leaves:
             return change
         try:
-            new = changed(current, change, learners_max=len(self.nodes))
+            new = apply_change(current, change, learners_max=len(self.nodes))
         except RaftError:
             return change
         is_lost_kept = not self.lost or self.lost in new.voters

@@ -143,14 +143,14 @@ def _show_body(message: m.Message) -> str:
             return f"ReadIndexReply upto={message.position} run={message.run_id} index={message.index}"
         case m.Propose():
             payloads = ", ".join(payload.decode() for payload in message.payloads)
-            return f"Propose ticket={message.ticket} [{payloads}]"
+            return f"Propose request_id={message.request_id} [{payloads}]"
         case m.ProposeReply():
-            return f"ProposeReply ticket={message.ticket} {message.reason.name}"
+            return f"ProposeReply request_id={message.request_id} {message.reason.name}"
         case m.ChangeRequest():
-            return f"ChangeRequest ticket={message.ticket} {_show_change(message.change)}"
+            return f"ChangeRequest request_id={message.request_id} {_show_change(message.change)}"
         case m.ChangeReply():
             answer = _show_answer(message.index, message.refusal, message.refused_id)
-            return f"ChangeReply ticket={message.ticket} {answer}"
+            return f"ChangeReply request_id={message.request_id} {answer}"
         case _:
             return type(message).__name__
 
@@ -192,11 +192,11 @@ def show_ready(ready: Ready, views: Iterable[AckView]) -> Iterable[str]:
         yield f"apply {show_entries(ready.apply.entries)}"
     for position, index in ready.reads:
         yield f"reads up to {position} at index {index}"
-    for ticket, reason in ready.dropped:
-        yield f"ticket {ticket} dropped: {reason.name}"
+    for request_id, reason in ready.dropped:
+        yield f"request_id {request_id} dropped: {reason.name}"
     for answer in ready.changes:
         what = _show_answer(answer.index, answer.refusal, answer.refused_id)
-        yield f"change of ticket {answer.ticket} {what}"
+        yield f"change of request id {answer.request_id} {what}"
     for view in views:
         yield f"acks by {view.leader or '-'}: {show_acks(view.members.values())}".rstrip()
     if ready.membership is not None:

@@ -225,11 +225,13 @@ class Scenario:
 
     def do_propose(self, words: list[str]) -> None:
         try:
-            term, index, ticket = self._live(words[0]).core.propose([word.encode() for word in words[1:]])
+            term, index, request_id = self._live(words[0]).core.propose([word.encode() for word in words[1:]])
         except RaftError as error:
             self._say(f"{type(error).__name__}: {error}")
         else:
-            self._say(f"proposed in T{term} " + (f"at index {index}" if index else f"as ticket {ticket}"))
+            self._say(
+                f"proposed in T{term} " + (f"at index {index}" if index else f"as request_id {request_id}")
+            )
 
     def do_change(self, words: list[str]) -> None:
         change = MembershipChange(
@@ -261,11 +263,13 @@ class Scenario:
 
     def _change(self, node: Node, change: MembershipChange) -> None:
         try:
-            term, index, ticket = node.core.propose_change(change)
+            term, index, request_id = node.core.propose_change(change)
         except RaftError as error:
             self._say(f"{type(error).__name__}: {error}")
         else:
-            self._say(f"change in T{term} " + (f"at index {index}" if index else f"as ticket {ticket}"))
+            self._say(
+                f"change in T{term} " + (f"at index {index}" if index else f"as request_id {request_id}")
+            )
 
     def do_transfer(self, words: list[str]) -> None:
         try:

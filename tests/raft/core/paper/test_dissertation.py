@@ -38,7 +38,7 @@ from tests.raft.core.helpers.one_node import (
 @pytest.mark.parametrize("ticks", [0, ELECTION_TICKS - 1])
 def test_4_2_3_a_member_that_hears_a_leader_ignores_requests_for_votes(ticks: int) -> None:
     """4.2.3: "within the minimum election timeout": neither term nor vote changes, nothing is answered
-    (trap 24)."""
+    (known bug 24)."""
     node = member(check_quorum=1, extra_ticks=5)
     node.step(heartbeat(2, 1, 1))
     node.tick(ticks)
@@ -116,7 +116,7 @@ def test_6_4_one_round_serves_all_reads_that_waited() -> None:
 
 
 def test_6_4_an_answer_to_an_earlier_round_does_not_confirm_a_later_one() -> None:
-    """6.4; trap 37: what counts is a heartbeat sent after the read began."""
+    """6.4; known bug 37: what counts is a heartbeat sent after the read began."""
     node = leader()
     accept(node, 2, 1)
     node.core.read_index()
@@ -155,7 +155,7 @@ def test_6_4_followers_ask_the_leader_and_serve_by_themselves() -> None:
 
 @pytest.mark.parametrize(("run_offset", "position"), [(1, 1), (0, 2), (0, 0)])
 def test_6_4_an_answer_to_another_question_confirms_nothing(run_offset: int, position: int) -> None:
-    """Trap 37: of another run, of a position never given out, or of none."""
+    """Known bug 37: of another run, of a position never given out, or of none."""
     node = member(2)
     node.step(heartbeat(1, 2, 1))
     node.core.read_index()
@@ -207,7 +207,7 @@ def test_9_6_a_pre_vote_changes_nothing() -> None:
 
 
 def test_9_6_an_isolated_node_does_not_raise_its_term() -> None:
-    """9.6: a partitioned server "will not increment its term" (trap 24)."""
+    """9.6: a partitioned server "will not increment its term" (known bug 24)."""
     node = member(pre_vote=1)
     node.tick(20 * ELECTION_TICKS)
     assert node.core.term == 0
@@ -228,7 +228,7 @@ def test_9_6_with_a_majority_of_pre_votes_the_election_begins() -> None:
     [((2, 2), 3, True), ((1, 2), 3, False), ((9, 1), 3, False), ((2, 2), 2, False), ((1, 3), 4, True)],
 )
 def test_9_6_a_pre_vote_asks_for_what_a_vote_would(last: tuple[int, int], term: int, granted: bool) -> None:
-    """9.6: would "be willing to grant the candidate their votes". Refusals carry our term (trap 23)."""
+    """9.6: would "be willing to grant the candidate their votes". Refusals carry our term (known bug 23)."""
     node = member(log=(1, 2), term=2)
     reply = the(PreVoteReply, node.step(PreVote(2, 1, term, *last)))
     assert reply.granted is granted
@@ -236,7 +236,7 @@ def test_9_6_a_pre_vote_asks_for_what_a_vote_would(last: tuple[int, int], term: 
 
 
 def test_9_6_a_refused_pre_vote_tells_the_candidate_the_newer_term() -> None:
-    """Trap 23: or it would ask for an old term for ever."""
+    """Known bug 23: or it would ask for an old term for ever."""
     behind = candidate(pre_vote=1)
     answer = the(PreVoteReply, member(2, term=8).step(PreVote(1, 2, 1, 0, 0)))
     behind.step(answer)
@@ -245,7 +245,7 @@ def test_9_6_a_refused_pre_vote_tells_the_candidate_the_newer_term() -> None:
 
 
 def test_9_6_a_leader_of_an_older_term_is_told() -> None:
-    """Trap 23 (etcd #8501): unanswered, leader and follower would wait for each other for ever."""
+    """Known bug 23 (etcd #8501): unanswered, leader and follower would wait for each other for ever."""
     node = member(term=6, pre_vote=1, check_quorum=1)
     for message in (heartbeat(2, 1, 1), append(2, 1, 1, (0, 0), 1)):
         assert the(HeartbeatReply, node.step(message)).term == 6
@@ -266,7 +266,8 @@ def test_10_2_1_the_leader_sends_while_its_own_disk_writes() -> None:
 
 
 def test_10_2_1_followers_may_commit_before_the_leaders_own_disk() -> None:
-    """10.2.1: even "if a majority of followers have written it"; applied only when it is here (trap 32)."""
+    """10.2.1: even "if a majority of followers have written it"; applied only when it is here (known bug
+    32)."""
     node = leader()
     accept(node, 2, 1)
     node.core.propose([b"x"])
@@ -329,7 +330,7 @@ def test_a_busy_leader_does_not_wait_behind_a_large_append() -> None:
 
 
 def test_a_leader_without_a_majority_accepts_a_limited_amount() -> None:
-    """Otherwise its memory would fill (trap 35). Committing makes room again."""
+    """Otherwise its memory would fill (known bug 35). Committing makes room again."""
     node = leader(uncommitted_bytes_max=1000)
     accepted = 0
     with pytest.raises(Overloaded):

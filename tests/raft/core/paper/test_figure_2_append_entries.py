@@ -42,8 +42,8 @@ def test_2_refused_without_the_entry_before(
 @pytest.mark.parametrize(
     ("log", "prev", "sent", "result"),
     [
-        ((1, 1, 1), (1, 1), (2,), [1, 1 + 1]),  # conflict: the whole tail goes (trap 5)
-        ((1, 1, 1), (0, 0), (1, 1), [1, 1, 1]),  # no conflict: nothing goes (trap 4)
+        ((1, 1, 1), (1, 1), (2,), [1, 1 + 1]),  # conflict: the whole tail goes (known bug 5)
+        ((1, 1, 1), (0, 0), (1, 1), [1, 1, 1]),  # no conflict: nothing goes (known bug 4)
         ((1, 1, 1), (0, 0), (1, 2), [1, 2]),
         ((1, 1, 1), (3, 1), (), [1, 1, 1]),
         ((1, 1, 1), (1, 1), (), [1, 1, 1]),
@@ -53,7 +53,7 @@ def test_2_refused_without_the_entry_before(
 def test_3_an_entry_that_conflicts_goes_with_all_that_follow_it(
     log: tuple[int, ...], prev: tuple[int, int], sent: tuple[int, ...], result: list[int]
 ) -> None:
-    """Figure 2, AppendEntries 3: "same index but different terms" (trap 5)."""
+    """Figure 2, AppendEntries 3: "same index but different terms" (known bug 5)."""
     node = member(log=log, term=3)
     assert not the(AppendEntriesReply, node.step(append(2, 1, 3, prev, *sent))).rejected
     assert node.log_terms() == result
@@ -84,7 +84,7 @@ def test_5_commit_index_is_the_smaller_of_leader_commit_and_last_new_entry(
 
 
 def test_a_late_shorter_append_keeps_acknowledged_entries() -> None:
-    """Figure 2, AppendEntries 3, read exactly: without a conflict nothing is deleted (trap 4)."""
+    """Figure 2, AppendEntries 3, read exactly: without a conflict nothing is deleted (known bug 4)."""
     node = member()
     node.step(append(2, 1, 1, (0, 0), 1, 1, 1))
     reply = the(AppendEntriesReply, node.step(append(2, 1, 1, (0, 0), 1)))

@@ -40,7 +40,7 @@ def test_2_granted_if_no_vote_was_given_or_to_this_candidate(
     ],
 )
 def test_2_granted_only_to_a_log_at_least_as_up_to_date(last: tuple[int, int], granted: bool) -> None:
-    """Figure 2, RequestVote 2; 5.4.1: later term, then longer (trap 7). Our log ends at 2 of term 2."""
+    """Figure 2, RequestVote 2; 5.4.1: later term, then longer (known bug 7). Our log ends at 2 of term 2."""
     node = member(log=(1, 2), term=2)
     reply = the(RequestVoteReply, node.step(asks_vote(2, 1, 4, last)))
     assert reply.granted is granted
@@ -64,7 +64,7 @@ def test_a_candidate_refuses_others_of_its_term() -> None:
 
 
 def test_a_vote_is_kept_on_a_step_down_within_the_term() -> None:
-    """5.2; trap 12: candidate, then follower of the winner of the same term."""
+    """5.2; known bug 12: candidate, then follower of the winner of the same term."""
     node = member()
     node.core.campaign()
     node.settle()

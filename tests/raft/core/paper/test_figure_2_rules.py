@@ -95,7 +95,7 @@ def test_followers_campaign_when_the_timeout_elapses() -> None:
         (heartbeat(2, 1, 1), True),
         (append(2, 1, 1, (0, 0)), True),
         (asks_vote(2, 1, 1, (1, 1)), True),  # granted
-        (asks_vote(2, 1, 1, (0, 0)), False),  # refused: its log is behind (trap 26)
+        (asks_vote(2, 1, 1, (0, 0)), False),  # refused: its log is behind (known bug 26)
         (asks_vote(2, 1, 9, (0, 0)), False),  # a higher term alone is no reason either
         (heartbeat(2, 1, 0), False),  # a leader of old
         (RequestVoteReply(2, 1, 1, granted=True), False),
@@ -104,7 +104,7 @@ def test_followers_campaign_when_the_timeout_elapses() -> None:
 def test_only_a_leaders_message_or_a_granted_vote_puts_off_the_election(
     message: Message, puts_off: bool
 ) -> None:
-    """Followers 2, read exactly (trap 26)."""
+    """Followers 2, read exactly (known bug 26)."""
     node = member(log=(1,), term=1)
     node.tick(ELECTION_TICKS - 1)
     node.step(message)
@@ -269,7 +269,7 @@ def test_leaders_commit_a_majoritys_entries_of_their_own_term() -> None:
 
 
 def test_leaders_do_not_commit_entries_of_older_terms_by_counting() -> None:
-    """Leaders 4: "log[N].term == currentTerm"; 5.4.2, Figure 8 (trap 1)."""
+    """Leaders 4: "log[N].term == currentTerm"; 5.4.2, Figure 8 (known bug 1)."""
     node = leader(log=(1, 2), term=2)
     for peer in (2, 3):
         accept(node, peer, 2)
@@ -279,7 +279,7 @@ def test_leaders_do_not_commit_entries_of_older_terms_by_counting() -> None:
 
 
 def test_leaders_count_their_own_log_only_when_durable() -> None:
-    """Leaders 4 and Figure 2 persistent state; dissertation 10.2.1 (trap 14)."""
+    """Leaders 4 and Figure 2 persistent state; dissertation 10.2.1 (known bug 14)."""
     node = leader()
     accept(node, 2, 1)
     node.core.propose([b"x"])

@@ -18,7 +18,7 @@ from tests.raft.core.helpers.one_node import (
 
 
 def test_state_is_durable_before_a_vote_is_answered() -> None:
-    """Figure 2, persistent state: "before responding" (trap 11)."""
+    """Figure 2, persistent state: "before responding" (known bug 11)."""
     node = member()
     node.core.step(asks_vote(2, 1, 5))
     ready = node.take_ready()
@@ -30,7 +30,7 @@ def test_state_is_durable_before_a_vote_is_answered() -> None:
 
 
 def test_state_is_durable_before_an_append_is_answered() -> None:
-    """Figure 2, persistent state: "before responding" (trap 14)."""
+    """Figure 2, persistent state: "before responding" (known bug 14)."""
     node = member()
     node.core.step(append(2, 1, 1, (0, 0), 1))
     ready = node.take_ready()
@@ -84,7 +84,7 @@ def test_the_log_survives_a_crash() -> None:
 
 
 def test_commit_index_is_a_hint_after_a_restart() -> None:
-    """Figure 2, commitIndex is volatile; a stored one larger than the log is cut (trap 17)."""
+    """Figure 2, commitIndex is volatile; a stored one larger than the log is cut (known bug 17)."""
     assert member(log=(1, 1), commit=9).core.commit_index == 2
 
 
@@ -95,7 +95,7 @@ def test_commit_and_applied_start_at_zero() -> None:
 
 
 def test_commit_index_never_falls() -> None:
-    """Figure 2, commitIndex: "increases monotonically" (trap 2)."""
+    """Figure 2, commitIndex: "increases monotonically" (known bug 2)."""
     node = member()
     node.step(append(2, 1, 1, (0, 0), 1, 1, commit=2))
     node.step(heartbeat(2, 1, 1, commit=1), append(2, 1, 1, (2, 1), commit=0))
@@ -109,7 +109,7 @@ def test_next_index_starts_after_the_leaders_last_entry() -> None:
 
 
 def test_match_index_starts_at_zero_and_only_rises() -> None:
-    """Figure 2, matchIndex[]: "increases monotonically" (trap 3)."""
+    """Figure 2, matchIndex[]: "increases monotonically" (known bug 3)."""
     node = leader(log=(1, 1), term=1)
 
     def match() -> int:

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from raft.core.changes import changed, left
+from raft.core.changes import apply_change, leave_joint
 from raft.core.errors import ChangeRefusal, ChangeRefused, Transferring
 from raft.core.membership_codec import encode_membership
 from raft.core.messages import AppendEntries, Heartbeat, RequestVote, RequestVoteReply, TimeoutNow
@@ -79,7 +79,8 @@ def test_4_1_a_follower_uses_a_configuration_as_soon_as_it_has_appended_it() -> 
 
 
 def test_4_1_a_configuration_goes_with_its_entry() -> None:
-    """4.1: "a server must be prepared to fall back to the previous configuration in its log" (trap 42)."""
+    """4.1: "a server must be prepared to fall back to the previous configuration in its log" (known bug
+    42)."""
     learner = Membership(ids(1, 2, 3), learners=ids(4))
     node = follower_with(
         configuration(1, 1, learner),
@@ -124,7 +125,7 @@ def test_4_1_a_leader_takes_one_change_at_a_time() -> None:
 
 def test_4_1_errata_no_change_before_an_entry_of_the_leaders_own_term_is_committed() -> None:
     """The errata to 4.1: "a leader may not append a new configuration entry until it has committed an entry
-    from its current term" (trap 41)."""
+    from its current term" (known bug 41)."""
     node = member(size=3)
     node.core.campaign()
     node.settle()
@@ -174,7 +175,7 @@ class SingleSteps(Raft):
     def _change(self, change: MembershipChange) -> LogIndex:
         current = self.configurations.newest
         assert current.index <= self.log.commit_index
-        new = left(changed(current.membership, change, 1))
+        new = leave_joint(apply_change(current.membership, change, 1))
         assert len(new.voters ^ current.membership.voters) == 1
         return self.append_membership(new)
 
@@ -235,7 +236,7 @@ def test_4_2_1_a_learners_vote_does_not_count() -> None:
 
 
 def test_4_2_1_a_learner_does_not_campaign_but_votes() -> None:
-    """The candidate may know already that it is a voter now (trap 27)."""
+    """The candidate may know already that it is a voter now (known bug 27)."""
     node = Node(4, Membership(ids(1, 2, 3), learners=ids(4)), options={"check_quorum": True})
     node.step(heartbeat(1, 4, 1))
     node.tick(ELECTION_TICKS * 3)
@@ -249,7 +250,7 @@ def learner_of(node: Node) -> None:
 
 
 def test_4_2_1_a_learner_is_promoted_after_a_round_shorter_than_an_election_timeout() -> None:
-    """4.2.1: "the last round must last less than an election timeout" (trap 44)."""
+    """4.2.1: "the last round must last less than an election timeout" (known bug 44)."""
     node = leader_in(voters(1, 2, 3))
     for peer in (2, 3):
         accept(node, peer, 1)
@@ -318,7 +319,7 @@ def retiring(group: Group) -> Node:
 def test_4_2_2_a_removed_leader_leads_on_without_counting_itself() -> None:
     """4.2.2: "there will be a period of time (while it is committing C_new) when it will be managing a
     cluster that does not include itself; it replicates log entries but does not count itself in majorities"
-    (trap 43)."""
+    (known bug 43)."""
     leader = retiring(Group(3))
     last = leader.core.propose([b"x"]).first_index
     sent = leader.settle()
@@ -415,7 +416,7 @@ def test_4_2_2_servers_take_messages_of_servers_they_do_not_know() -> None:
 
 @pytest.mark.parametrize("pre_vote", [0, 1])
 def test_4_2_3_a_server_that_was_removed_and_does_not_know_it_disturbs_nobody(pre_vote: int) -> None:
-    """4.2.3 (trap 24): it times out again and again, and asks those it knows for votes."""
+    """4.2.3 (known bug 24): it times out again and again, and asks those it knows for votes."""
     group = Group(4, options={"pre_vote": pre_vote})
     leader = group.elect(1)
     group.cut(4)

@@ -163,7 +163,7 @@ def test_5_3_a_refusal_names_where_the_logs_may_still_be_equal() -> None:
 
 
 def test_5_3_a_stale_refusal_changes_nothing() -> None:
-    """5.3, 5.5: messages are repeated and reordered; progress is not undone (trap 3)."""
+    """5.3, 5.5: messages are repeated and reordered; progress is not undone (known bug 3)."""
     node = leader(log=(1, 1), term=1)
     accept(node, 2, 3)
     assert not of_kind(AppendEntries, refuse(node, 2, 2, hint=(0, 0)))
@@ -224,7 +224,7 @@ def test_8_a_new_leader_commits_an_empty_entry_first() -> None:
 
 
 def test_8_a_read_waits_for_the_empty_entry() -> None:
-    """8: a leader "must have the latest information on which entries are committed" (trap 36)."""
+    """8: a leader "must have the latest information on which entries are committed" (known bug 36)."""
     node = leader()
     node.core.read_index()
     assert not [m for m in node.settle() + node.tick() if isinstance(m, Heartbeat) and m.read_position]
@@ -253,7 +253,7 @@ def test_a_log_newer_than_the_term_is_refused_at_start() -> None:
 
 
 def test_followers_do_not_take_a_heartbeat_beyond_their_log() -> None:
-    """Figure 2, AppendEntries 5: they would commit what they do not have (trap 6)."""
+    """Figure 2, AppendEntries 5: they would commit what they do not have (known bug 6)."""
     node = member(log=(1,), term=1)
     node.step(heartbeat(2, 1, 1, commit=50))
     assert node.core.commit_index == 1

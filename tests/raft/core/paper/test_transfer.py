@@ -54,7 +54,7 @@ def test_3_10_no_proposals_meanwhile() -> None:
     with pytest.raises(Transferring):
         node.core.propose([b"x"])
     reply = the(ProposeReply, node.step(Propose(3, 1, 1, 1, 7, [b"y"])))
-    assert (reply.reason, reply.ticket, reply.run_id) == (DropReason.TRANSFERRING, 1, 7)
+    assert (reply.reason, reply.request_id, reply.run_id) == (DropReason.TRANSFERRING, 1, 7)
     with pytest.raises(ChangeRefused) as refused:
         node.core.propose_change(adds_learners(9))
     assert refused.value.refusal is ChangeRefusal.TRANSFERRING
@@ -305,15 +305,15 @@ def test_3_10_a_waiting_change_also_needs_an_entry_of_the_leaders_own_term() -> 
     node.core.transfer_leadership(4)
     node.tick(ELECTION_TICKS)
     assert node.core.status().transfer_target == 0
-    assert node.core.membership.effective == joint, "it changed the members too early (trap 41)"
+    assert node.core.membership.effective == joint, "it changed the members too early (known bug 41)"
     for peer in (2, 3):
         accept(node, peer, 2)
     assert node.core.membership.effective == voters(1, 2, 3, 4)
 
 
 def test_3_10_reads_stay_linearizable() -> None:
-    """6.4, 3.10 (trap 38): a read that the old leader took is confirmed by it with a round in its own term,
-    or asked of the new one. There is no lease that a transfer could break."""
+    """6.4, 3.10 (known bug 38): a read that the old leader took is confirmed by it with a round in its own
+    term, or asked of the new one. There is no lease that a transfer could break."""
     group = Group(3)
     leader = group.elect(1)
     leader.core.transfer_leadership(2)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raft.core.acks.types import AckRequirement, AckStage, LabelRule
-from raft.core.changes import impossible
+from raft.core.changes import unsatisfiable_reasons
 from raft.core.messages import MemberAcks
 from raft.core.types import Membership, NodeId
 from raft.runtime.acks.policy import (
@@ -137,7 +137,9 @@ def test_an_impossible_requirement_is_unmet_even_if_everyone_has_everything(
         policy_index(requirement, AckView(1, leader, membership, everything)) < 5
         for leader in membership.voters
     ]
-    assert bool(impossible(requirement, membership)) is (any(by_leader) and not requirement.is_nothing)
+    assert bool(unsatisfiable_reasons(requirement, membership)) is (
+        any(by_leader) and not requirement.is_nothing
+    )
 
 
 THREE = Membership(ids(1, 2, 3), learners=ids(4), labels=((2, (("zone", "dr"),)), (3, (("zone", "a"),))))
@@ -211,7 +213,7 @@ def test_nothing_is_impossible_while_nothing_is_known() -> None:
     ],
 )
 def test_impossible_requirements_are_explained(requirement: AckRequirement, text: str) -> None:
-    assert any(text in fault for fault in impossible(requirement, THREE))
+    assert any(text in fault for fault in unsatisfiable_reasons(requirement, THREE))
 
 
 @pytest.mark.parametrize(

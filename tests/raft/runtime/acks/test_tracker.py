@@ -187,9 +187,9 @@ def test_with_fail_a_timeout_lifts_the_gate_and_refuses_commands() -> None:
     assert cluster[2].core.commit_index > index
     with pytest.raises(AcksMissing):
         cluster[1].core.propose([b"y"])
-    ticket = cluster[2].core.propose([b"z"]).ticket
+    request_id = cluster[2].core.propose([b"z"]).request_id
     cluster.run()
-    assert (ticket, DropReason.ACKS_MISSING) in cluster[2].dropped
+    assert (request_id, DropReason.ACKS_MISSING) in cluster[2].dropped
     assert cluster[1].core.last_index == cluster[1].core.commit_index, "no refused command is in a log"
     cluster.heal()
     until(cluster, AckState.RECOVERING, ELECTION_TICKS + 5)

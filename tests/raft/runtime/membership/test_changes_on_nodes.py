@@ -74,7 +74,7 @@ async def test_concurrent_additions_need_different_urls(cluster: GrowingCluster,
 
 
 async def test_a_learner_that_never_runs_is_not_promoted(cluster: GrowingCluster) -> None:
-    """As a voter it would count towards the majority, and could not help it (trap 44)."""
+    """As a voter it would count towards the majority, and could not help it (known bug 44)."""
     leader = cluster.nodes[await cluster.leader()]
     await leader.add_member(4, [url(4)], is_learner=True, timeout_s=TIMEOUT_S)
     for node in list(cluster.nodes.values()):

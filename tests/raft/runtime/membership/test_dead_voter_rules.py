@@ -8,7 +8,7 @@ import pytest
 
 from raft import ConfigError, NodeConfig
 from raft.core.acks.types import AckPolicy, AckRequirement, AckSettings, LabelRule
-from raft.core.changes import changed, left
+from raft.core.changes import apply_change, leave_joint
 from raft.core.types import Membership, MembershipChange
 from raft.runtime.membership.join_rules import Liveness, admission_with_target, promotes_itself, removal
 from raft.runtime.membership.joining import NotYet
@@ -97,7 +97,7 @@ def test_a_suspected_voter_is_not_removed() -> None:
 )
 def test_a_successor_replaces_a_dead_voter(name, host, own, labels) -> None:
     before = cluster("abc")
-    after = left(changed(before, admit(before, name, host, 3, labels=own), 1))
+    after = leave_joint(apply_change(before, admit(before, name, host, 3, labels=own), 1))
     [new_id] = after.voters - {1, 2}
     assert new_id != 3 and infos_of(after)[new_id].labels == labels
 
@@ -134,10 +134,10 @@ def test_a_newcomer_is_a_learner_before_anybody_goes(name, dead, suspected, targ
 
 
 def test_a_dead_newcomer_makes_way_for_the_next() -> None:
-    before = changed(cluster("abc"), admit(cluster("abc"), "first", "first"), 1)
+    before = apply_change(cluster("abc"), admit(cluster("abc"), "first", "first"), 1)
     assert not admit(before, "second", "second").removes
     for host in ("second", "first"):
-        after = changed(before, admit(before, "second", host, *before.learners), 1)
+        after = apply_change(before, admit(before, "second", host, *before.learners), 1)
         [new_id] = after.learners - before.learners
         assert promotes_itself(infos_of(after)[new_id], "second")
 

@@ -112,10 +112,10 @@ def test_starts_of_members_are_remembered_and_no_others():
 
 def test_the_leaders_finding_of_an_older_disk_is_durable():
     _, vote = starts(has_log=True)
-    vote.set_back()
-    assert vote._directory.starts.is_set_back
+    vote.disk_rolled_back()
+    assert vote._directory.starts.is_rolled_back
     vote.recovered()
-    assert not vote._directory.starts.is_set_back
+    assert not vote._directory.starts.is_rolled_back
 
 
 async def test_a_new_cluster_does_not_begin_with_two_of_three_members(tmp_path: Path) -> None:

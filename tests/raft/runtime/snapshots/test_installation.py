@@ -28,7 +28,7 @@ pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 
 async def test_a_proposal_that_a_snapshot_may_contain_is_unknown_and_applied_once(tmp_path: Path) -> None:
     """A follower's proposal is committed. The follower is cut off before it learns of that, and comes back by
-    a snapshot in a later term. To propose the command again would apply it twice (trap 46)."""
+    a snapshot in a later term. To propose the command again would apply it twice (known bug 46)."""
     async with Shelves(tmp_path) as cluster:
         assert cluster.network is not None
         leader = await cluster.leader()
@@ -97,7 +97,7 @@ async def test_submitted_entries_are_applied_before_the_state_is_replaced(
 
 @pytest.mark.parametrize("step", ["before the switch", "after the switch"])
 async def test_a_crash_around_the_switch_leaves_the_one_state_or_the_other(tmp_path: Path, step: str) -> None:
-    """A snapshot replaces two things one after the other, the state and the log (trap 20)."""
+    """A snapshot replaces two things one after the other, the state and the log (known bug 20)."""
     async with Shelves(tmp_path) as cluster:
         assert cluster.network is not None
         _, follower = await away(cluster)

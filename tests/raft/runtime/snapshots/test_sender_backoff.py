@@ -75,8 +75,8 @@ class Sender(SnapshotSender):
             raise PipeBroken("nobody there")
         yield Pipe(script)
 
-    def _note_failure(self, node_id: int, text: str) -> float:
-        self.backoffs.append(super()._note_failure(node_id, text))
+    def _record_failure(self, node_id: int, text: str) -> float:
+        self.backoffs.append(super()._record_failure(node_id, text))
         return self.real_backoff_s
 
     async def run(self) -> list[float]:

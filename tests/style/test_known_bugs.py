@@ -8,11 +8,13 @@ from tests.support import ROOT
 
 PAGE = (ROOT / "tests/raft/known-bugs.md").read_text("utf-8")
 _ITEM = re.compile(r"^(\d+)\. (.*(?:\n .*)*)", re.MULTILINE)
-_NUMBERS = re.compile(r"\btraps? ((?:\d+(?: [a-d]\b)?(?:, and |, | and )?)+)", re.IGNORECASE)
+_NUMBERS = re.compile(
+    r"\bknown (?:# )?bugs? (?:# )?((?:\d+(?: [a-d]\b)?(?:, and |, | and )?)+)", re.IGNORECASE
+)
 
 
 def numbers(text: str) -> set[int]:
-    """Return the traps that a comment or docstring names: trap 9, traps 19, 20 and 45, trap 25 c."""
+    """Return the known bugs that a comment or docstring cites by number."""
     on_one_line = " ".join(text.split())
     return {int(digits) for found in _NUMBERS.findall(on_one_line) for digits in re.findall(r"\d+", found)}
 
@@ -29,5 +31,5 @@ def test_every_known_bug_has_a_test() -> None:
 
 
 def test_the_ways_in_which_numbers_are_written() -> None:
-    text = "Trap 3. Traps 19, 20 and\n    45; (trap 25 c), (trap 7,\n8), entrap 9"
+    text = "Known bug 3. Known bugs 19, 20 and\n    45; (known bug 25 c), (known\n# bug 7,\n8), unknown bug 9"
     assert numbers(text) == {3, 7, 8, 19, 20, 25, 45}
