@@ -1,6 +1,13 @@
 """Raft itself, as a pure state machine: no event loop, clock, randomness, files, logging or wire format.
 
-Read raft.py first: the whole protocol, from top to bottom. Then ready.py, the contract with the code around
-it; leader.py, what only a leader does; and log.py, the entries. recovery.py is about members that lost data.
-acks/ has the settings of an ack policy, which are part of a configuration. The runtime judges by them.
+raft.py             elections, replication and commit, in the order of the paper's Figure 2. Read this first
+leader.py           the rules for leaders; progress.py has what a leader knows of each follower
+ready.py            the contract with the code that drives the core
+log.py              the entries, and the commit index
+
+reads.py            linearizable reads
+reconfiguration.py  membership changes, with changes.py and configurations.py
+transfers.py        leadership transfer; placement.py decides who should lead
+recovery.py         members that lost durable data
+acks/               the settings of an ack policy, as part of a configuration. raft.semisync enforces them
 """

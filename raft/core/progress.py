@@ -12,8 +12,8 @@
         any --compacted--> SNAPSHOT --finished, failed, caught up--> PROBE
         any but SNAPSHOT --lost durable data--> PROBE
 
-A member that lost durable data (raft.py) has a position like any other, and entries are sent accordingly. But
-its earlier acknowledgements are forgotten, and those that it sends until it has recovered do not count.
+A member that lost durable data (recovery.py) has a position like any other, and entries are sent accordingly.
+But its earlier acknowledgements are forgotten, and those that it sends until it has recovered do not count.
 
 The design is that of `tracker.Progress` in etcd/raft. There the transitions are scattered, which its own
 comment regrets; here each is a `become_*`.

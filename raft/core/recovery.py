@@ -47,23 +47,37 @@ Source: the fault model of Alagappan et al., "Protocol-Aware Recovery for Consen
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
 from raft.core.log import RaftLog
-from raft.core.messages import RecoveryGoal
-from raft.core.types import LogIndex, Term
+from raft.core.messages import AppendEntriesReply, Message, RecoveryGoal
+from raft.core.progress import Flow, Progress
+from raft.core.ready import Role
+from raft.core.types import NO_NODE, EntryKind, LogIndex, NodeId, Term
+
+if TYPE_CHECKING:
+    from raft.core.leader import Leadership
+    from raft.core.raft import Raft
+
+REGRESSIONS_MAX = 5
+"""Rejections in a row of what a member has acknowledged, after which they are no longer taken for late
+messages."""
 
 _RUN_MAX = (1 << 64) - 1
 
 
 class Recovery:
-    """The part of the member that lost data. The leader's part is in leader.py."""
+    """The part of the member that lost data."""
 
-    __slots__ = ("_goal_index", "_last_run", "_leader_commit", "_unreached_goal", "is_ending", "run")
+    __slots__ = ("_core", "_goal_index", "_last_run", "_leader_commit", "_unreached_goal", "is_ending", "run")
 
-    def __init__(self, run: int) -> None:
-        self.run = run
+    def __init__(self, core: Raft, *, is_recovering: bool) -> None:
+        self._core = core
+        self.run = (core.run_id or 1) if is_recovering else 0
         """Under which run id this member is recovering; 0 if it is not."""
         self._last_run = 0
-        """Under which run id it was rolled back last."""
+        """The run id of the last recovery that began while this process ran."""
         self._goal_index: LogIndex = 0
         """The goal that the leader of this term has set; 0 if it has set none."""
         self._leader_commit: LogIndex = 0
@@ -71,13 +85,18 @@ class Recovery:
         self._unreached_goal: RecoveryGoal | None = None
         """The goal of a leader that has heard of the loss, and not yet of its end."""
         self.is_ending = False
-        """The log writer was asked to note that it has recovered."""
+        """Whether the log writer was asked to record that this member has recovered."""
 
-    def begin(self, run_id: int, acknowledged_index: LogIndex) -> None:
-        """It was rolled back, in the run `run_id` of its process. See `Raft.disk_rolled_back`."""
+    def disk_rolled_back(self, acknowledged_index: LogIndex = 0) -> None:
+        """Begin to recover, because this member runs with an older copy of its disk. `acknowledged_index` is
+        what its leader says it had."""
+        core = self._core
+        if core.role is not Role.FOLLOWER:
+            core.become_follower(core.term, NO_NODE)
+        core.withdraw_promises()
         # A new id: a leader that has seen this member recover takes the old one for a late message. If the
         # same image of a machine's memory is restored twice, only the leader's index differs.
-        self.run = self._last_run = (max(self._last_run, run_id) + acknowledged_index) % _RUN_MAX + 1
+        self.run = self._last_run = (max(self._last_run, core.run_id) + acknowledged_index) % _RUN_MAX + 1
         self._goal_index = 0
         self._unreached_goal = None
         self.is_ending = False
@@ -87,17 +106,26 @@ class Recovery:
         self._goal_index = self._leader_commit = 0
 
     def record_commit(self, index: LogIndex) -> None:
-        """The leader of this term reports that its log is committed through `index`."""
+        """Record the commit index that the leader of this term reports."""
         self._leader_commit = max(self._leader_commit, index)
 
     def handle_goal(self, goal: RecoveryGoal) -> None:
-        """The leader of this term has set a goal for the run that `goal` names."""
-        if goal.run_id == self.run:
+        """Adopt the leader's goal. One without a run id says that this member has less than it
+        acknowledged."""
+        core = self._core
+        if goal.sender != core.leader:
+            return
+        if not goal.run_id:
+            # If this member has committed more, it has recovered or caught up since: that message is late.
+            if not self.run and core.commit_index < goal.index:
+                self.disk_rolled_back(goal.index)
+                core.next_ready.is_rolled_back = True
+        elif goal.run_id == self.run:
             self._goal_index = goal.index
         elif not self.run:
             # An earlier leader set the goal by which this member recovered, or that run is over. Until it has
-            # reached this leader's goal, its answers cannot be told from those before the loss unless it goes
-            # on telling its run id: the leader would count none, fill its window, and send no more.
+            # reached this leader's goal, its replies cannot be told from those before the loss unless they go
+            # on carrying the run id: the leader would count none, fill its window, and send no more.
             self._unreached_goal = goal
 
     def answering_run(self, term: Term, stable_index: LogIndex) -> int:
@@ -107,8 +135,9 @@ class Recovery:
             return goal.run_id
         return self.run
 
-    def may_end(self, log: RaftLog) -> bool:
-        """Whether everything is back, and the log writer was not yet asked to note it."""
+    def may_end(self) -> bool:
+        """Whether everything is back (rule 3), and the log writer was not yet asked to record it."""
+        log = self._core.log
         return (
             self._goal_index > 0
             and not self.is_ending
@@ -117,5 +146,66 @@ class Recovery:
         )
 
     def end(self) -> None:
-        """It is durable that this member has recovered."""
+        """Take part again, now that the recovery is durable, and let the leader know (rule 4)."""
+        core = self._core
         self.run = self._goal_index = self._leader_commit = 0
+        if core.leader != NO_NODE and core.leadership is None:
+            core.acknowledge(core.commit_index)
+
+    def append_goal(self, leadership: Leadership) -> None:
+        """At the leader: append the entry that a recovering member waits for, if one does (rule 2)."""
+        if leadership.recovering.goal_index > self._core.log.last_index and leadership.transfer is None:
+            self._core.append_control(leadership, EntryKind.NOOP, b"")
+
+
+class RecoveringPeers:
+    """The leader's part: which members are recovering, and which of their replies count."""
+
+    __slots__ = ("_leadership", "_log", "_own_id", "_send", "goal_index")
+
+    def __init__(
+        self, leadership: Leadership, own_id: NodeId, log: RaftLog, send: Callable[[Message], None]
+    ) -> None:
+        self._leadership = leadership
+        self._own_id = own_id
+        self._log = log
+        self._send = send
+        self.goal_index: LogIndex = 0
+        """The newest goal."""
+
+    def observe(self, progress: Progress, run_id: int) -> None:
+        """Set a goal if a reply has a run id that is new (rule 2)."""
+        if run_id not in (0, progress.recovering_run, progress.recovered_run):
+            progress.become_recovering(run_id, self._log.last_index)
+            self.goal_index = self._log.last_index + 1
+            self._leadership.has_changed = True
+
+    def accepts(self, progress: Progress, reply: AppendEntriesReply) -> bool:
+        """Return whether the reply of a member that is recovering, or was, describes its present log. One
+        that acknowledges the goal without a run id ends the recovery (rule 4)."""
+        self.observe(progress, reply.recovering)
+        if reply.recovering:
+            return reply.recovering == progress.recovering_run
+        if reply.rejected:
+            return True  # it claims nothing and only makes us probe, so its age does not matter
+        if reply.match_index < progress.goal_index:
+            return False  # it was sent before the loss
+        progress.become_recovered()
+        progress.heard(self._leadership.age_ticks)
+        return True
+
+    def detect_rollback(self, progress: Progress, rejection: AppendEntriesReply) -> None:
+        """Tell a member that keeps rejecting what it has acknowledged that its disk was rolled back."""
+        has_regressed = min(rejection.hint_index, rejection.reject_index - 1) < progress.match_index
+        # Only replies to the present probe count: a whole window of rejections may arrive late.
+        if (
+            has_regressed
+            and progress.flow is Flow.PROBE
+            and rejection.reject_index == progress.next_index - 1
+        ):
+            progress.regressions += 1
+            if progress.regressions >= REGRESSIONS_MAX:
+                self.send_goal(rejection.sender, 0, progress.match_index)
+
+    def send_goal(self, member: NodeId, run_id: int, index: LogIndex) -> None:
+        self._send(RecoveryGoal(self._own_id, member, self._leadership.term, run_id=run_id, index=index))

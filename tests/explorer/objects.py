@@ -26,7 +26,7 @@ IGNORED = frozenset(
         # Only reported
         *("reason", "_reason", "_has_had_leader", "counts", "views", "_last_view", "ticks"),
         # Only used to choose a successor. Models name theirs
-        *("placement", "_recent_commits", "reported_index", "delay_ms"),
+        *("placement", "recent_commits", "reported_index", "delay_ms"),
     }
 )
 """Attributes that do not distinguish two states. All others do, including those that the core gains later."""

@@ -47,8 +47,10 @@ class UncommittedGoal(Raft):
 class TakesGoalOfEarlierRun(Raft):
     """Takes a late recovery goal that was set before it lost data again."""
 
-    def _step_recovery_goal(self, message: RecoveryGoal) -> None:
-        super()._step_recovery_goal(replace(message, run_id=self.recovery.run or message.run_id))
+    def _step_follower(self, message: Message) -> None:
+        if isinstance(message, RecoveryGoal):
+            message = replace(message, run_id=self.recovery.run or message.run_id)
+        super()._step_follower(message)
 
 
 class TakesReadOfEarlierRun(Raft):
@@ -67,7 +69,7 @@ def _confirming(rule: Callable[[Membership, ReadIndex], bool]) -> type[Raft]:
         __slots__ = ()
 
         def _is_confirmed_by(self, request: ReadIndex) -> bool:
-            return rule(self._membership, request)
+            return rule(self.membership, request)
 
     class Core(Raft):
         def become_leader(self) -> None:
@@ -142,16 +144,19 @@ class VoteRequestBeforeSync(Raft):
     def _request_votes(self, *, forced: bool = False) -> None:
         held = len(self._replies)
         super()._request_votes(forced=forced)
-        self._messages += self._replies[held:]
+        self.next_ready.messages += self._replies[held:]
         del self._replies[held:]
 
 
 class TakesOverWhileRecovering(Raft):
     """Campaigns when the leader hands over, although it has lost data meanwhile."""
 
-    def _step_timeout_now(self, message: TimeoutNow) -> None:
+    def _step_follower(self, message: Message) -> None:
+        if not isinstance(message, TimeoutNow):
+            super()._step_follower(message)
+            return
         run, self.recovery.run = self.recovery.run, 0
-        super()._step_timeout_now(message)
+        super()._step_follower(message)
         self.recovery.run = run
 
 

@@ -535,7 +535,8 @@ class AckWatch:
             self._forget_interest()
         state = self._next_state(membership, self._core.commit_index)
         if state is not None and self._leadership.transfer is None:
-            self._changed(state, self._core.append_membership(with_state(membership, state)))
+            index = self._core.reconfiguration.append(with_state(membership, state), self._leadership)
+            self._changed(state, index)
 
     def _next_state(self, membership: Membership, commit_index: LogIndex) -> AckState | None:
         ack = membership.ack

@@ -104,7 +104,7 @@ class FirstVote(StartMemory):
     def peer_remembers(self, start: int) -> None:
         if start and self._directory.peer_remembers(start):
             self._warn("another member remembers a start of this member that it has no record of")
-            self._core.disk_rolled_back()
+            self._core.recovery.disk_rolled_back()
 
     def disk_rolled_back(self) -> None:
         """Record that this member's data directory is an older copy of itself, which the core learned from

@@ -124,7 +124,7 @@ class StaleRead(Raft):
         position = super().read_index()
         if self.role is Role.LEADER and self.log.commit_index >= self._leading().noop_index:
             if self._reads.confirm(position):
-                self._read_states.append(ReadState(position, self.log.commit_index))
+                self.next_ready.reads.append(ReadState(position, self.log.commit_index))
         return position
 
 
@@ -167,7 +167,7 @@ class _StaysPaused(Leadership):
         if progress is None or not progress.paused:
             super().heartbeat_replied(reply)
         else:
-            progress.heard(self._ticks)
+            progress.heard(self.age_ticks)
             self.reads.acked(reply.sender, reply.read_position)
 
 

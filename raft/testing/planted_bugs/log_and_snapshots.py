@@ -19,7 +19,7 @@ class _CountsOldTerms(Leadership):
     __slots__ = ()
 
     def quorum_commit_index(self) -> LogIndex:
-        index = self._membership.quorum_index(
+        index = self.membership.quorum_index(
             {member: self.progress[member].match_index for member in self._members}
         )
         return max(index, self._log.commit_index)

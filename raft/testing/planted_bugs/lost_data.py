@@ -9,6 +9,7 @@ from raft.core.leader import Leadership
 from raft.core.messages import AppendEntries, PreVote, RecoveryGoal, RequestVote
 from raft.core.progress import Progress
 from raft.core.raft import Raft
+from raft.core.recovery import RecoveringPeers
 from raft.core.types import LogIndex
 from raft.testing.faults.profile import MembershipSettings, Profile, disks_lose_data
 from raft.testing.nodes.core_node import CoreNode
@@ -38,7 +39,7 @@ class _CountsEverybody(Leadership):
 
     def quorum_commit_index(self) -> LogIndex:
         matches = {member: self.progress[member].match_index for member in self._members}
-        index = self._membership.quorum_index(matches)
+        index = self.membership.quorum_index(matches)
         if index > self._log.commit_index and self._log.term(index) == self.term:
             return index
         return self._log.commit_index
@@ -53,12 +54,12 @@ class CountsTheRecovering(Raft):
         self._leading().__class__ = _CountsEverybody
 
 
-class _ForgetsNothing(Leadership):
+class _ForgetsNothing(RecoveringPeers):
     __slots__ = ()
 
-    def _record_recovering(self, progress: Progress, run_id: int) -> None:
+    def observe(self, progress: Progress, run_id: int) -> None:
         flow = (progress.match_index, progress.next_index, progress.flow, progress.paused)
-        super()._record_recovering(progress, run_id)
+        super().observe(progress, run_id)
         progress.match_index, progress.next_index, progress.flow, progress.paused = flow
 
 
@@ -68,7 +69,7 @@ class KeepsTheOldMatch(Raft):
 
     def become_leader(self) -> None:
         super().become_leader()
-        self._leading().__class__ = _ForgetsNothing
+        self._leading().recovering.__class__ = _ForgetsNothing
 
 
 class ForgetsThatItIsRecovering(CoreNode):

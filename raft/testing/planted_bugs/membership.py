@@ -12,22 +12,31 @@ from raft.core.errors import ChangeRefusal, ChangeRefused
 from raft.core.leader import Leadership
 from raft.core.messages import PreVote, RequestVote
 from raft.core.raft import Raft
+from raft.core.reconfiguration import Reconfiguration
 from raft.core.types import Entry, HardState, LogIndex, Membership, MembershipChange, NodeId, StoredLog
+
+
+class _OneServerAtOnce(Reconfiguration):
+    __slots__ = ()
+
+    def _begin(self, change: MembershipChange, leadership: Leadership) -> LogIndex:
+        current = self._core.configurations.newest
+        if current.index > self._core.commit_index:
+            raise ChangeRefused(ChangeRefusal.PENDING)
+        new = apply_change(current.membership, change, self._core.config.learners_max)
+        new = leave_joint(new) if new.is_joint else new
+        if len(new.voters ^ current.membership.voters) > 1:
+            raise ChangeRefused(ChangeRefusal.MALFORMED)
+        return self.append(new, leadership)
 
 
 class ChangesOneServerAtOnce(Raft):
     """Changes one voter at a time, not jointly, and as soon as it leads (dissertation, errata; known bug
     41)."""
 
-    def _change(self, change: MembershipChange) -> LogIndex:
-        current = self.configurations.newest
-        if current.index > self.log.commit_index:
-            raise ChangeRefused(ChangeRefusal.PENDING)
-        new = apply_change(current.membership, change, self.config.learners_max)
-        new = leave_joint(new) if new.is_joint else new
-        if len(new.voters ^ current.membership.voters) > 1:
-            raise ChangeRefused(ChangeRefusal.MALFORMED)
-        return self.append_membership(new)
+    def become_leader(self) -> None:
+        super().become_leader()
+        self.reconfiguration.__class__ = _OneServerAtOnce
 
 
 class CountsLearners(Raft):
@@ -43,7 +52,7 @@ class CountsLearners(Raft):
         last = self.log.last_position
         for peer in sorted(self._membership.learners):
             question = PreVote(self.node_id, peer, self.term + 1, last_index=last.index, last_term=last.term)
-            self._messages.append(question)
+            self.send(question)
 
     def _request_votes(self, *, forced: bool = False) -> None:
         super()._request_votes(forced=forced)
@@ -111,7 +120,7 @@ class _CountsItself(Leadership):
         def held(half: frozenset[NodeId]) -> LogIndex:
             return sorted((match.get(member, 0) for member in half | {own}), reverse=True)[len(half) // 2]
 
-        halves = (self._membership.voters, self._membership.voters_outgoing)
+        halves = (self.membership.voters, self.membership.voters_outgoing)
         index = min(held(half) for half in halves if half)
         return index if index > log.commit_index and log.term(index) == self.term else log.commit_index
 

@@ -233,4 +233,4 @@ def _may_campaign(member: Member) -> bool:
 def _is_held_back(member: Member) -> bool:
     core = member.core
     is_slow = member.has_slow_disk or member.applies_slowly or member.is_batching
-    return is_slow or core.holds_votes or core._is_log_stalled
+    return is_slow or core.holds_votes or core.is_log_stalled

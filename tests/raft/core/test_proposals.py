@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raft.core.duplicates import REQUESTS_KEPT_MAX, SeenRequests
 from raft.core.errors import DropReason, Overloaded
-from raft.core.leader import REQUESTS_KEPT_MAX, SeenRequests
 from raft.core.messages import (
     AppendEntriesReply,
     Message,

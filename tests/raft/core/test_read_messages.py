@@ -58,7 +58,7 @@ def test_a_new_leader_first_commits_an_entry():
 def test_a_recovering_member_confirms_nobody(is_recovering):
     node = member(log=(1,))
     if is_recovering:
-        node.core.disk_rolled_back()
+        node.core.recovery.disk_rolled_back()
     node.step(heartbeat(2, 1, 1))
     assert the(ReadIndex, read(node)).confirms_leader is not is_recovering
 

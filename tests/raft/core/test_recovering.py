@@ -298,7 +298,7 @@ def test_the_goal_is_appended_after_a_failed_transfer():
     group.network.clear()
     group.cut(2)
     group.tick(1, only=[1])
-    assert core._leading().recovery_goal_index == core.last_index + 1
+    assert core._leading().recovering.goal_index == core.last_index + 1
     group.heal()
     group.tick(2 * ELECTION_TICKS, only=[1])
     leader = group[group.leaders[0]]
@@ -313,10 +313,10 @@ def test_it_is_not_chosen_as_a_successor():
     core = group[1].core
     with pytest.raises(TransferFailed, match="recovering"):
         core.transfer_leadership(3)
-    assert core._leading().best_successor() == 2
+    assert core.transfers.best_successor(core.leadership) == 2
     two = group_with_loss(size=2)
     two.tick(1, only=[1])
-    assert two[1].core._leading().best_successor() == NO_NODE
+    assert two[1].core.transfers.best_successor(two[1].core.leadership) == NO_NODE
 
 
 def test_it_recovers_by_a_snapshot_once_that_is_installed():
@@ -383,7 +383,7 @@ def test_a_cluster_of_two_cannot_recover():
 def test_a_leader_that_was_rolled_back_steps_down():
     group = Group(3)
     group.elect(1)
-    group[1].core.disk_rolled_back()
+    group[1].core.recovery.disk_rolled_back()
     assert not group[1].leads and group[1].core.is_recovering
     group.elect(2)
     group.tick(3)
@@ -396,7 +396,7 @@ def test_it_may_be_rolled_back_again_in_the_same_run():
     group = Group(3)
     group.elect(2)
     for _ in range(3):
-        group[1].core.disk_rolled_back()
+        group[1].core.recovery.disk_rolled_back()
         group.tick(3)
         assert not group[1].core.is_recovering
         assert not group[2].core._leading().is_recovering(1)
@@ -418,7 +418,7 @@ def test_it_recovers_each_time_that_the_same_image_of_its_memory_is_restored():
 def test_promises_that_were_not_sent_yet_are_dropped():
     node = Node(1, voters(1, 2, 3))
     node.core.step(RequestVote(2, 1, 1, 0, 0))
-    node.core.disk_rolled_back()
+    node.core.recovery.disk_rolled_back()
     assert node.settle() == []
 
 
@@ -460,7 +460,7 @@ def test_a_recovered_member_gives_no_second_vote_in_its_term():
     """It may have forgotten its vote, and then its leader too."""
     group = Group(3)
     group.campaign(1, without(3))
-    group[3].core.disk_rolled_back()
+    group[3].core.recovery.disk_rolled_back()
     group.tick(3)
     group[3].restart()
     assert not group[3].core.is_recovering

@@ -9,6 +9,7 @@ import pytest
 
 from raft.core.leader import Leadership
 from raft.core.raft import Raft
+from raft.core.reconfiguration import Reconfiguration
 from raft.core.types import NodeId
 from raft.testing.faults.profile import MembershipSettings, Profile, SnapshotSettings
 from raft.testing.planted_bugs.catalog import CoreBug
@@ -88,11 +89,19 @@ def test_a_removed_member_goes_on_for_a_while() -> None:
     assert any(map(has_a_lingering_member, range(SEEDS_MAX)))
 
 
+class _NeverAdvances(Reconfiguration):
+    __slots__ = ()
+
+    def advance(self, leadership: Leadership) -> None:
+        pass
+
+
 class _NeverLeaves(Raft):
     """Stays in each joint configuration for ever."""
 
-    def _continue_change(self, leadership: Leadership) -> None:
-        pass
+    def become_leader(self) -> None:
+        super().become_leader()
+        self.reconfiguration.__class__ = _NeverAdvances
 
 
 def test_staying_joint_is_a_finding() -> None:

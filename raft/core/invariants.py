@@ -1,0 +1,62 @@
+"""Checks that every member makes before each Ready, in production too (design/invariants.md).
+
+The state of a member is a handful of numbers, and nearly every way to lose data breaks an order among them:
+an entry applied that is not committed, one committed that is not in the log, a term that falls, a second
+vote. Comparing them takes a microsecond. A violation is a bug in this program, and stops the node: a dead
+member is better than a wrong result.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raft.core.errors import InvariantViolation
+from raft.core.types import NO_NODE, HardState, LogIndex
+
+if TYPE_CHECKING:
+    from raft.core.leader import Leadership
+    from raft.core.raft import Raft
+
+
+def check_invariants(core: Raft, before: HardState) -> None:
+    """Raise InvariantViolation if the indexes are out of order, or the hard state has regressed from
+    `before`."""
+    log = core.log
+    applied, applying, commit, last = (
+        log.applied_index,
+        log.applying_index,
+        log.commit_index,
+        log.last_index,
+    )
+    if not applied <= applying <= commit <= last:
+        raise InvariantViolation(
+            f"the log is [{log.first_index}, {last}]: commit index {commit}, applying {applying},"
+            f" applied {applied}"
+        )
+    if applying > log.stable_index or not log.stable_index < log.in_progress <= last + 1:
+        raise InvariantViolation(
+            f"the log is durable through {log.stable_index}: applying {applying}, handed to the writer"
+            f" below {log.in_progress}, last {last}"
+        )
+    # Term and commit index never fall, and in a term the vote is given once.
+    if (
+        core.term < before.term
+        or commit < before.commit_index
+        or (core.term == before.term and before.voted_for not in (NO_NODE, core.voted_for))
+    ):
+        now = HardState(core.term, core.voted_for, commit)
+        raise InvariantViolation(f"the hard state goes from {before} to {now}")
+    if core.leadership is not None and core.voted_for != core.node_id:
+        raise InvariantViolation(
+            f"member {core.node_id:x} leads term {core.term}, and its vote is {core.voted_for:x}"
+        )
+
+
+def check_progress(leadership: Leadership, last_index: LogIndex) -> None:
+    """Raise InvariantViolation unless match < next <= `last_index` + 1 for each member."""
+    for member, progress in leadership.progress.items():
+        if not 0 <= progress.match_index < progress.next_index <= last_index + 1:
+            raise InvariantViolation(
+                f"member {member:x} matches through {progress.match_index}, next is"
+                f" {progress.next_index}; the leader's log ends at {last_index}"
+            )
