@@ -51,14 +51,9 @@ from raft.core.messages import MemberAcks
 from raft.core.placement import PRIORITY_LABEL, LeaderReason
 from raft.core.ready import Role
 from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
-from raft.runtime.acks.health import AckHealth
-from raft.runtime.acks.leader_acks import LeaderAck, LeaderAckRefused, WriteFate
-from raft.runtime.acks.policy import AckView, Judgement, judge, policy_index
-from raft.runtime.acks.requests import AckedResult, AckRequest, PolicyUnmet
-from raft.runtime.acks.stats import WAIT_BUCKETS_MS, AckCounters, AckStats, MemberLag
+from raft.json_machine.machine import JsonMachine
 from raft.runtime.applier import StateMachineError
 from raft.runtime.config import NodeConfig
-from raft.runtime.json_machine import JsonMachine
 from raft.runtime.log_entries import LogEntry
 from raft.runtime.log_stalls import LogStalled
 from raft.runtime.membership.leader_changes import LeaderChange
@@ -83,6 +78,11 @@ from raft.runtime.state_machine import (
     StateMachine,
 )
 from raft.runtime.stats import NodeStats
+from raft.semisync.health import AckHealth
+from raft.semisync.leader_acks import LeaderAck, LeaderAckRefused, WriteFate
+from raft.semisync.policy import AckView, Judgement, judge, policy_index
+from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
+from raft.semisync.stats import WAIT_BUCKETS_MS, AckCounters, AckStats, MemberLag
 from raft.storage.directory import DataDirectory, InitialMember, members_at
 from raft.storage.durations import BOUNDS_S, Durations
 from raft.storage.errors import DataDirectoryLocked, WrongIdentity

@@ -1,6 +1,11 @@
 """Runs a member of a Raft group: the event loop around the core, and the callers that wait for its results.
 
-Read node.py first: every public method of `Node`, startup and shutdown. Then driver.py, the loop itself. A
-write goes through proposals.py, log_writer.py and applier.py, a linearizable read through reads.py. Beside
-them are acks/ (semi-sync acknowledgements), snapshots/ and membership/.
+node.py        every public method of `Node`, startup and shutdown. Read this first
+driver.py      the loop around the core
+parts.py       opens the data directory, the log and the network; components.py builds the rest on them
+proposals/     a write, until its caller has the result; on its way are log_writer.py and applier.py
+reads.py       a linearizable read
+snapshots/     sending and installing snapshots, and compacting the log
+membership/    joining, and changes of the members or the leader
+plugins.py     how optional features take part
 """

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from raft.core.errors import InvariantViolation, RaftError
 from raft.core.types import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, LogIndex
-from raft.runtime.proposals import ORIGIN, ORIGIN_BYTES, SEQUENCE_MAX, version_of
+from raft.runtime.proposals.origin import ORIGIN, ORIGIN_BYTES, SEQUENCE_MAX, version_of
 from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, VersionedCommand, finish_write
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import Worker
@@ -73,14 +73,13 @@ class Applier:
         wake_later: Callable[[float], None],
         failed: Callable[[BaseException], None],
         stats: NodeStats,
-        version: int | None = None,
     ) -> None:
         """`queued_index`: the index before the first entry that will be submitted. `flushed` is called after
         each flush. `flush_bytes`: flush after this much of the log, even if the machine sees no reason to:
         commands that change nothing fill the log all the same, and it is only compacted up to the last flush.
-        `wake_later(seconds)`: call `run` again after this time. `version`: if given, stop before a command
-        of a higher one."""
-        self._version = version
+        `wake_later(seconds)`: call `run` again after this time."""
+        self.version: int | None = None
+        """If set, stop before a command of a higher version."""
         self.needed_version = 0
         """The version of the next command, if it is too high. Nothing is applied then."""
         self.stop_index: LogIndex | None = None
@@ -161,7 +160,7 @@ class Applier:
         end_s = now_s + self._budget_s
         while self._slice is not None or self._queue:
             if self._slice is None:
-                if self._version is not None and not self._cut_next_slice(self._version):
+                if self.version is not None and not self._cut_next_slice(self.version):
                     break
                 self._slice = self._begin(self._queue.popleft())
             if self._step(self._slice):
@@ -268,7 +267,7 @@ class Applier:
             kind_of_command = Command if sequence else UnawaitedCommand
             commands.append(kind_of_command(index, term, data[ORIGIN_BYTES:]))
             sequences.append(sequence)
-        if self._version:
+        if self.version:
             commands = [_with_version(each, entries[each.index - entries[0].index]) for each in commands]
             sequences = [sequence & SEQUENCE_MAX for sequence in sequences]
         applied_index = entries[-1].index

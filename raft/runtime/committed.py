@@ -13,7 +13,7 @@ from typing import Final
 from raft.core.errors import Compacted
 from raft.core.log import RaftLog
 from raft.core.types import EntryKind, LogIndex
-from raft.runtime.proposals import ORIGIN_BYTES
+from raft.runtime.proposals.origin import ORIGIN_BYTES
 from raft.runtime.state_machine import Command
 
 READ_BYTES_MAX: Final = 128 * 1024

@@ -10,7 +10,7 @@ from raft.core.config import Config
 from raft.core.entry_codec import ENTRY_DATA_BYTES_MAX
 from raft.core.errors import ConfigError
 from raft.core.types import NO_NODE, NodeId
-from raft.runtime.proposals import ORIGIN_BYTES
+from raft.runtime.proposals.origin import ORIGIN_BYTES
 from raft.storage.directory import InitialMember
 from raft.storage.log_store import LogOptions
 from raft.transport.address import address_of
@@ -79,12 +79,12 @@ class NodeConfig:
         proposal_batch_max, proposal_batch_bytes_max: The most proposals that are appended, or forwarded to
             the leader, as one batch, and their total size. A larger proposal goes alone.
         proposal_window_bytes_min: This much may always be in flight. Beyond it, proposals wait unless the
-            cluster has recently committed as much (raft.runtime.proposal_window).
+            cluster has recently committed as much (raft.runtime.proposals.window).
         orders_proposals: Whether this node's proposals that succeed are applied in the order of the calls.
             If not, a lost proposal is retried even after later ones, which suits independent clients.
         reads_waiting_max: The most pending calls of `read_barrier`. Beyond it, they raise Overloaded.
 
-    Writes that only the leader acknowledges (raft.runtime.acks.leader_acks):
+    Writes that only the leader acknowledges (raft.semisync.leader_acks):
         allows_leader_ack: Whether `propose_leader_acked` is allowed. It acknowledges writes before a majority
             has them, so they can be lost with their leader.
         unreplicated_entries_max, unreplicated_bytes_max, unreplicated_ms_max: Limits on such writes that a

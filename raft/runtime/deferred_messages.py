@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable
 
 from raft.core.raft import Raft
+from raft.core.ready import Ready
 from raft.core.types import LogIndex
 
 COMMIT_DELAY_S = 0.004
@@ -43,11 +44,17 @@ class DeferredMessages:
                 timer.cancel()
 
     def appended(self) -> None:
-        """Note that the leader has appended entries."""
+        """Record that the leader has appended entries."""
         self._expects_append = self._loop.time() - self._last_deferred_s <= COMMIT_DELAY_S
 
-    def commit_deferred(self) -> None:
-        """Handle `Ready.commit_broadcast_pending`."""
+    def on_ready(self, ready: Ready) -> None:
+        """Start the timers for what a leader's Ready has deferred."""
+        if ready.commit_broadcast_pending:
+            self._defer_commit()
+        if ready.has_partial_round and self._round_timer is None:
+            self._check_round(0)
+
+    def _defer_commit(self) -> None:
         self._last_deferred_s = self._loop.time()
         if not self._expects_append:
             # Writes are rare, so no append is likely to follow, and watches may wait at the followers.
@@ -64,11 +71,6 @@ class DeferredMessages:
         else:
             core.broadcast_commit()
             self._wake()
-
-    def round_deferred(self) -> None:
-        """Handle `Ready.has_partial_round`."""
-        if self._round_timer is None:
-            self._check_round(0)
 
     def _check_round(self, overdue_round: int) -> None:
         current, self._round_timer = self._core.partial_round, None

@@ -16,7 +16,7 @@ from typing import Protocol, TypeAlias
 from raft.core.config import Config
 from raft.core.raft import Raft
 from raft.core.types import HardState, LogIndex, Membership
-from raft.runtime.acks.tracker import AckTracker
+from raft.semisync.tracker import AckTracker
 from raft.storage.disk import Disk
 from raft.storage.last_append import machine_s
 from raft.storage.log_store import LogOptions, LogStore

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from raft.core.membership_codec import decode_membership
 from raft.core.types import EntryKind, LogIndex, Membership, Term
-from raft.runtime.proposals import ORIGIN_BYTES
+from raft.runtime.proposals.origin import ORIGIN_BYTES
 
 
 class LogEntry(NamedTuple):

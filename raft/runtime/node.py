@@ -39,14 +39,10 @@ from raft.core.errors import (
 from raft.core.placement import LeaderReason
 from raft.core.ready import Role
 from raft.core.types import NO_NODE, EntryKind, LogIndex, MembershipChange, NodeId, Term
-from raft.runtime.acks.leader_acks import LeaderAck, LeaderAckRefused, WriteFate, fate_of
-from raft.runtime.acks.policy import AckView
-from raft.runtime.acks.requests import AckedResult, AckRequest
-from raft.runtime.acks.stats import AckStats
 from raft.runtime.config import NodeConfig
 from raft.runtime.driver import Driver
 from raft.runtime.factories import NodeFactories
-from raft.runtime.json_state.commands import CommandData, encode_command
+from raft.runtime.json_commands import CommandData, encode_command
 from raft.runtime.log_entries import LogEntry
 from raft.runtime.log_stalls import LogStalled
 from raft.runtime.membership import joining
@@ -60,12 +56,16 @@ from raft.runtime.membership.members import (
 )
 from raft.runtime.membership.role_changes import RoleChange
 from raft.runtime.parts import Closing, Parts, open_parts
-from raft.runtime.shared_rounds import BATCH_DELAY_S_MAX
+from raft.runtime.proposals.shared_rounds import BATCH_DELAY_S_MAX
 from raft.runtime.snapshots import queries
 from raft.runtime.state_machine import Command, StateMachine, check_machine
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import ThreadWorker, Worker
 from raft.runtime.write_times import WriteTimes
+from raft.semisync.leader_acks import LeaderAck, LeaderAckRefused, WriteFate, fate_of
+from raft.semisync.policy import AckView
+from raft.semisync.requests import AckedResult, AckRequest
+from raft.semisync.stats import AckStats
 from raft.storage.directory import DataDirectory
 from raft.storage.durations import Durations
 from raft.transport.address import address_of
@@ -160,6 +160,7 @@ class Node:
         self._drain_task: asyncio.Task[None] | None = None
         self._shutdown_task: asyncio.Task[None] | None = None
         self._driver = self._make_driver()
+        self._components = self._driver.components
         # These run in reverse order. If a snapshot is being installed, the state machine must switch to it
         # before the final flush.
         parts.closing.add(self._final_flush)
@@ -353,7 +354,7 @@ class Node:
         _check_timeout(timeout_s)
         index = self._core.commit_index
         committed = Command(index, self._core.term_at(index) or 0, b"")
-        if not driver.acks.is_on:
+        if not self.is_ack_policy_on:
             return AckedResult(None, committed.index, committed.term)
         due_s = self._loop.time() + timeout_s
         result: AckedResult = await driver.proposals.submit_ack_barrier(committed, due_s, self._loop)
@@ -370,14 +371,14 @@ class Node:
         Raises LeaderAckRefused, and whatever `propose` raises when nothing was applied; OutcomeUnknown if the
         write was not on this disk in time.
         """
-        acks = self._running().leader_acks
+        acks = self._running().components.leader_acks
         if acks is None:
             raise LeaderAckRefused("not acknowledged by the leader alone: this member's settings forbid it")
         data = command if type(command) is bytes else encode_command(command)
         if len(data) > self.config.command_bytes_max or not 0 < timeout_s <= TIMEOUT_S_MAX:
             self._refuse(data, timeout_s)
-        comparison = self._driver.comparison
-        version = 0 if comparison is None else comparison.version_of(data)
+        version_of = self._driver.proposals.command_version
+        version = 0 if version_of is None else version_of(data)
         return await acks.submit(data, self._loop.time() + timeout_s, self._loop, version)
 
     async def confirm_write(self, term: Term, index: LogIndex, *, timeout_s: float = TIMEOUT_S) -> WriteFate:
@@ -407,7 +408,7 @@ class Node:
 
         Raises NoQuorum at the deadline, Overloaded, Stopping.
         """
-        driver = self._running() if self._driver.comparison is None else self._serving()
+        driver = self._serving()
         _check_timeout(timeout_s)
         await driver.reads.submit(self._loop.time() + timeout_s, self._loop)
 
@@ -423,7 +424,7 @@ class Node:
         """
         if type(after) is not int or after < 0:
             raise ValueError(f"after must be a log index or 0, not {after!r}")
-        return self._driver.committed.follow(after, self._serving)
+        return self._components.committed.follow(after, self._serving)
 
     async def query_member(
         self, node_id: NodeId, asked: Sequence[bytes], *, timeout_s: float = TIMEOUT_S
@@ -443,7 +444,7 @@ class Node:
         that it was committed.) Raises Stopping.
         """
         begin_s, begin_index = self._loop.time(), self._core.applied_index
-        await self._serving().wait_applied(self._committed_at_start)
+        await self._serving().components.wait_applied(self._committed_at_start)
         index = self._core.applied_index
         if index > begin_index:
             logger.info(
@@ -500,7 +501,6 @@ class Node:
     def status(self) -> NodeStatus:
         """Return the node's current status, or its final one after it has stopped."""
         status, transport, snapshots = self._core.status(), self._parts.transport, self._driver.snapshots
-        comparison = self._driver.comparison
         return NodeStatus(
             node_id=status.node_id,
             cluster_id=self.cluster_id,
@@ -514,7 +514,7 @@ class Node:
             last_index=status.last_index,
             stable_index=status.stable_index,
             connected=transport.connected(),
-            is_log_stalled=self._driver.stall_detector.is_stalled,
+            is_log_stalled=self._components.stall_detector.is_stalled,
             is_recovering=status.is_recovering,
             leader_reason=self._core.leader_reason,
             missing=self._driver.first_vote.missing,
@@ -522,8 +522,8 @@ class Node:
             member_delays_s=self._member_delays_s(),
             unreached=dict(transport.stats.unreached),
             outpaced=snapshots.outpaced & transport.connected() if snapshots else frozenset(),
-            mismatched=frozenset(comparison.mismatched if comparison else ()),
-            state_problem=comparison.problem if comparison else "",
+            mismatched=frozenset(self._components.state_check.mismatched),
+            state_problem=self._components.state_check.problem,
             snapshot_index=snapshots.installer.installed_index if snapshots else 0,
         )
 
@@ -554,7 +554,7 @@ class Node:
     @property
     def write_times(self) -> WriteTimes:
         """Sampled latencies of the writes that this member appended as the leader."""
-        return self._driver.write_times
+        return self._components.write_sampler.times
 
     @property
     def transport_stats(self) -> TransportStats:
@@ -734,7 +734,7 @@ class Node:
         """
         _check_timeout(timeout_s)
         driver = self._running()
-        if target != NO_NODE and target == driver.own_leadership:
+        if target == self.node_id and self._core.role is Role.LEADER:
             return
         try:
             async with asyncio.timeout(timeout_s):
@@ -787,31 +787,31 @@ class Node:
     def is_ack_policy_on(self) -> bool:
         """Whether the committed ack policy, as far as this node knows it, requires more than a majority.
         Cheap enough to read for every request."""
-        return self._driver.acks.is_on
+        return self._components.semisync.waits.is_on
 
     @property
     def ack_wait_s(self) -> float:
         """How long the ack policy lets a write wait; 0 if it is off. A proposal with a shorter timeout fails
         before the policy can degrade. Cheap enough to read for every request."""
-        return self._driver.acks.wait_s
+        return self._components.semisync.waits.wait_s
 
     @property
     def acks(self) -> AckView:
         """Each member's replication progress, as this node knows it. A follower has it from the leader's last
         report, and the leader reports only while somebody asks."""
-        return self._driver.tracker.view
+        return self._components.semisync.tracker.view
 
     def request_acks(self) -> None:
         """Ask the leader to report for the next two election timeouts, so that `acks` is current at a
         follower too. The request may be lost, and may be repeated. Raises Stopping."""
         driver = self._running()
-        driver.tracker.want(applied=False)
+        self._components.semisync.tracker.want(applied=False)
         driver.wake()
 
     @property
     def ack_stats(self) -> AckStats:
         """Return a copy of the ack policy's counters, its health, and each member's lag."""
-        return self._driver.ack_stats()
+        return self._components.semisync.stats(self._parts.log.segments())
 
     # Shutdown
 
@@ -824,7 +824,7 @@ class Node:
     def keep_log(self, bytes_max: int) -> None:
         """Change `log_bytes_max` at run time, for example when the disk is nearly full. Cheap if the value is
         unchanged."""
-        self._driver.keep_log(bytes_max)
+        self._components.compaction.keep(bytes_max)
 
     def report_state_bytes(self, size_bytes: int) -> None:
         """Tell callers of `describe_cluster` how large the state is on disk, so that a member that is short
@@ -848,7 +848,7 @@ class Node:
                     f"the log was not compacted within {timeout_s:g} s: it has uncommitted entries, a "
                     "snapshot is in transfer, or the disk is slow or nearly full. A retry is safe"
                 )
-            self._running().compact_through(index)
+            self._running().components.compaction.compact_through(index)
             await asyncio.sleep(self.config.tick_interval_s)
         return first_index - 1
 
@@ -911,7 +911,7 @@ class Node:
             self._driver.proposals.fail_waiting()
             await self._wait_drained()
             await self._hand_over()
-        self._driver.fail_all(self._fatal)
+        self._components.fail_all(self._fatal)
 
     async def _hand_over(self) -> None:
         """Transfer leadership, so that the others need not wait for an election timeout."""
@@ -927,7 +927,7 @@ class Node:
         """Wait for proposals and reads in flight, for `stop_drain_s` at most."""
         end_s = self._loop.time() + self.config.stop_drain_s
         while self._loop.time() < end_s and self._fatal is None:
-            if self._driver.is_drained:
+            if self._components.is_drained:
                 return
             await asyncio.sleep(self.config.tick_interval_s / 5)
 
@@ -948,9 +948,9 @@ class Node:
         await flushed
 
     def _serving(self) -> Driver:
-        driver = self._running()
-        if driver.comparison is not None and driver.comparison.refusal is not None:
-            raise driver.comparison.refusal()
+        driver, refusal = self._running(), self._components.state_check.refusal
+        if refusal is not None:
+            raise refusal()
         return driver
 
     def _running(self) -> Driver:

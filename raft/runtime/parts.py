@@ -19,16 +19,16 @@ from raft.core.errors import InvariantViolation, MemberRemoved, StorageError
 from raft.core.raft import Raft
 from raft.core.types import NO_NODE, NodeId
 from raft.runtime import startup
-from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import NodeFactories, RandomBits
-from raft.runtime.json_machine import JsonMachine, replica_of
 from raft.runtime.membership.first_vote import FirstVote
 from raft.runtime.membership.group import REMOVED_TEXT
 from raft.runtime.membership.members import Members, initial_membership
 from raft.runtime.quiet_time import QuietTime
+from raft.runtime.state_check import CheckedMachine
 from raft.runtime.state_machine import StateMachine, use_directory
 from raft.runtime.worker import Worker, run_in
+from raft.semisync.tracker import AckTracker
 from raft.storage.directory import DataDirectory
 from raft.storage.errors import IncarnationMismatch, TooManyPeers
 from raft.storage.last_append import LAST_APPEND_NAME, LastAppend, machine_s
@@ -134,8 +134,8 @@ async def open_parts(
     log = await _open_log(config, directory, machine, log_worker, closing, factories)
     high_water_worker = make_worker(f"raft high-water {name}")
     closing.add(high_water_worker.stop)
-    if isinstance(machine, JsonMachine) and directory.is_joined and not log.last_index:
-        await run_in(flush_worker, replica_of(machine).discard_initial_state)
+    if isinstance(machine, CheckedMachine) and directory.is_joined and not log.last_index:
+        await run_in(flush_worker, machine.discard_initial_state)
     found = startup.examine(log, machine, directory)
     core = _make_core(_core_config(config, run_id, machine), directory, log, found, factories)
     moved = startup.moved_members(config, directory)
@@ -205,8 +205,8 @@ async def _open_log(
 
 
 def _core_config(config: NodeConfig, run_id: int, machine: StateMachine) -> Config:
-    # The callers of a JsonMachine wait until followers have applied their commands.
-    return replace(config.core_config(run_id), delays_commits=not isinstance(machine, JsonMachine))
+    # The callers of a CheckedMachine wait until followers have applied their commands.
+    return replace(config.core_config(run_id), delays_commits=not isinstance(machine, CheckedMachine))
 
 
 def _make_core(

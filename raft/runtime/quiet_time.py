@@ -41,7 +41,7 @@ class QuietTime:
         if commit_index != self._commit_index:
             self._commit_index, self._since_s = commit_index, self._clock_s()
 
-    def take(self, ready: Ready, role: Role, commit_index: LogIndex) -> None:
+    def on_ready(self, ready: Ready, role: Role, commit_index: LogIndex) -> None:
         """Inspect a Ready before it is processed. Not needed while this member remains the leader."""
         self.committed(commit_index)
         append = ready.append

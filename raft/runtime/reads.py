@@ -51,6 +51,9 @@ class Reads:
         self.unapplied: list[tuple[LogIndex, int, list[Barrier]]] = []
         """Confirmed reads, as a heap of (index that must be applied, serial, barriers)."""
         self._serial = 0
+        self._limit: LogIndex | None = None
+        self._replays: list[tuple[LogIndex, Barrier]] = []
+        """The callers of `wait_applied`, each with its index."""
 
     def __len__(self) -> int:
         return self._count
@@ -76,8 +79,7 @@ class Reads:
         if index <= applied_index:
             self._release([barrier])
         else:
-            self._serial += 1
-            heapq.heappush(self.unapplied, (index, self._serial, [barrier]))
+            self._replays.append((index, barrier))
         return barrier
 
     def asked(self, position: int) -> None:
@@ -90,7 +92,7 @@ class Reads:
         """Confirm all reads up to `state.position`. They are released once `state.index` is applied."""
         while self._asked and self._asked[0][0] <= state.position:
             _, barriers = self._asked.popleft()
-            if state.index <= applied_index:
+            if state.index <= (applied_index if self._limit is None else self._limit):
                 self._release(barriers)
             else:
                 self._serial += 1
@@ -98,7 +100,20 @@ class Reads:
 
     def applied(self, applied_index: LogIndex) -> None:
         """Release the reads that waited for an index up to `applied_index`."""
-        while self.unapplied and self.unapplied[0][0] <= applied_index:
+        if self._replays:
+            self._release([barrier for index, barrier in self._replays if index <= applied_index])
+            self._replays = [replay for replay in self._replays if replay[0] > applied_index]
+        if self.unapplied and self._limit is None:
+            self._release_through(applied_index)
+
+    def limit_to(self, index: LogIndex) -> None:
+        """From now on, let reads wait for this index instead of the applied one. For a state machine whose
+        newest commands may not be shown yet (state_check.py)."""
+        self._limit = index
+        self._release_through(index)
+
+    def _release_through(self, index: LogIndex) -> None:
+        while self.unapplied and self.unapplied[0][0] <= index:
             self._release(heapq.heappop(self.unapplied)[2])
 
     def expire(self, now_s: float) -> None:
@@ -126,10 +141,11 @@ class Reads:
     def abandon(self, refusal: Callable[[], Stopping]) -> None:
         """Fail all reads, each with an error of its own."""
         groups = [self.fresh, *(b for _, b in self._asked), *(b for _, _, b in self.unapplied)]
+        groups.append([barrier for _, barrier in self._replays])
         for barrier in [barrier for group in groups for barrier in group]:
             if not barrier.done():
                 barrier.set_exception(refusal())
-        self.fresh, self.unapplied, self._count = [], [], 0
+        self.fresh, self.unapplied, self._replays, self._count = [], [], [], 0
         self._asked.clear()
 
     def _release(self, barriers: list[Barrier]) -> None:
@@ -152,8 +168,10 @@ class Reads:
             if (alive := [b for b in barriers if not b.done()])
         ]
         heapq.heapify(self.unapplied)
+        self._replays = [replay for replay in self._replays if not replay[1].done()]
         self._count = (
             len(self.fresh)
+            + len(self._replays)
             + sum(len(barriers) for _, barriers in self._asked)
             + sum(len(barriers) for _, _, barriers in self.unapplied)
         )

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from raft.core.raft import Raft
 from raft.core.types import LogIndex, NodeId, Term
-from raft.runtime.acks.policy import AckView
+from raft.semisync.policy import AckView
 from raft.storage.durations import Durations
 
 SAMPLE_INTERVAL_S: Final = 0.5
@@ -71,3 +72,22 @@ class WriteTimes:
             self.applied.add(now_s - self._committed_s)
         if is_late or (self._is_applied and not self._missing):
             self.is_sampling = False
+
+
+class WriteSampler:
+    """Feeds `times` from the driver's turns."""
+
+    def __init__(self, core: Raft, progress: Callable[[], AckView], now_s: Callable[[], float]) -> None:
+        self._core = core
+        self._progress = progress
+        self._now_s = now_s
+        self.times = WriteTimes(now_s)
+
+    def appended(self, index: LogIndex) -> None:
+        """Sample the entry that the leader has just appended, if a sample is due."""
+        if not self.times.is_sampling and self._now_s() >= self.times.due_s:
+            self.times.begin(self._progress(), index)
+
+    def update(self) -> None:
+        if self.times.is_sampling:
+            self.times.update(self._progress(), self._core.commit_index, self._core.applied_index)

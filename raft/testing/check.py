@@ -26,8 +26,8 @@ from typing import TextIO, TypeVar
 
 from raft.core.errors import Refused
 from raft.core.types import Entry, EntryKind, LogIndex, NodeId
-from raft.runtime.json_machine import JsonMachine
-from raft.runtime.json_state.commands import CommandData, encode_command
+from raft.json_machine.machine import JsonMachine
+from raft.runtime.json_commands import CommandData, encode_command
 from raft.runtime.state_machine import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     SNAPSHOT_POSITION_BYTES_MAX,

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, TypeAlias
 
-from raft.runtime.json_machine import JsonMachine
+from raft.json_machine.machine import JsonMachine
 from raft.runtime.state_machine import StateMachine, finish_write
 from raft.testing.checkers.invariants import Violation
 from raft.testing.reference import Digest, Factory, apply_entry, make_machine, state_of

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from raft.core.types import LogIndex, Term
-from raft.runtime.json_machine import JsonMachine
+from raft.json_machine.machine import JsonMachine
 from raft.runtime.state_machine import Command, StateMachine, use_directory
 from raft.testing.checkers.invariants import Violation
 

@@ -17,9 +17,9 @@ from random import Random
 
 from raft.core.raft import Raft
 from raft.core.types import NodeId
-from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.membership.members import initial_membership
 from raft.runtime.node import Node
+from raft.semisync.tracker import AckTracker
 from raft.testing.actors.ack_operator import AckOperator
 from raft.testing.actors.clients import Client
 from raft.testing.actors.runtime_operators import GrowthOperator, RuntimeAckOperator, RuntimeOperator

@@ -30,7 +30,7 @@ from raft.core.messages import Message, RequestVote, RequestVoteReply
 from raft.core.placement import LeaderReason
 from raft.core.raft import Raft
 from raft.core.types import LogIndex, NodeId, Term
-from raft.runtime.acks.tracker import AckTracker
+from raft.semisync.tracker import AckTracker
 from raft.testing.actors.ack_operator import AckOperator
 from raft.testing.actors.clients import Client, Probe
 from raft.testing.actors.membership_operator import Operator

@@ -143,9 +143,9 @@ class Member(Node):
             case SnapshotReply(sender, _, last_index):
                 self.core.snapshot_finished(sender, last_index)
             case ReadIndex() if packet.sender in self.older:
-                self.tracker.step(replace(packet, confirms_leader=False))
+                self.give(replace(packet, confirms_leader=False))
             case _:
-                self.tracker.step(packet)
+                self.give(packet)
         return self._work()
 
     def _work(self) -> list[Packet]:
@@ -210,7 +210,7 @@ class Member(Node):
 
     def on_tick(self) -> None:
         self.ticks += 1
-        self.tracker.tick()
+        self.give_tick()
 
     def on_heartbeat(self, peer: NodeId) -> list[Packet]:
         """Send `peer` a heartbeat. A snapshot that it has not answered by now has failed."""

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from raft.runtime.json_state import comparison, votes
-from raft.runtime.json_state.files import Files
-from raft.runtime.json_state.votes import Vote
+from raft.json_machine import comparison, votes
+from raft.json_machine.files import Files
+from raft.json_machine.votes import Vote
 from tests.mixed_programs.ledger import Violation
 from tests.mixed_programs.simulation import Simulation
 

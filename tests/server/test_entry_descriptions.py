@@ -19,7 +19,7 @@ from kvstore.printable import printable
 from quorumlog_server.entry_descriptions import Description, describe
 from raft import LogEntry, Membership
 from raft.core.membership_codec import encode_membership
-from raft.runtime.proposals import ORIGIN_BYTES
+from raft.runtime.proposals.origin import ORIGIN_BYTES
 
 
 def command(kind, message):

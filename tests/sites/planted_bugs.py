@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.tasks.lease_expiry import Stopwatch
 from raft import AckSettings, AckState, Node, PolicyUnmet
-from raft.runtime.acks.verdict import Ruling, Verdict
+from raft.semisync.verdict import Ruling, Verdict
 from tests.support.kvstore.replicas import command_of
 
 
@@ -58,7 +58,7 @@ def _gates_only_in_sync(settings, gates=AckSettings.gates_commits.fget):
 
 _LEAVE = "kvstore.server.lock_queue.Candidates._leave"
 _EXPIRY = "kvstore.tasks.lease_expiry."
-_HEALTH = "raft.runtime.acks.health."
+_HEALTH = "raft.semisync.health."
 
 PLANTED_BUGS = {
     "a watch crosses skipped revisions": PlantedBug(
@@ -84,7 +84,7 @@ PLANTED_BUGS = {
         "raft.Node._change", _drops_labels, "fail", "replacement", "ack policy"
     ),
     "only its own leader confirms a write": PlantedBug(
-        "raft.runtime.acks.verdict.Ruling.of", _needs_its_leader, "fail", "leader_moves", "a write failed"
+        "raft.semisync.verdict.Ruling.of", _needs_its_leader, "fail", "leader_moves", "a write failed"
     ),
     "a request times out before the policy": PlantedBug(
         "raft.Node.ack_wait_s", 0.0, "mysql", "outage", "a write failed"

@@ -1,4 +1,4 @@
 """The settings of an ack policy, which are part of the configuration in the log (ADR 0015).
 
-types.py has the settings, and codec.py their bytes. Whether a policy is met is judged in raft/runtime/acks.
+types.py has the settings, and codec.py their bytes. Whether a policy is met is judged in raft/semisync.
 """

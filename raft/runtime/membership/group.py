@@ -27,6 +27,7 @@ from raft.runtime.membership.leader_changes import LeaderChange, LeaderChanges
 from raft.runtime.membership.members import Members, encode_details
 from raft.runtime.membership.role_changes import ROLE_CHANGES_MAX, RoleChange
 from raft.runtime.membership.transfers import TransferWaiters
+from raft.runtime.stats import NodeStats
 from raft.transport.interface import ClusterDescription, Transport
 
 logger = logging.getLogger(__name__)
@@ -50,6 +51,7 @@ class Group:
         transport: Transport,
         incarnations: Callable[[], Mapping[NodeId, int]],
         application_note: bytes,
+        stats: NodeStats,
         failed: Callable[[BaseException], None],
     ) -> None:
         """`incarnations`: returns those that the data directory knows, this member's own included. `failed`
@@ -59,6 +61,7 @@ class Group:
         self._transport = transport
         self._incarnations = incarnations
         self._application_note = application_note
+        self._stats = stats
         self._failed = failed
         self.members = members
         self.state_bytes = 0
@@ -137,13 +140,12 @@ class Group:
         self.changes.membership_changed(view)
         self._stop_if_removed()
 
-    @property
-    def leader(self) -> NodeId:
-        """The leader, as of the core's last report."""
-        return self._soft_state.leader
-
     def leadership_changed(self, state: SoftState) -> None:
         """Handle a change of role, leader or term."""
+        if state.leader and state.leader != self._soft_state.leader:
+            self._stats.leader_changes += 1
+        leader = f"{state.leader:x}" if state.leader else "not known"
+        logger.info("term %d: this member is %s, the leader is %s", state.term, state.role.value, leader)
         self._soft_state = state
         self.leader_changes.publish(LeaderChange(state.term, state.leader))
         vote, reason = self._core.voted_for, self._core.leader_reason

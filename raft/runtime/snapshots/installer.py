@@ -37,7 +37,7 @@ from raft.core.term_history import NO_TERMS, TermHistory
 from raft.core.types import LogIndex, LogReader, Membership, NodeId, SnapshotMeta, Term
 from raft.runtime.applier import Applier, StateMachineError
 from raft.runtime.log_writer import LogWriter
-from raft.runtime.proposals import Proposals
+from raft.runtime.proposals.table import Proposals
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSink
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import Worker

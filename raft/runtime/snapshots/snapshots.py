@@ -18,7 +18,7 @@ from raft.runtime.applier import Applier
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import RandomBits
 from raft.runtime.log_writer import LogWriter
-from raft.runtime.proposals import Proposals
+from raft.runtime.proposals.table import Proposals
 from raft.runtime.snapshots.installer import Installer, InstallNotes
 from raft.runtime.snapshots.receiver import SnapshotReceiver
 from raft.runtime.snapshots.sender import Pin, SnapshotSender

@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from raft.core.messages import AppendEntriesReply, Message, RequestVoteReply
 from raft.core.ready import MembershipView, StorageAppend
 from raft.core.types import Entry, HardState, LogIndex, Membership, NodeId, SnapshotMeta, Term
-from raft.runtime.acks.policy import AckView
+from raft.semisync.policy import AckView
 from raft.testing.checkers.configurations import ConfigurationHistory
 from raft.testing.checkers.invariants import (
     acknowledged_entries_are_durable,

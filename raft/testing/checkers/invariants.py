@@ -16,7 +16,7 @@ from raft.core.errors import InvariantViolation
 from raft.core.messages import AppendEntriesReply, RequestVoteReply
 from raft.core.ready import MembershipView
 from raft.core.types import Entry, EntryKind, HardState, LogIndex, Membership, NodeId, SnapshotMeta, Term
-from raft.runtime.acks.policy import AckView
+from raft.semisync.policy import AckView
 from raft.testing.checkers.configurations import described, majority_value, quorum_value
 
 if TYPE_CHECKING:

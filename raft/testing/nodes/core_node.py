@@ -211,7 +211,8 @@ class CoreNode(SimNode):
         self.world.counts["ticks"] += 1
         self.later(int(self._tick_length / self.speed), self._tick)
         self.core.report_delay(FAST_DISK_MS * self.slow_disk_factor)
-        self.tracker.tick()
+        self.core.tick()
+        self.tracker.on_tick()
         self._wake()
         if not self.writer.is_busy and self.random.random() < 0.3:
             self.run_on_disk(self._maintain_log)
@@ -272,7 +273,8 @@ class CoreNode(SimNode):
             if isinstance(message, StateRequest):
                 self.sender.want(message.sender, message.index)
             else:
-                self.tracker.step(message)
+                core.step(message)
+                self.tracker.on_message(message)
         self._propose()
         for operation, caller in self._new_reads:
             self.requests.add_read(operation, caller, core.read_index())
@@ -302,7 +304,7 @@ class CoreNode(SimNode):
 
     def _carry_out(self, ready: Ready) -> None:
         world = self.world
-        self.tracker.take(ready)
+        self.tracker.on_ready(ready)
         if ready.soft_state is not None:
             self._report_role(ready.soft_state)
         if ready.append is not None:

@@ -15,7 +15,7 @@ from raft.core.errors import ProposalDropped
 from raft.core.raft import Raft
 from raft.core.ready import Proposed, Ready, StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, LogIndex, Membership, SnapshotMeta, Term
-from raft.runtime.proposals import ORIGIN_BYTES
+from raft.runtime.proposals.origin import ORIGIN_BYTES
 from raft.runtime.state_machine import Command, SnapshotSink, SnapshotSource, finish_write
 from raft.storage.log_store import LogStore
 from raft.testing.checkers.invariants import Violation

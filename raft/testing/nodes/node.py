@@ -24,8 +24,8 @@ from raft.core.messages import Message
 from raft.core.raft import Raft
 from raft.core.ready import MembershipView, Role, SoftState, StorageAppend
 from raft.core.types import Entry, Membership, NodeId
-from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSource, StateMachine, can_snapshot
+from raft.semisync.tracker import AckTracker
 from raft.storage.log_store import LogOptions, LogStore
 from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.configurations import described

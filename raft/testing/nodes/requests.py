@@ -11,7 +11,7 @@ A `sent` write becomes `unsent` again in two cases, which both prove that it is 
 its batch, or an entry of a term above T was applied here and this write was not. Only the leader of exactly T
 could append it, and no entry of T can follow one of a later term. So proposing it again cannot apply it
 twice. After a snapshot no entry proves anything: writes sent in the snapshot's last term or before are given
-up. (The runtime has the same rule, with limits, in raft/runtime/proposals.py.)
+up. (The runtime has the same rule, with limits, in raft/runtime/proposals/table.py.)
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from raft.core.acks.types import AckStage
 from raft.core.errors import AcksMissing, NotLeader, Overloaded, ProposalTooLarge, RaftError, Stopping
 from raft.core.ready import Role
-from raft.runtime.acks.requests import AckedResult, AckRequest, PolicyUnmet
+from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.testing.checkers.acknowledgements import AckChecker
 from raft.testing.checkers.linearizability import Operation
 from raft.testing.nodes.requests import Caller

@@ -22,13 +22,13 @@ from raft.core.messages import Message
 from raft.core.raft import Raft
 from raft.core.ready import Ready, Role
 from raft.core.types import HardState, LogIndex, Membership, NodeId
-from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.config import NodeConfig
 from raft.runtime.driver import Driver
 from raft.runtime.factories import NodeFactories
 from raft.runtime.log_stalls import LogStalled
 from raft.runtime.node import Node
 from raft.runtime.startup import is_state_ahead
+from raft.semisync.tracker import AckTracker
 from raft.storage.directory import DataDirectory, InitialMember
 from raft.storage.disk import Disk
 from raft.storage.log_store import LogOptions, LogStore

@@ -7,8 +7,8 @@ from random import Random
 
 from raft.core.leader import Leadership
 from raft.core.types import NO_NODE, LogIndex, Membership
-from raft.runtime.acks.policy import AckView, policy_index
-from raft.runtime.acks.tracker import AckTracker, AckWatch
+from raft.semisync.policy import AckView, policy_index
+from raft.semisync.tracker import AckTracker, AckWatch
 from raft.testing.faults.profile import AckFaults, MembershipSettings, Profile
 from raft.testing.planted_bugs.lost_data import disks_lose_much
 

@@ -13,8 +13,8 @@ from random import Random
 from typing import TypeAlias
 
 from raft.core.raft import Raft
-from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.node import Node
+from raft.semisync.tracker import AckTracker
 from raft.testing.faults.profile import Profile, grows_from_one
 from raft.testing.nodes.core_node import CoreNode
 from raft.testing.planted_bugs import ack_policy as acks

@@ -15,16 +15,18 @@ from raft.core.messages import Message
 from raft.core.ready import ReadState, Ready, StorageAppend
 from raft.core.term_history import TermHistory
 from raft.core.types import LogIndex, NodeId, Term
-from raft.runtime.acks.verdict import Verdict
-from raft.runtime.acks.waits import AckWaits
 from raft.runtime.driver import Driver
 from raft.runtime.log_stalls import StallDetector
 from raft.runtime.log_writer import LogWriter
 from raft.runtime.membership.first_vote import FirstVote
 from raft.runtime.node import Node
-from raft.runtime.proposals import Proposals
+from raft.runtime.proposals.table import Proposals
 from raft.runtime.reads import Reads
+from raft.runtime.snapshots.compaction import LogCompaction
 from raft.runtime.snapshots.installer import Installer
+from raft.semisync.plugin import SemiSync
+from raft.semisync.verdict import Verdict
+from raft.semisync.waits import AckWaits
 from raft.testing.faults.environment import EnvironmentFaults
 from raft.testing.faults.parts import PARTS, left_out
 from raft.testing.faults.profile import (
@@ -41,11 +43,11 @@ from raft.transport.interface import IdentityRefused
 
 
 class _RepliesAtOnce(Driver):
-    def _take(self, ready: Ready, outgoing: list[Message]) -> None:
+    def _carry_out(self, ready: Ready, outgoing: list[Message]) -> None:
         if ready.append is not None:
             outgoing.extend(ready.append.replies)
             ready.append = replace(ready.append, replies=())
-        super()._take(ready, outgoing)
+        super()._carry_out(ready, outgoing)
 
 
 class RepliesBeforeWrite(Node):
@@ -122,10 +124,10 @@ class ReadsBeforeApplied(Node):
         return driver
 
 
-class _CutsBehindApplied(Driver):
-    def _compact(self) -> None:
-        self.applier.flushed_index = self._core.applied_index
-        super()._compact()
+class _CutsBehindApplied(LogCompaction):
+    def compact(self) -> None:
+        self._applier.flushed_index = self._parts.core.applied_index
+        super().compact()
 
 
 class CompactsWhatIsApplied(Node):
@@ -133,7 +135,7 @@ class CompactsWhatIsApplied(Node):
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
-        driver.__class__ = _CutsBehindApplied
+        driver.components.compaction.__class__ = _CutsBehindApplied
         return driver
 
 
@@ -182,7 +184,7 @@ class LeadsWithHungDisk(Node):
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
-        driver.stall_detector.__class__ = _SeesNoStall
+        driver.components.stall_detector.__class__ = _SeesNoStall
         return driver
 
 
@@ -241,11 +243,11 @@ class TakesAnyHistory(Node):
         return driver
 
 
-class _BelievesTheNewest(Driver):
-    def _tell_acks(self, ready: Ready) -> None:
-        super()._tell_acks(ready)
+class _BelievesTheNewest(SemiSync):
+    def on_ready(self, ready: Ready) -> None:
+        super().on_ready(ready)
         if ready.membership is not None:
-            self.acks.policy_committed(ready.membership.effective.ack, 0)
+            self.waits.policy_committed(ready.membership.effective.ack, 0)
 
 
 class LiftedByWhatIsAppended(Node):
@@ -253,7 +255,7 @@ class LiftedByWhatIsAppended(Node):
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
-        driver.__class__ = _BelievesTheNewest
+        driver.components.semisync.__class__ = _BelievesTheNewest
         return driver
 
 
@@ -268,7 +270,7 @@ class PolicyForThoseWhoAsk(Node):
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
-        driver.acks.__class__ = _WaitsForNobody
+        driver.components.semisync.waits.__class__ = _WaitsForNobody
         return driver
 
 
@@ -287,7 +289,7 @@ class DegradesAlone(Node):
 
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
-        driver.acks.__class__ = _DegradesAlone
+        driver.components.semisync.waits.__class__ = _DegradesAlone
         return driver
 
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from random import Random
 
 from raft.core.raft import Raft
-from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.node import Node
+from raft.semisync.tracker import AckTracker
 from raft.testing.nodes.core_node import CoreNode
 from raft.testing.planted_bugs.catalog import CORE_BUGS, RUNTIME_BUGS, CoreBug, RuntimeBug
 from raft.testing.runtime_simulator import RuntimeSimulation, runtime_profile

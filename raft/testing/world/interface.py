@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Protocol
 from raft.core.config import Config
 from raft.core.messages import Message
 from raft.core.types import Entry, LogIndex, NodeId, Term
-from raft.runtime.acks.tracker import AckTracker
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSource, StateMachine
+from raft.semisync.tracker import AckTracker
 from raft.testing.checkers.cluster import Cluster
 from raft.testing.checkers.linearizability import AnswerChecker
 from raft.testing.faults.profile import Profile

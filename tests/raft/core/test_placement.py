@@ -65,18 +65,16 @@ def test_the_hold_time_begins_anew_after_an_outage() -> None:
 
 def test_a_member_that_has_not_applied_its_log_gets_no_leadership() -> None:
     group = group_of(1, 1, 2)
-    step = group[1].tracker.step
-    group[1].tracker.step = lambda m: step(
-        replace(m, applied_index=0) if isinstance(m, HeartbeatReply) else m
-    )
+    step = group[1].give
+    group[1].give = lambda m: step(replace(m, applied_index=0) if isinstance(m, HeartbeatReply) else m)
     assert wait(group, 3 * placement.HOLD) == 1
 
 
 def test_a_member_of_an_earlier_release_gets_leadership_by_its_priority() -> None:
     group = group_of(1, 1, 2)
-    step = group[1].tracker.step
+    step = group[1].give
     silent = {"applied_index": 0, "delay_ms": 0}
-    group[1].tracker.step = lambda m: step(replace(m, **silent) if isinstance(m, HeartbeatReply) else m)
+    group[1].give = lambda m: step(replace(m, **silent) if isinstance(m, HeartbeatReply) else m)
     assert wait(group, placement.HOLD + 1) == 3
 
 
@@ -114,7 +112,7 @@ def test_a_transfer_that_keeps_failing_is_tried_less_and_less_often() -> None:
     group, tried = group_of(1, 1, 2), []
     for tick in range(230 * ELECTION_TICKS):
         for node in group.nodes.values():
-            node.tracker.tick()
+            node.give_tick()
         if group[1].core.transfer_target and (not tried or tick > (tried[-1] + 2) * ELECTION_TICKS):
             tried.append(tick // ELECTION_TICKS)
         group.run(lambda message: not isinstance(message, TimeoutNow))

@@ -10,12 +10,13 @@ from raft.core.errors import (
     NotLeader,
 )
 from raft.core.ready import Proposed
-from raft.runtime.acks.waits import AckWaits
 from raft.runtime.deadlines import Deadlines
-from raft.runtime.proposal_window import ProposalWindow
-from raft.runtime.proposals import ORIGIN, Proposals
+from raft.runtime.proposals.origin import ORIGIN
+from raft.runtime.proposals.table import Proposals
+from raft.runtime.proposals.window import ProposalWindow
 from raft.runtime.state_machine import Command
 from raft.runtime.stats import NodeStats
+from raft.semisync.waits import AckWaits
 
 RUN_ID = 4711
 ELECTION_TICKS = 20

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from raft.core.messages import AppendEntries, Heartbeat, HeartbeatReply
+from raft.core.ready import Ready
 from raft.runtime.deferred_messages import COMMIT_DELAY_S, ROUND_DELAY_S, DeferredMessages
 from tests.raft.core.helpers.node import voters
 from tests.raft.core.helpers.one_node import accept, leader_in, of_kind
@@ -28,13 +29,13 @@ class Leader:
         self.deferred.appended()
         await asyncio.sleep(replication_s)
         self.sent += accept(self.node, 2, index)
-        self.deferred.commit_deferred()
+        self.deferred.on_ready(Ready(commit_broadcast_pending=True))
         self.settle()
 
     def read(self, confirmed_by=None):
         position = self.node.core.read_index()
         self.settle()
-        self.deferred.round_deferred()
+        self.deferred.on_ready(Ready(has_partial_round=True))
         if confirmed_by:
             self.node.step(HeartbeatReply(confirmed_by, 1, 1, read_position=position))
 

@@ -210,7 +210,7 @@ async def test_after_the_limit_the_node_ends_without_waiting_for_the_disk(
         stalled = await (cluster.leader() if role == "leader" else cluster.a_follower())
         node = cluster.nodes.pop(stalled)
         disk = disks.disks.pop(stalled)
-        node._driver.stall_detector._exit_ticks = 4 * ELECTION_TICKS  # the other disks are real
+        node._components.stall_detector._exit_ticks = 4 * ELECTION_TICKS  # the other disks are real
         # Not at once: the disk could hang over an entry of the cluster's own, and the write wait behind it,
         # which is then told, truthfully, that nothing was done.
         disk.held_from = has_another(node)

@@ -9,8 +9,8 @@ import pytest
 from raft.core.errors import DropReason, NotLeader
 from raft.core.ready import Proposed
 from raft.runtime.deadlines import Deadlines
-from raft.runtime.proposal_window import ProposalWindow
-from raft.runtime.proposals import ORIGIN
+from raft.runtime.proposals.origin import ORIGIN
+from raft.runtime.proposals.window import ProposalWindow
 from tests.raft.runtime.proposal_table import Table
 
 MIB = 1 << 20

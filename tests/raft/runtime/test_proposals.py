@@ -20,7 +20,8 @@ from raft.core.errors import (
     Stopping,
 )
 from raft.core.ready import Proposed
-from raft.runtime.proposals import ORDER_WAIT_TIMEOUTS, ORIGIN, ORIGIN_BYTES
+from raft.runtime.proposals.order import ORDER_WAIT_TIMEOUTS
+from raft.runtime.proposals.origin import ORIGIN, ORIGIN_BYTES
 from tests.raft.runtime.proposal_table import ELECTION_TICKS, RUN_ID, Table
 
 

@@ -27,7 +27,7 @@ class Member:
         append = StorageAppend([Entry(6, 1, 0, b"")], None, True, (), done) if appends else None
         state = SoftState(self.role, 1, 2) if has_advanced else None
         if has_advanced or self.role is not Role.LEADER:
-            self.quiet.take(Ready(soft_state=state, append=append), self.role, self.commit_index)
+            self.quiet.on_ready(Ready(soft_state=state, append=append), self.role, self.commit_index)
 
     def ticks(self) -> None:
         self.quiet.committed(self.commit_index)

@@ -10,8 +10,8 @@ import pytest
 
 from raft.core.messages import Propose
 from raft.runtime import node as node_module
-from raft.runtime import shared_rounds
-from raft.runtime.shared_rounds import BATCH_DELAY_S_MAX, HELD_MAX, SharedRounds
+from raft.runtime.proposals import shared_rounds
+from raft.runtime.proposals.shared_rounds import BATCH_DELAY_S_MAX, HELD_MAX, SharedRounds
 from tests.support.raft.cluster import Cluster, until
 from tests.support.virtual_loop import run_virtually
 

@@ -12,7 +12,7 @@ from raft.core.acks.types import AckPolicy, AckRequirement, AckSettings, AckStat
 from raft.core.messages import AppendEntriesReply, MemberAcks, RequestVoteReply
 from raft.core.ready import MembershipView, StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, LogIndex, SnapshotMeta
-from raft.runtime.acks.policy import AckView
+from raft.semisync.policy import AckView
 from raft.testing.checkers.cluster import Cluster
 from raft.testing.checkers.invariants import INVARIANTS, Violation
 from tests.raft.testing.histories import (

@@ -12,9 +12,10 @@ import pytest
 
 from raft.core.errors import InvariantViolation
 from raft.core.types import LogIndex
-from raft.runtime import node, shared_rounds
+from raft.runtime import node
 from raft.runtime.driver import Driver
 from raft.runtime.node import Node
+from raft.runtime.proposals import shared_rounds
 from raft.testing.faults.profile import Profile, grows_from_one
 from raft.testing.planted_bugs.runtime import disks_are_old
 from raft.testing.runtime_simulator import RuntimeSimulation, run_runtime_seed, runtime_profile
@@ -81,7 +82,7 @@ def test_ordered_proposals_survive_all_faults() -> None:
 
 
 class _Stumbles(Driver):
-    def _applied(self, applied_index: LogIndex) -> None:
+    def _on_applied(self, index: LogIndex) -> None:
         raise InvariantViolation("two and two are five")
 
 

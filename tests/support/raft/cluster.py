@@ -31,7 +31,7 @@ def steady(node: Node) -> Node:
     because a disk was slow for an election timeout. Either would disturb tests that count entries or batches,
     or rely on who leads."""
     driver = node._driver
-    driver.group._check_in_ticks = driver.stall_detector._stall_ticks = 1 << 30
+    driver.group._check_in_ticks = driver.components.stall_detector._stall_ticks = 1 << 30
     return node
 
 

@@ -14,7 +14,7 @@ from raft.core.acks.types import (
 )
 from raft.core.messages import MemberAcks
 from raft.core.types import Labels, Membership
-from raft.runtime.acks.policy import AckView
+from raft.semisync.policy import AckView
 
 NAMES = st.sampled_from(["zone", "rack", "a-b_c.d"])
 VALUES = st.sampled_from(["a", "b", "dr"])

@@ -116,7 +116,7 @@ class Chaos:
         if operation == "drop" or message.to in self.down:
             return
         node = self.nodes[message.to]
-        node.tracker.step(message)
+        node.give(message)
         self._check(node)
 
     def _send(self, messages: Sequence[Message]) -> None:
@@ -161,7 +161,7 @@ class Chaos:
     def _tick(self, node: Node, number: int) -> None:
         node.core.gather(is_busy=number % 2 == 0)
         for _ in range(1 + number % 3):
-            node.tracker.tick()
+            node.give_tick()
 
     def _apply(self, node: Node, _: int = 0) -> None:
         if node.applies:
@@ -282,7 +282,7 @@ class Chaos:
             self.act("restart", node_id - 1)
         for _ in range(150):
             for node in self.nodes.values():
-                node.tracker.tick()
+                node.give_tick()
                 self._check(node)
             for _ in range(12):
                 for node in self.nodes.values():

@@ -225,7 +225,7 @@ class MemberChaos(Chaos):
             view = leader.core.membership
             self.alone = self.nodes.keys() - view.effective.members - view.committed.members
         for node in self.nodes.values():
-            node.tracker.tick()
+            node.give_tick()
             self._check(node)
         for _ in range(12):
             for node in self.nodes.values():

@@ -91,7 +91,7 @@ class Group:
         for message in arriving:
             if keep(message):
                 self.heard.append(message)
-                self.nodes[message.to].tracker.step(message)
+                self.nodes[message.to].give(message)
         return bool(arriving)
 
     def run(self, keep: Callable[[Message], bool] = lambda message: True) -> None:
@@ -105,7 +105,7 @@ class Group:
         """Let time pass for all nodes, or only for some."""
         for _ in range(count):
             for node_id in only or sorted(self.nodes):
-                self.nodes[node_id].tracker.tick()
+                self.nodes[node_id].give_tick()
             self.run()
 
     def campaign(self, node_id: NodeId, keep: Callable[[Message], bool] = lambda message: True) -> Node:

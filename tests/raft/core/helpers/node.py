@@ -37,8 +37,8 @@ from raft.core.types import (
     Term,
     entry_bytes,
 )
-from raft.runtime.acks.policy import AckView
-from raft.runtime.acks.tracker import AckTracker
+from raft.semisync.policy import AckView
+from raft.semisync.tracker import AckTracker
 
 ELECTION_TICKS = 10
 
@@ -203,7 +203,7 @@ class Node:
         self.dropped += ready.dropped
         self.changes += ready.changes
         self.snapshots_wanted += ready.snapshots_wanted
-        if (view := self.tracker.take(ready)) is not None:
+        if (view := self.tracker.on_ready(ready)) is not None:
             self.views.append(view)
         return ready
 
@@ -294,16 +294,25 @@ class Node:
                 return sent
         raise AssertionError("the core is never done: a busy loop")
 
+    def give(self, message: Message) -> None:
+        """Step the core and its tracker, without taking a Ready."""
+        self.core.step(message)
+        self.tracker.on_message(message)
+
+    def give_tick(self) -> None:
+        self.core.tick()
+        self.tracker.on_tick()
+
     def step(self, *messages: Message) -> list[Message]:
         """Take in `messages`, then settle."""
         for message in messages:
-            self.tracker.step(message)
+            self.give(message)
         return self.settle()
 
     def tick(self, count: int = 1) -> list[Message]:
         sent = []
         for _ in range(count):
-            self.tracker.tick()
+            self.give_tick()
             sent += self.settle()
         return sent
 

@@ -18,7 +18,7 @@ from raft.core.errors import ChangeRefusal
 from raft.core.membership_codec import decode_membership
 from raft.core.ready import MembershipView, Ready
 from raft.core.types import Entry, EntryKind, HardState, Membership, MembershipChange, NodeId
-from raft.runtime.acks.policy import AckView
+from raft.semisync.policy import AckView
 
 _LIST_MAX = 6
 

@@ -221,7 +221,7 @@ class Scenario:
     def do_tick(self, words: list[str]) -> None:
         node = self._live(words[0])
         for _ in range(_number(words, "n", 1)):
-            node.tracker.tick()
+            node.give_tick()
 
     def do_propose(self, words: list[str]) -> None:
         try:
@@ -394,7 +394,7 @@ class Scenario:
             self._say(f"lost, {message.to} is down: {show_message(message)}")
             return
         self._say(f"deliver {show_message(message)}")
-        self.nodes[message.to].tracker.step(message)
+        self.nodes[message.to].give(message)
 
     def do_stabilize(self, words: list[str]) -> None:
         """Everyone in turn does all he can, then what is under way between them arrives."""
@@ -431,7 +431,7 @@ class Scenario:
         for _ in range(_number(words, "n", 1)):
             for word in words:
                 if "=" not in word and int(word) not in self.down:
-                    self._live(word).tracker.tick()
+                    self._live(word).give_tick()
             self.do_stabilize([])
 
     # Looking

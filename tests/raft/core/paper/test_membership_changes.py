@@ -9,13 +9,12 @@ from functools import partial
 
 import pytest
 
-from raft.core.changes import apply_change, leave_joint
 from raft.core.errors import ChangeRefusal, ChangeRefused, Transferring
 from raft.core.membership_codec import encode_membership
 from raft.core.messages import AppendEntries, Heartbeat, RequestVote, RequestVoteReply, TimeoutNow
-from raft.core.raft import Raft
 from raft.core.ready import Role
-from raft.core.types import Entry, EntryKind, LogIndex, Membership, MembershipChange
+from raft.core.types import Entry, EntryKind, Membership, MembershipChange
+from raft.testing.planted_bugs.membership import ChangesOneServerAtOnce
 from tests.raft.core.helpers.group import (
     LEAVE,
     Group,
@@ -169,20 +168,9 @@ def test_4_1_errata_two_changes_of_two_terms_cannot_both_decide() -> None:
     assert all(effective(group[i]).voters == ids(2, 3, 4) for i in (2, 3, 4))
 
 
-class SingleSteps(Raft):
-    """Changes as in the dissertation before the errata: one voter at a time, in one step, at any time."""
-
-    def _change(self, change: MembershipChange) -> LogIndex:
-        current = self.configurations.newest
-        assert current.index <= self.log.commit_index
-        new = leave_joint(apply_change(current.membership, change, 1))
-        assert len(new.voters ^ current.membership.voters) == 1
-        return self.append_membership(new)
-
-
 def test_4_1_errata_single_step_changes_lose_a_committed_entry() -> None:
     """This proves that the test before would notice the fault."""
-    group = Group(4, 1, node=partial(Node, core_class=SingleSteps))
+    group = Group(4, 1, node=partial(Node, core_class=ChangesOneServerAtOnce))
     group.elect(1)
     group.cut(2, 3, 4)
     group[1].core.propose_change(adds(5))

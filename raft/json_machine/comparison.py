@@ -1,0 +1,502 @@
+"""Members that run a JsonMachine exchange votes and digests, and one that differs steps aside (ADR 0041).
+
+A StateReport is complete in itself, so any may be lost. Votes go to the leader at once, and the leader's
+vote and decisions go to all. Besides, each member reports to all others in every tick in which it has news,
+and once per election timeout. A member judges only its own state:
+
+    serving --an outcome contradicts a decision--> suspect ---its digest is a sound voter's--> serving
+       |                                              '--it is not--> diverged --backoff--> rebuilding
+       |--with a version: a majority has another digest--> diverged --restart--> rebuilding
+       '--a command of a newer version--> outdated --restart with that version--> serving
+
+    rebuilding --a voter's snapshot--> serving                          A new member starts as rebuilding.
+
+A voter is *sound* if it has a state that is not suspect. Calls at a suspect member wait. A difference in
+digests alone needs a restart, since it would come back, and reads would show it until the next comparison.
+
+A member votes in elections and stores the log in all of these states, so the cluster keeps its quorum.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raft.core.errors import StateDiverged, Stopping, TransferFailed, UpgradeRequired
+from raft.core.messages import Message, StateReport, StateRequest
+from raft.core.placement import LeaderReason
+from raft.core.types import LogIndex, NodeId
+from raft.json_machine.digest_rounds import DigestRounds
+from raft.json_machine.files import Rebuild
+from raft.json_machine.held_results import HeldResults
+from raft.json_machine.outcomes import Outcomes
+from raft.json_machine.replica import Replica
+from raft.json_machine.votes import Electorate, Vote, follow_decisions
+from raft.runtime.components import Components
+from raft.runtime.state_check import StateCheck
+
+logger = logging.getLogger(__name__)
+
+REPORT_LIFETIME_PERIODS: Final = 3
+"""A period is an election timeout."""
+
+HANDOVER_PERIODS: Final = 10
+"""The time between attempts to hand over. One that fails holds up writes for a period."""
+
+CHANGE_PERIODS_MAX: Final = 10
+"""How long after a change of the voters the former ones may still be needed for a decision."""
+
+SUSPECT_PERIODS_MAX: Final = 60
+"""A state that could not be compared for this long counts as diverged."""
+
+BACKOFF_PERIODS_MAX: Final = 300
+"""The wait before a rebuild doubles each time, up to this, since a snapshot costs its sender time."""
+
+
+class _Peer(NamedTuple):
+    """Another member's latest report."""
+
+    report: StateReport
+    vote: Vote
+    received_ticks: int
+
+    @property
+    def votes(self) -> bool:
+        """False for a member of release 0.6.0, and for one whose state machine is not a JsonMachine."""
+        return bool(self.report.vote)
+
+    @property
+    def has_state(self) -> bool:
+        return self.report.has_state if self.votes else bool(self.report.failures)
+
+
+class Comparison(StateCheck):
+    """All methods run on the event loop's thread."""
+
+    is_active = True
+
+    def __init__(self, replica: Replica[Any], components: Components) -> None:
+        config, parts, snapshots = components.config, components.parts, components.snapshots
+        assert snapshots is not None
+        super().__init__(parts, snapshots)
+        self._replica = replica
+        self._core = parts.core
+        self._applier = applier = components.applier
+        self._snapshots = snapshots
+        self._proposals = proposals = components.proposals
+        self._reads = components.reads
+        self._wake = components.wake
+        self._stop_serving = components.stop_serving
+        self._failed = components.fail
+        self._period_ticks = config.election_timeout_ticks
+        self._lifetime_ticks = REPORT_LIFETIME_PERIODS * self._period_ticks
+        self._results = applier.waiting = HeldResults(replica, proposals)
+        period_s = self._period_ticks * config.tick_interval_s
+        self._digests = DigestRounds(replica, applier, asyncio.get_running_loop().time, period_s)
+        self._electorate = Electorate(
+            parts.core.membership.committed, CHANGE_PERIODS_MAX * self._period_ticks
+        )
+        self._peers: dict[NodeId, _Peer] = {}
+        self._ticks = self._leader_ticks = self._suspect_ticks = self._next_handover_ticks = 0
+        self._news: object = None
+        self._progress: object = None
+        self._has_input = True
+        self._counted_index: LogIndex = 0
+        self._saved = self._synced = replica.vote.outcomes if replica.has_complete_vote else Outcomes()
+        self._is_saving = self._is_sync_due = False
+        self._divergence = ""
+        """Why the state has diverged, if it has in this process."""
+        self._rebuild_ticks: int | None = None if self._is_new else 0
+        """From when on a lost state is asked for."""
+        self._backoff_periods = 0
+        self.confirmed_index: LogIndex = 0
+        """Up to this index, the outcomes in the state are decided. Callers learn of nothing later."""
+        self.mismatched: set[NodeId] = set()
+        if not replica.has_complete_vote:
+            replica.unrecorded_index = parts.log.last_index
+        applier.version = replica.version
+        self._reads.limit_to(0)
+        snapshots.donors = self._donors
+        proposals.command_version = self.version_of
+        proposals.is_paused = snapshots.is_lost
+
+    @property
+    def problem(self) -> str:
+        if self.refusal is not None:
+            return str(self.refusal())
+        if self._replica.rebuild is not None:
+            return f"waiting for another member's state: {self._replica.rebuild.reason}"
+        for node_id, index in self._contradictions().items():
+            if index > self._replica.vote.decided_index or index <= self._peers[node_id].vote.decided_index:
+                return (
+                    f"the command at index {index} had another outcome at member {node_id:x}, and neither "
+                    "has a majority. What to do: start the voters that are down, or remove one side"
+                )
+        return self._replica.save_error
+
+    def version_of(self, command: bytes) -> int:
+        """Return the version with which to propose a command. Raises Stopping unless this member serves."""
+        if self.refusal is not None:
+            raise self.refusal()
+        return self._replica.version_of(command)
+
+    def on_tick(self) -> None:
+        self._ticks += 1
+        replica, is_lost = self._replica, self._snapshots.is_lost
+        is_periodic = self._ticks % self._period_ticks == 0
+        if is_periodic:
+            self._forget_absent()
+            self._results.forget_ended()
+            for node_id, index in self._contradictions().items():
+                self._record_mismatch(node_id, f"the command at index {index} had another outcome there")
+            self._is_sync_due = self._synced != replica.vote.outcomes
+            if self._core.leadership is not None and (is_lost or (self.refusal and replica.suspect_index)):
+                self._hand_over()
+        if self._is_new:
+            self._fetch_first_state()
+        elif not is_lost and not self._snapshots.installer.is_busy:
+            self._begin_digest_round()
+            self._compare_digests()
+            self._limit_suspicion()
+        self._count_votes()
+        self._update_refusal()
+        connected = self._parts.transport.connected()
+        news = (self._saved, self.confirmed_index, self._progress, self._digests.last, is_lost, connected)
+        if news != self._news or is_periodic or self._is_new:
+            self._news = news
+            self._send(connected)
+
+    def on_message(self, message: Message) -> None:
+        if isinstance(message, StateReport):
+            self._receive(message)
+        elif isinstance(message, StateRequest) and self._is_voter and not self._replica.suspect_index:
+            self._snapshots.state_requested(message)
+
+    def _receive(self, report: StateReport) -> None:
+        try:
+            vote = _vote_in(report)
+        except ValueError:
+            return  # malformed, and dropped like any such message
+        if report.sender not in self._parts.members.effective:
+            return
+        self._peers[report.sender] = _Peer(report, vote, self._ticks)
+        self._has_input = True
+        if report.next_digest_index and not self._snapshots.is_lost:
+            self._digests.request(report.next_digest_index)
+
+    def end_turn(self) -> None:
+        """Act on the reports that were received and the commands that were applied in this turn."""
+        if self._has_input or self._counted_index != self._replica.applied_index:
+            self._count_votes()
+        if self._digests.has_work:
+            self._digests.work()
+            self._wake()
+
+    def on_restored(self, index: LogIndex) -> None:
+        """Serve again, now that a snapshot has replaced the state."""
+        self._divergence, self._rebuild_ticks, self._has_input = "", 0, True
+        self._digests.reset()
+        self.mismatched.clear()
+        self._update_refusal()
+
+    # Reports
+
+    def _send(self, receivers: Iterable[NodeId], next_digest_index: LogIndex = 0) -> None:
+        self._parts.transport.send([self._report(to, next_digest_index) for to in receivers])
+
+    def _report(self, to: NodeId, next_digest_index: LogIndex) -> StateReport:
+        replica, peer, has_state = self._replica, self._peers.get(to), not self._snapshots.is_lost
+        votes = peer is not None and peer.votes
+        saved = self._saved.after(peer.vote.decided_index) if peer is not None else self._saved
+        decided_index = min(replica.vote.decided_index, saved.compare(replica.vote.outcomes).same_index)
+        digest_index, digest = self._digests.last
+        return StateReport(
+            self._core.node_id,
+            to,
+            self._core.term,
+            self.confirmed_index if has_state else replica.applied_index,
+            # A member of release 0.6.0 yields to any success, so it must not learn of a learner's.
+            replica.outcomes.encode() if not votes and has_state and self._is_voter else (),
+            digest_index if digest else 0,
+            digest,
+            next_digest_index,
+            vote=(saved.last_index, decided_index, *saved.encode()),
+            has_state=has_state,
+            suspect_index=replica.suspect_index if has_state else 0,
+        )
+
+    def _forget_absent(self) -> None:
+        oldest = self._ticks - self._lifetime_ticks
+        self._peers = {node_id: peer for node_id, peer in self._peers.items() if peer.received_ticks > oldest}
+        self.mismatched.intersection_update(self._parts.members.effective)
+
+    @property
+    def _is_voter(self) -> bool:
+        return self._core.node_id in self._voter_ids
+
+    @property
+    def _voter_ids(self) -> frozenset[NodeId]:
+        membership = self._core.membership.committed
+        return membership.voters | membership.voters_outgoing
+
+    def _voters(self) -> dict[NodeId, _Peer]:
+        """Return the other voters that have reported recently."""
+        voters = self._voter_ids
+        return {node_id: peer for node_id, peer in self._peers.items() if node_id in voters}
+
+    def _sound_voters(self) -> dict[NodeId, _Peer]:
+        contradicting = self._contradictions()
+        return {
+            node_id: peer
+            for node_id, peer in self._voters().items()
+            if peer.has_state and not peer.report.suspect_index and node_id not in contradicting
+        }
+
+    # Votes
+
+    def _count_votes(self) -> None:
+        replica, core, is_lost = self._replica, self._core, self._snapshots.is_lost
+        self._has_input, self._counted_index = False, replica.applied_index
+        electorate = self._electorate
+        electorate.update(
+            core.membership.committed, core.commit_index, replica.vote.decided_index, self._ticks
+        )
+        votes, assenting = self._others_votes()
+        vote = replica.vote if is_lost else replica.vote.continued_by(replica.outcomes)
+        vote = follow_decisions(vote, votes, electorate.membership)
+        cannot_apply = (
+            is_lost or self._needed_version or replica.outcomes.compare(vote.outcomes).different_index
+        )
+        if cannot_apply and self._is_voter:
+            for other in votes.values():
+                vote = vote.continued_by(other.outcomes)
+        saved = {node_id: other.outcomes for node_id, other in votes.items()} | {core.node_id: self._saved}
+        replica.vote = vote = electorate.count(vote, saved, assenting)
+        self._save_vote()
+        same_index, suspect_index = replica.outcomes.compare(vote.outcomes)
+        self.confirmed_index = 0 if is_lost else min(same_index, vote.decided_index)
+        self._proposals.is_paused = is_lost
+        self._results.release(self.confirmed_index)
+        self._reads.limit_to(self.confirmed_index)
+        if self._proposals.fresh and not is_lost:
+            self._wake()  # they may have waited for the state, or for the results of earlier ones
+        is_leader = core.leadership is not None
+        progress = (self._saved, suspect_index, is_leader and vote.decided_index)
+        if progress != self._progress:
+            self._progress = progress
+            self._send(i for i, peer in self._peers.items() if peer.votes and (is_leader or i == core.leader))
+
+    def _others_votes(self) -> tuple[dict[NodeId, Vote], set[NodeId]]:
+        """Return the votes of the other voters, and the voters that count as agreeing because they cast none.
+
+        A voter of release 0.6.0 reports its outcomes late, and yields to any voter's success. So its report
+        counts as a vote only if it contradicts this member, and will not be given up.
+        """
+        transport, outcomes = self._parts.transport, self._replica.vote.outcomes
+        older = transport.stats.legacy_peers
+        votes, assenting = {}, set(older & transport.connected()) if older else set()
+        for node_id, peer in self._voters().items():
+            if peer.votes:
+                votes[node_id] = peer.vote
+                continue
+            index = outcomes.compare(peer.vote.outcomes).different_index
+            if index and not (self._is_voter and peer.vote.outcomes.has_failed(index)):
+                votes[node_id] = peer.vote
+            else:
+                assenting.add(node_id)
+        return votes, assenting - votes.keys()
+
+    def _contradictions(self) -> dict[NodeId, LogIndex]:
+        """Return the voters whose vote contradicts this member's, each with the first such command."""
+        own = self._replica.vote.outcomes
+        matches = {node_id: own.compare(peer.vote.outcomes) for node_id, peer in self._voters().items()}
+        return {node_id: match.different_index for node_id, match in matches.items() if match.different_index}
+
+    def _save_vote(self) -> None:
+        vote, syncs = self._replica.vote, self._is_sync_due
+        if self._is_saving or (vote.outcomes == self._saved and not syncs):
+            return
+
+        def saved(_: object, error: BaseException | None) -> None:
+            if error is not None:
+                self._failed(error)
+                return
+            self._saved, self._is_saving, self._has_input = vote.outcomes, False, True
+            self._wake()
+
+        self._is_saving, self._is_sync_due = True, False
+        if syncs:
+            self._synced = vote.outcomes
+        self._parts.snapshot_worker.submit(partial(self._replica.files.write_vote, vote, syncs=syncs), saved)
+
+    # Digests
+
+    def _begin_digest_round(self) -> None:
+        if self._core.leadership is None or not self._peers:
+            return
+        suspects = [
+            self._replica.suspect_index,
+            *(peer.report.suspect_index for peer in self._peers.values()),
+        ]
+        if self._digests.is_due(max(suspects)):
+            index = self._core.log.last_index
+            self._send(self._peers, next_digest_index=index)
+            self._digests.request(index)
+
+    def _compare_digests(self) -> None:
+        replica, (index, own) = self._replica, self._digests.last
+        if not index or index > replica.vote.decided_index:
+            return
+        digests = {
+            i: peer.report.digest for i, peer in self._peers.items() if peer.report.digest_index == index
+        }
+        for node_id, digest in digests.items():
+            if digest == own:
+                self.mismatched.discard(node_id)
+            else:
+                self._record_mismatch(node_id, f"the digests at index {index} do not match")
+        sound = self._sound_voters()
+        answers = {i: digests[i] for i in digests.keys() & sound if sound[i].report.applied_index >= index}
+        if 0 < replica.suspect_index <= index:
+            if own in answers.values():
+                logger.warning("%s, but the states are equal", self._suspicion)
+                replica.adopt_outcomes(index)
+                self._suspect_ticks = 0
+            elif answers and (answers.keys() == sound.keys() or self._suspect_ticks > self._lifetime_ticks):
+                self._diverge(self._suspicion, needs_restart=False)
+        elif replica.version and own:
+            for digest in set(answers.values()) - {own}:
+                if self._core.membership.committed.has_quorum(i for i in answers if answers[i] == digest):
+                    self._diverge(f"its digest at index {index} is not the majority's", needs_restart=True)
+
+    def _record_mismatch(self, node_id: NodeId, reason: str) -> None:
+        if node_id not in self.mismatched:
+            self.mismatched.add(node_id)
+            logger.error("the state of member %x differs from this one: %s", node_id, reason)
+
+    def _limit_suspicion(self) -> None:
+        replica = self._replica
+        is_decided = not self._snapshots.is_lost and 0 < replica.suspect_index <= replica.vote.decided_index
+        self._suspect_ticks = self._suspect_ticks + 1 if is_decided and self._sound_voters() else 0
+        if self._suspect_ticks > SUSPECT_PERIODS_MAX * self._period_ticks:
+            self._diverge(self._suspicion, needs_restart=False)
+
+    @property
+    def _suspicion(self) -> str:
+        index, outcomes = self._replica.suspect_index, self._replica.outcomes
+        if not (outcomes.covers(index) and self._replica.vote.outcomes.covers(index)):
+            return f"a command up to index {index} had another outcome here than the recorded one"
+        here, recorded = ("failed", "success") if outcomes.has_failed(index) else ("succeeded", "failure")
+        return f"the command at index {index} {here} here, but is recorded as a {recorded}"
+
+    # Not serving
+
+    def _diverge(self, reason: str, *, needs_restart: bool) -> None:
+        self._replica.discard(Rebuild(reason, self._replica.applied_index))
+        self._parts.snapshot_worker.submit(self._replica.set_aside, self._state_kept)
+        self._snapshots.installer.lose_state()
+        if needs_restart:
+            self._rebuild_ticks = None
+            advice = "What to do: fix the program, and restart it. It then fetches a voter's state"
+        else:
+            self._rebuild_ticks = self._ticks + self._backoff_periods * self._period_ticks
+            self._backoff_periods = min(2 * self._backoff_periods + 1, BACKOFF_PERIODS_MAX)
+            advice = (
+                "It fetches a voter's state by itself. What to do: give it the same program as the voters"
+            )
+        self._divergence = f"this member's state has diverged: {reason}. {advice}"
+
+    def _state_kept(self, _: object, error: BaseException | None) -> None:
+        if error is not None:
+            self._failed(error)
+
+    @property
+    def _needed_version(self) -> int:
+        return self._applier.needed_version or self._replica.needed_version
+
+    def _update_refusal(self) -> None:
+        was_serving, self.refusal = self.refusal is None, self._find_refusal()
+        if was_serving and self.refusal is not None:
+            logger.error("this member stops serving: %s", self.refusal())
+            self._stop_serving(self.refusal)
+
+    def _find_refusal(self) -> Callable[[], Stopping] | None:
+        replica = self._replica
+        if self._needed_version:
+            own = f"version {replica.version}" if replica.version else "no version"
+            text = (
+                f"the next command needs version {self._needed_version} of the program, and this member has"
+            )
+            return partial(UpgradeRequired, f"{text} {own}. What to do: upgrade it")
+        if self._divergence:
+            return partial(StateDiverged, self._divergence)
+        has_met_others = self._ticks > self._period_ticks
+        if replica.suspect_index and has_met_others and not (self._snapshots.is_lost or self._sound_voters()):
+            return partial(
+                StateDiverged,
+                f"this member's state has diverged: {self._suspicion}, and no voter has the right state. "
+                "What to do: start a voter with the program that first applied the command",
+            )
+        return None
+
+    def _hand_over(self) -> None:
+        """Transfer leadership to a sound voter. Followers that are behind the log get a snapshot only from
+        the leader."""
+        successors = [
+            (peer.report.applied_index, node_id)
+            for node_id, peer in self._sound_voters().items()
+            if peer.report.applied_index + 1 >= self._core.log.first_index
+        ]
+        if not successors or self._ticks < self._next_handover_ticks:
+            return
+        self._next_handover_ticks = self._ticks + HANDOVER_PERIODS * self._period_ticks
+        _, successor = max(successors)
+        try:
+            self._core.transfer_leadership(successor, LeaderReason.STATE_LOST)
+        except TransferFailed as error:
+            logger.warning("this member leads without a usable state, and cannot hand over: %s", error)
+
+    # Rebuilding
+
+    def _donors(self) -> list[NodeId]:
+        """Return the members that may be asked for their state now."""
+        if self._rebuild_ticks is None or self._ticks < self._rebuild_ticks:
+            return []
+        voting = {node_id for node_id, peer in self._peers.items() if peer.has_state or peer.votes}
+        unknown = self._voter_ids - voting - {self._core.node_id} if self._ticks > self._period_ticks else ()
+        return sorted(self._sound_voters() or unknown)
+
+    @property
+    def _is_new(self) -> bool:
+        rebuild = self._replica.rebuild
+        return rebuild is not None and not rebuild.applied_index
+
+    def _fetch_first_state(self) -> None:
+        """Ask for a snapshot once the log has caught up. An earlier one would replace the log, whose old
+        commands `Node.committed` could then not yield."""
+        core, members = self._core, self._parts.members
+        if not core.leader or core.node_id not in members.committed or self._snapshots.installer.is_busy:
+            return
+        self._leader_ticks += 1
+        empty = {i for i, peer in self._peers.items() if not (peer.has_state or peer.report.applied_index)}
+        if sound := self._sound_voters().values():
+            if core.commit_index >= max(peer.report.applied_index for peer in sound):
+                self._rebuild_ticks = 0
+        elif empty >= self._voter_ids - {core.node_id}:
+            logger.warning("no voter with a state is left: replaying the log on this member's initial state")
+            self._replica.keep()
+            self._snapshots.installer.keep_state()
+            self._rebuild_ticks = 0
+        elif self._leader_ticks >= self._period_ticks:
+            self._rebuild_ticks = 0  # members of releases up to 0.5.0 send no reports
+
+
+def _vote_in(report: StateReport) -> Vote:
+    """Raises ValueError."""
+    if report.vote:
+        last_index, decided_index, *failures = report.vote
+        return Vote(Outcomes.decode(failures, last_index), min(decided_index, last_index))
+    return Vote(Outcomes.decode(report.failures, report.applied_index)) if report.failures else Vote()

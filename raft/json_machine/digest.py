@@ -1,0 +1,169 @@
+"""The digest of a state, computed in steps of a few milliseconds, so that the event loop can run between
+them. Members of all releases compare it, so the formula must not change:
+
+* A state that JSON can represent is hashed as its JSON.
+* In any other state, each container is replaced by `[type, hash of its members]`, and a reference to a
+  container around it by `["ancestor", levels]`. Other values are tagged as in encoding.py.
+
+Which containers are shared does not count, since correct members differ in that: a constant of the program is
+a copy after a restart.
+"""
+
+from __future__ import annotations
+
+import heapq
+import json
+from collections.abc import Generator, Iterator
+from hashlib import sha256
+from itertools import islice
+from typing import Any, Final, TypeAlias, TypeVar
+
+from raft.json_machine.defaultdicts import Defaultdicts
+from raft.json_machine.encoding import (
+    CONTAINERS,
+    MUTABLE,
+    SCALARS,
+    SETS,
+    check_depth,
+    dump,
+    members_of,
+    set_order,
+    tag_value,
+)
+
+T = TypeVar("T")
+Steps: TypeAlias = Generator[None, None, T]
+
+CHUNK_ITEMS: Final = 256
+"""How many members of a large container are handled together."""
+STEP_VALUES_MAX: Final = 8192
+"""The most values that one step sorts, or writes as JSON."""
+CHARS_PER_VALUE: Final = 32
+"""This many characters of a string take about as long as one value."""
+
+
+class _NotJson(Exception):
+    """JSON cannot represent the state."""
+
+
+def digest_steps(state: object, defaultdicts: Defaultdicts) -> Steps[str]:
+    """Hash a state, which must not change meanwhile. Raises UnsupportedState."""
+    hasher = sha256()
+    try:
+        for text in _json_pieces(state, set()):
+            hasher.update(text)
+            yield
+    except (_NotJson, ValueError, RecursionError):  # the latter two: a huge integer, or a great depth
+        hasher = sha256(dump((yield from _ContainerHasher(defaultdicts).hash(state, 0))))
+    return hasher.hexdigest()
+
+
+def _json_pieces(value: Any, ancestors: set[int]) -> Iterator[bytes]:
+    if _is_small([value]):
+        yield dump(value)
+    elif type(value) is str:
+        size = STEP_VALUES_MAX * CHARS_PER_VALUE
+        yield b'"'
+        yield from (dump(value[start : start + size])[1:-1] for start in range(0, len(value), size))
+        yield b'"'
+    elif id(value) in ancestors:
+        raise _NotJson
+    else:
+        yield b"{" if type(value) is dict else b"["
+        yield from _json_members(value, ancestors | {id(value)})
+        yield b"}" if type(value) is dict else b"]"
+
+
+def _json_members(container: Any, ancestors: set[int]) -> Iterator[bytes]:
+    kind, comma = type(container), b""
+    items = iter(container.items() if kind is dict else container)
+    while chunk := kind(islice(items, CHUNK_ITEMS)):
+        if _is_small(chunk):
+            yield comma + dump(chunk)[1:-1]
+            comma = b","
+            continue
+        for member in chunk:
+            yield comma + dump(member) + b":" if kind is dict else comma
+            yield from _json_pieces(chunk[member] if kind is dict else member, ancestors)
+            comma = b","
+
+
+def _is_small(container: Any) -> bool:
+    """Whether one step can write a list or a dict. Raises _NotJson for a type that JSON lacks."""
+    level, size = [container], 0
+    while level:
+        size += sum(map(len, level))
+        if size > STEP_VALUES_MAX:
+            return False
+        keys: list[Any] = []
+        members: list[Any] = []
+        for each in level:
+            if type(each) is dict:
+                keys += each
+                members += each.values()
+            else:
+                members += each
+        if set(map(type, keys)) - {str} or set(map(type, members)) - SCALARS - {dict, list}:
+            raise _NotJson
+        strings = [member for member in members if type(member) is str]
+        size += sum(map(len, keys + strings)) // CHARS_PER_VALUE
+        level = [member for member in members if type(member) is dict or type(member) is list]
+    return size <= STEP_VALUES_MAX
+
+
+class _ContainerHasher:
+    def __init__(self, defaultdicts: Defaultdicts) -> None:
+        self._defaultdicts = defaultdicts
+        self._seen: dict[int, int | str] = {}
+        """By id: the hash of each mutable container, or its depth while it is being visited."""
+        self._step_values = 0
+
+    def hash(self, container: Any, depth: int) -> Steps[list[object]]:
+        check_depth(depth)
+        kind = type(container)
+        if kind in MUTABLE:
+            seen = self._seen.get(id(container))
+            if seen is not None:
+                return ["ancestor", depth - seen] if isinstance(seen, int) else [kind.__name__, seen]
+            self._seen[id(container)] = depth
+        if kind in SETS:
+            members = yield from _sorted(container)
+        else:
+            members = members_of(container, self._defaultdicts)
+        hasher, comma = sha256(b"["), b""
+        while chunk := list(islice(members, CHUNK_ITEMS)):
+            for position, member in enumerate(chunk):
+                if type(member) in CONTAINERS:
+                    chunk[position] = yield from self.hash(member, depth + 1)
+                elif type(member) is not str:
+                    chunk[position] = tag_value(member)
+            text = ascii(chunk)
+            if "\\ud" in text:
+                text = ascii(json.loads(dump(chunk)))  # a restart joins surrogate pairs
+            hasher.update(comma + text[1:-1].encode())
+            comma = b", "
+            self._step_values += len(chunk) + len(text) // CHARS_PER_VALUE
+            if self._step_values >= CHUNK_ITEMS:
+                self._step_values = 0
+                yield
+        hasher.update(b"]")
+        hashed = hasher.hexdigest()
+        if kind in MUTABLE:
+            self._seen[id(container)] = hashed
+        return [kind.__name__, hashed]
+
+
+def _sorted(members: set[Any] | frozenset[Any]) -> Steps[Iterator[Any]]:
+    if len(members) <= STEP_VALUES_MAX:
+        return iter(sorted(members, key=set_order))
+    runs, unsorted = [], iter(members)
+    while run := sorted(islice(unsorted, STEP_VALUES_MAX), key=set_order, reverse=True):
+        runs.append(_popped(run))
+        yield
+    return heapq.merge(*runs, key=set_order)
+
+
+def _popped(values: list[Any]) -> Iterator[Any]:
+    """Empty a list from its end. Releasing all runs of a large set at once would take too long for a step."""
+    while values:
+        yield values.pop()

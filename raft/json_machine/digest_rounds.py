@@ -1,0 +1,86 @@
+"""When members hash their states.
+
+The leader names an index that nobody has passed yet. Each member applies the log up to there, hashes its
+state in steps between turns of the event loop, and then goes on. A state that no command has touched since
+keeps its digest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from raft.core.types import LogIndex
+from raft.json_machine.digest import Steps
+from raft.json_machine.replica import Replica
+from raft.runtime.applier import Applier
+
+INTERVAL_PERIODS_MIN: Final = 3
+"""A period is an election timeout."""
+
+INTERVAL_PER_DURATION: Final = 100
+"""Commands wait while a state is hashed. That takes at most a hundredth of the time."""
+URGENT_INTERVAL_PER_DURATION: Final = 10
+"""The same while a member's calls wait for a comparison."""
+
+TURN_S_MAX: Final = 0.005
+"""After hashing for this long, the event loop runs."""
+
+
+class DigestRounds:
+    def __init__(
+        self, replica: Replica[Any], applier: Applier, clock: Callable[[], float], period_s: float
+    ) -> None:
+        self._replica = replica
+        self._applier = applier
+        self._clock = clock
+        self._period_s = period_s
+        self.last: tuple[LogIndex, str] = (0, "")
+        """The index and the digest of the latest round. The digest is empty if the state has none."""
+        self._requested_index: LogIndex = 0
+        self._steps: Steps[str] | None = None
+        self._spent_s = self._duration_s = 0.0
+        self._last_round_s = clock()
+
+    def is_due(self, suspect_index: LogIndex) -> bool:
+        """At the leader: whether to begin a round. `suspect_index` is the highest index that a member needs
+        to have compared before it can serve."""
+        if self._steps is not None:
+            return False
+        factor = URGENT_INTERVAL_PER_DURATION if suspect_index else INTERVAL_PER_DURATION
+        periods = 0 if suspect_index > self._requested_index else INTERVAL_PERIODS_MIN
+        return self._clock() - self._last_round_s >= max(factor * self._duration_s, periods * self._period_s)
+
+    def request(self, index: LogIndex) -> None:
+        """Set `last` when the state is at `index`, unless it is past that."""
+        self._last_round_s = self._clock()
+        if self._steps is None and index >= self._replica.applied_index:
+            self._applier.stop_index = self._requested_index = index
+
+    def reset(self) -> None:
+        """Forget the state that was hashed, which is no longer this member's."""
+        self._requested_index = 0
+        self._end("")
+
+    @property
+    def has_work(self) -> bool:
+        return self._applier.stop_index == self._replica.applied_index
+
+    def work(self) -> None:
+        """Hash a part of the state."""
+        if self._steps is None:
+            self._steps, self._spent_s = self._replica.digest_steps(), 0.0
+        begin_s = self._clock()
+        try:
+            while self._clock() - begin_s < TURN_S_MAX:
+                next(self._steps)
+        except StopIteration as done:
+            if self._spent_s:  # otherwise the state was small or unchanged
+                self._duration_s = self._spent_s
+            self._end(done.value)
+        self._spent_s += self._clock() - begin_s
+
+    def _end(self, digest: str) -> None:
+        self.last = (self._requested_index, digest)
+        self._steps = self._applier.stop_index = None
+        self._last_round_s = self._clock()

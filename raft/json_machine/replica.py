@@ -1,0 +1,330 @@
+"""One member's copy of the state of a JsonMachine, and what the runtime needs to know about it.
+
+The state is in memory. Its image serves as the file on disk, as the snapshot for other members, and as the
+point to roll back to when a command fails halfway.
+
+A command whose outcome is in this member's vote (votes.py) must have that outcome again, whatever the program
+has become. A failure can be enforced, by a rollback. A success cannot: the state is then *suspect*, and is
+neither saved nor sent until comparison.py has settled that.
+
+A state that cannot be encoded does not stop the member: all members would stop at once, and again after each
+restart. The last image stays, and the log is kept from there on, until a command removes the value.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from threading import Lock
+from typing import Any, Final, Generic, TypeVar
+
+from raft.core.errors import Refused, StorageError, UpgradeRequired
+from raft.core.types import LogIndex
+from raft.json_machine.defaultdicts import Defaultdicts
+from raft.json_machine.digest import Steps, digest_steps
+from raft.json_machine.encoding import SCALARS, UnsupportedState, encode_state
+from raft.json_machine.files import Files, Image, Rebuild
+from raft.json_machine.outcomes import Outcomes
+from raft.json_machine.votes import Vote
+from raft.runtime.applier import StateMachineError
+from raft.runtime.json_commands import decode_command
+from raft.runtime.state_machine import Command, VersionedCommand
+from raft.storage.errors import os_reason
+
+logger = logging.getLogger(__name__)
+
+S = TypeVar("S")
+
+COMMAND_OVERHEAD_BYTES: Final = 256
+"""What a command costs besides its bytes: memory, and time to replay it."""
+
+KEPT_BYTES_MAX: Final = 1024 * 1024
+"""The limit for commands kept since the last image: at least 4,000 small ones. They are replayed at startup,
+and after a command fails. If the state is larger, they may reach twice its size, so that images remain the
+smaller part of the work."""
+
+
+class Replica(Generic[S]):
+    """See JsonMachine for the arguments. A `version` of 0 stands for none."""
+
+    rebuild: Rebuild | None
+    """Set while the state must be replaced by another member's."""
+
+    def __init__(
+        self,
+        apply: Callable[[S, Any], object],
+        state: S,
+        version: int,
+        command_version: Callable[[Any], int] | None,
+    ) -> None:
+        self._function = apply
+        self.version = version
+        self._command_version = command_version
+        self.files = Files("")
+        self._lock = Lock()
+        """Held while the state is changed, or written as JSON by the thread of `flush`."""
+        self._is_interrupted = False
+        """Whether `apply` was interrupted, for example by a MemoryError. The state then corresponds to no
+        index, and a `flush` that has waited for the lock must not write it."""
+        self._first_image = Image(Outcomes(), encode_state(state))
+        self._flush_after_bytes = 1
+        self.defaultdicts = Defaultdicts()
+        self.vote = Vote()
+        self.has_complete_vote = False
+        """False in a new directory, and in one of an older release."""
+        self.unrecorded_index: LogIndex = 0
+        """An older release may have applied the commands up to this index without recording it."""
+        self.use(self._first_image)
+
+    def load(self, path: str) -> None:
+        """Raises StorageError, UpgradeRequired."""
+        self.files = files = Files(path)
+        try:
+            image = files.read_image() or self._first_image
+            (self.vote, self.has_complete_vote), rebuild = files.read_vote(), files.read_rebuild()
+        except OSError as error:
+            raise StorageError(f"the state cannot be read: {os_reason(error, path)}") from error
+        self._require_version(image.version)
+        self.use(image)
+        # A new member that has an image got it just before a crash.
+        self.rebuild = rebuild if rebuild and (rebuild.applied_index or not image.applied_index) else None
+        if not self.has_complete_vote:
+            # Release 0.6.0 kept the failures of a state that had diverged, also after it was replaced.
+            self.vote = Vote() if self.rebuild else Vote(image.outcomes.continued_by(self.vote.outcomes))
+
+    def use(self, image: Image) -> None:
+        """Switch to an image that is on disk."""
+        self.state: S = image.state.decode()
+        self.outcomes = image.outcomes
+        self._failures: list[LogIndex] = []
+        """Those of the commands that are being applied. `outcomes` does not have them yet."""
+        self._state_version = image.version
+        self.needed_version = 0
+        """The version of a snapshot that was too new for this member."""
+        self.rebuild = None
+        self._digest = ""
+        """That of the state, if it is known."""
+        self._set_image(image)
+
+    def _set_image(self, image: Image) -> None:
+        self._image = image
+        self._kept: list[bytes] = []
+        """The commands since the image that were not rolled back."""
+        self._kept_bytes = self._retry_after_bytes = 0
+        self.save_error = ""
+        self._search_defaultdicts()
+
+    def _search_defaultdicts(self) -> None:
+        self.defaultdicts.search(self.state if self._image.state.is_tagged else None)
+
+    @property
+    def applied_index(self) -> LogIndex:
+        return self.outcomes.last_index
+
+    @property
+    def suspect_index(self) -> LogIndex:
+        """The first command whose outcome in this state contradicts the vote; 0 if there is none."""
+        return self.outcomes.compare(self.vote.outcomes).different_index
+
+    @property
+    def image_bytes(self) -> int:
+        return len(self._image.state.text)
+
+    def agrees_with_vote(self, outcomes: Outcomes) -> bool:
+        """False also if the vote is so far ahead that it no longer lists these commands."""
+        voted = self.vote.outcomes
+        return outcomes.last_index >= voted.listed_after and not outcomes.compare(voted).different_index
+
+    # Commands
+
+    def version_of(self, data: bytes) -> int:
+        """Return the version that members need in order to apply a command of this one."""
+        if self._command_version is None:
+            return self.version
+        version = self._command_version(decode_command(data))
+        if type(version) is not int or not 0 <= version <= self.version:
+            raise ValueError(
+                f"command_version must return a whole number from 1 to {self.version}, or 0 for a command "
+                "that the program had before it had a version"
+            )
+        return version
+
+    def _require_version(self, version: int) -> None:
+        if version > self.version:
+            raise UpgradeRequired(f"the state needs version {version} of the program. What to do: upgrade it")
+
+    def apply(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:
+        with self._lock, self.defaultdicts.applying():
+            self._is_interrupted = True
+            results = [self._apply_one(command) for command in commands]
+            self.outcomes, self._failures = self.outcomes.followed_by(self._failures, applied_index), []
+            if commands:
+                self._digest = ""
+            self._is_interrupted = False
+        return results
+
+    def _apply_one(self, command: Command) -> object:
+        version = command.version if type(command) is VersionedCommand else 0
+        if version > self._state_version:
+            self._require_version(version)
+            self._state_version = version
+        try:
+            decoded = decode_command(command.data)
+        except ValueError as error:
+            return error
+        voted = self.vote.outcomes
+        must_fail = voted.has_failed(command.index)
+        may_have_succeeded = not must_fail and command.index <= max(voted.last_index, self.unrecorded_index)
+        if 0 < version < self.version and not may_have_succeeded and self._is_newer(decoded, version):
+            self._failures.append(command.index)
+            return Refused(f"the command is unknown to version {version}, which proposed it")
+        try:
+            result = self._function(self.state, decoded)
+        except MemoryError:
+            raise  # the other members may have had more memory
+        except Refused as refusal:
+            result = refusal
+        except Exception as error:
+            self._roll_back(command.index)
+            return error
+        if isinstance(result, Exception):
+            self._failures.append(command.index)
+        elif must_fail:
+            self._roll_back(command.index)
+            return Refused("the command failed when it was first applied, by a different program")
+        # Refused commands are kept too. If one did change the state, a rollback must not undo that at only
+        # those members whose image is older.
+        self._kept.append(command.data)
+        self._kept_bytes += len(command.data) + COMMAND_OVERHEAD_BYTES
+        if type(result) in SCALARS or isinstance(result, Exception) or not command.is_awaited:
+            return result
+        try:
+            return copy.deepcopy(result)  # it may be a part of the state, which the next command changes
+        except Exception:  # never fatal: the other members do not copy this result, and keep running
+            kind = type(result).__name__
+            return TypeError(f"the command was applied, but its result, a {kind}, cannot be copied")
+
+    def _is_newer(self, command: object, version: int) -> bool:
+        try:
+            return self._command_version is not None and self._command_version(command) > version
+        except Exception:
+            return False  # a malformed command, which is for `apply` to judge
+
+    def _roll_back(self, index: LogIndex) -> None:
+        """Record that the command at `index` failed, and undo whatever it has changed."""
+        self._failures.append(index)
+        self.state = self._image.state.decode()
+        for data in self._kept:
+            with suppress(Refused):
+                self._function(self.state, decode_command(data))
+        if self._kept_bytes > max(self.image_bytes, self._retry_after_bytes):
+            self._renew_image(self.outcomes.followed_by(self._failures, index))  # for a faster next rollback
+        else:
+            self._search_defaultdicts()
+
+    # Digests
+
+    def digest(self) -> str:
+        """Raises UnsupportedState."""
+        steps = digest_steps(self.state, self.defaultdicts)
+        try:
+            while True:
+                next(steps)
+        except StopIteration as done:
+            return str(done.value)
+
+    def digest_steps(self) -> Steps[str]:
+        """Hash the state, unless no command was applied since the last time. Nothing may be applied until the
+        end. The result is empty if the state cannot be hashed."""
+        state = self.state
+        try:
+            digest = self._digest or (yield from digest_steps(state, self.defaultdicts))
+        except UnsupportedState as error:
+            self._record_unsupported(error)
+            return ""
+        except RuntimeError:
+            logger.error("the state has changed outside of `apply`. Treat `state` as read-only")
+            return ""
+        if self.state is state:  # a snapshot may have replaced it
+            self._digest, self.save_error = digest, ""
+        return digest
+
+    def adopt_outcomes(self, index: LogIndex) -> None:
+        """Take the outcomes up to `index` from the vote, since the state there has proved to be right."""
+        with self._lock:
+            self.outcomes = self.vote.outcomes.through(index).continued_by(self.outcomes)
+
+    # Durability
+
+    def flush_wanted(self) -> bool:
+        bytes_max = max(self._flush_after_bytes, 2 * self.image_bytes, self._retry_after_bytes)
+        return self._kept_bytes >= bytes_max and not self.suspect_index
+
+    def flush(self) -> LogIndex:
+        if not self.files.path or self.rebuild is not None:
+            return 0
+        image = self.take_image()
+        if not self.agrees_with_vote(image.outcomes):
+            return 0  # the saved image stays, so that the right program can replay the log on it
+        # The first flushes come early, to find out soon if the state cannot be saved.
+        self._flush_after_bytes = min(4 * self._flush_after_bytes, KEPT_BYTES_MAX)
+        self.files.stage_image("new", image)
+        self.files.commit_image("new")
+        return image.applied_index
+
+    def take_image(self) -> Image:
+        """Return an image of the current state, or the last one if the state cannot be encoded."""
+        with self._lock:
+            if self._is_interrupted:
+                raise StateMachineError("the state corresponds to no log index: a command was interrupted")
+            if self._image.outcomes != self.outcomes:
+                self._renew_image(self.outcomes)
+            return self._image
+
+    def _renew_image(self, outcomes: Outcomes) -> None:
+        try:
+            self._set_image(Image(outcomes, encode_state(self.state, self.defaultdicts), self._state_version))
+        except UnsupportedState as error:
+            self._retry_after_bytes = self._kept_bytes + max(self._kept_bytes // 4, self._flush_after_bytes)
+            self._record_unsupported(error)
+
+    def _record_unsupported(self, error: UnsupportedState) -> None:
+        text = f"{error}, so it cannot be saved. The log and the memory grow until a command changes that"
+        if text != self.save_error:
+            self.save_error = text
+            logger.error("%s", text)
+
+    # Replacing the state
+
+    def discard(self, rebuild: Rebuild) -> None:
+        """Durably record that the state must come from another member. Raises StorageError."""
+        self.rebuild = rebuild
+        self.files.write_rebuild(rebuild)
+
+    def discard_initial_state(self) -> None:
+        """At a new member: wait for the cluster's state, which may have begun with another one."""
+        if not self.applied_index:
+            self.discard(Rebuild("this member is new"))
+
+    def keep(self) -> None:
+        """Undo `discard`."""
+        self.files.remove_rebuild()
+        self.rebuild = None
+
+    def check_snapshot(self, image: Image) -> None:
+        """Raise UpgradeRequired if this member cannot use a state that it has received."""
+        if image.version > self.version:
+            self.needed_version = image.version
+        self._require_version(image.version)
+
+    def set_aside(self) -> None:
+        """Keep the state on disk if it has diverged or is suspect. Blocking. Raises StorageError."""
+        if self.files.path and self.applied_index and (self.rebuild is not None or self.suspect_index):
+            try:
+                self.files.set_aside(self.take_image())
+            except OSError as error:
+                raise StorageError(
+                    f"the state cannot be kept: {os_reason(error, self.files.path)}"
+                ) from error

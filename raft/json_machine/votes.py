@@ -1,0 +1,106 @@
+"""How the voters decide which commands have taken effect. Pure functions.
+
+A voter's vote is its record of outcomes. It only grows, and is saved before anybody counts it, so a restart
+with another program cannot change it. A success is decided once a majority has the same record up to it, and
+a failure once no majority for its success is possible. So two decisions cannot contradict each other.
+
+A vote that contradicts a decision is void from there on, and is replaced by the decision.
+
+A voter that cannot apply commands, because its program is too old or its state is lost, copies another
+voter's vote. So the cluster still needs only a majority that runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from raft.core.types import LogIndex, Membership, NodeId
+from raft.json_machine.outcomes import Outcomes
+
+
+class Vote(NamedTuple):
+    outcomes: Outcomes = Outcomes()
+    decided_index: LogIndex = 0
+    """The member knows that its outcomes are decided up to this index."""
+
+    def continued_by(self, outcomes: Outcomes) -> Vote:
+        """Return the vote with the later ones of `outcomes` added, unless the earlier ones contradict it."""
+        if outcomes.last_index <= self.outcomes.last_index or self.outcomes.compare(outcomes).different_index:
+            return self
+        return Vote(self.outcomes.continued_by(outcomes), self.decided_index)
+
+
+class Electorate:
+    """Whose votes count. A member may not yet have heard of a decision when the voters change, and must not
+    decide again with other voters. So until it knows the outcomes up to the change, only a majority of those
+    that remain counts: that overlaps every earlier majority. This ends after `change_ticks`, since some of
+    them may be down for good."""
+
+    def __init__(self, membership: Membership, change_ticks: int) -> None:
+        self._latest = self.membership = membership
+        self._change_ticks = change_ticks
+        self._change_index: LogIndex = 0
+        self._end_ticks = 0
+
+    @property
+    def is_changing(self) -> bool:
+        return self._change_index > 0
+
+    def update(self, latest: Membership, commit_index: LogIndex, decided_index: LogIndex, ticks: int) -> None:
+        if (latest.voters, latest.voters_outgoing) != (self._latest.voters, self._latest.voters_outgoing):
+            remaining = self.membership.voters & (latest.voters | latest.voters_outgoing)
+            self.membership = Membership(voters=remaining) if remaining else latest
+            self._latest, self._change_index = latest, commit_index
+            self._end_ticks = ticks + self._change_ticks
+        if decided_index >= self._change_index or ticks >= self._end_ticks:
+            self.membership, self._change_index = latest, 0
+
+    def count(self, own: Vote, saved: Mapping[NodeId, Outcomes], assenting: Collection[NodeId]) -> Vote:
+        """See count_votes. The former voters decide nothing after the change."""
+        counted = count_votes(own, saved, assenting, self.membership, breaks_ties=not self.is_changing)
+        if self.is_changing:
+            return Vote(own.outcomes, max(own.decided_index, min(counted.decided_index, self._change_index)))
+        return counted
+
+
+def follow_decisions(own: Vote, votes: Mapping[NodeId, Vote], membership: Membership) -> Vote:
+    """Return `own` with everything that is decided according to the `votes` of other voters."""
+    for other in votes.values():
+        decided_index = other.decided_index
+        if index := own.outcomes.compare(other.outcomes).different_index:
+            records = {node_id: vote.outcomes for node_id, vote in votes.items()}
+            majority_index = membership.quorum_index(_support(other.outcomes, records))
+            # Decisions can conflict if voters were counted without a vote. Then only a majority overrules.
+            decided_index = max(majority_index, decided_index if own.decided_index < index else 0)
+            if decided_index >= index:
+                kept_index = min(own.decided_index, index - 1)
+                own = Vote(own.outcomes.through(kept_index), kept_index)
+        if decided_index > own.decided_index:
+            decided = other.outcomes.through(decided_index)
+            own = own.continued_by(decided)
+            own = Vote(own.outcomes, max(own.decided_index, own.outcomes.compare(decided).same_index))
+    return own
+
+
+def count_votes(
+    own: Vote,
+    saved: Mapping[NodeId, Outcomes],
+    assenting: Collection[NodeId],
+    membership: Membership,
+    *,
+    breaks_ties: bool = True,
+) -> Vote:
+    """Return `own` with the index up to which the voters' `saved` records decide it. `assenting` are voters
+    that do not vote on outcomes, such as those of older releases. They count as agreeing."""
+    support = _support(own.outcomes, saved) | dict.fromkeys(assenting, own.outcomes.last_index)
+    index = max(own.decided_index, membership.quorum_index(support))
+    if breaks_ties and own.outcomes.has_failed(index + 1):
+        undecided = (voter for voter in membership.members if support.get(voter, 0) <= index)
+        if not membership.has_quorum(undecided):
+            index += 1
+    return Vote(own.outcomes, index)
+
+
+def _support(outcomes: Outcomes, records: Mapping[NodeId, Outcomes]) -> dict[NodeId, LogIndex]:
+    return {node_id: outcomes.compare(record).same_index for node_id, record in records.items()}

@@ -1,0 +1,84 @@
+"""How an optional feature takes part in the driver's loop, without the driver knowing it.
+
+The driver calls the core, and then shows its plugins what has happened. A plugin that is not *active* costs a
+write nothing. It gets only the rare events, by which it can find out that it is needed:
+
+    on_tick, expire, on_restored, fail_all    always
+    on_message                                for its own `message_types`
+    on_ready                                  if the leader or the membership has changed
+
+The plugins are the ack policy and leader-only acknowledgements (raft.semisync), and the comparison of states
+(state_check.py).
+"""
+
+from __future__ import annotations
+
+from raft.core.messages import Message
+from raft.core.ready import Ready
+from raft.core.types import LogIndex
+
+
+class Plugin:
+    """The events of a turn in their order, and then those between turns. By default each does nothing."""
+
+    message_types: tuple[type[Message], ...] = ()
+    """The messages that are meant for this plugin alone."""
+    is_active = True
+    """Whether it gets all events. Change it with `Plugins.set_active`."""
+
+    def on_append_done(self) -> None:
+        """Called after the core has learned that an append is durable."""
+
+    def on_message(self, message: Message) -> None:
+        """Called after the core has handled `message`."""
+
+    def on_tick(self) -> None:
+        """Called after each tick of the core."""
+
+    def feed(self) -> None:
+        """Called when the log can take proposals."""
+
+    @property
+    def has_work(self) -> bool:
+        """Whether the driver should take a Ready, even if the core has nothing to do."""
+        return False
+
+    def on_ready(self, ready: Ready) -> None:
+        """Called before the driver carries out `ready`. A plugin may add messages to it."""
+
+    def on_applied(self, index: LogIndex) -> None:
+        """Called when the state machine has reached `index`."""
+
+    def end_turn(self) -> None:
+        """Called last in each turn."""
+
+    def on_restored(self, index: LogIndex) -> None:
+        """Called when a snapshot at `index` has replaced the state."""
+
+    def expire(self, now_s: float) -> None:
+        """Fail the calls whose deadline has passed. Called after the turn of each tick."""
+
+    def fail_all(self, fault: BaseException | None) -> None:
+        """Fail all pending calls, because the node has stopped. `fault` is the fatal error, if any."""
+
+
+class Plugins:
+    """The plugins of one driver, which are called in the order in which they were added."""
+
+    def __init__(self) -> None:
+        self.all: tuple[Plugin, ...] = ()
+        self.active: tuple[Plugin, ...] = ()
+        self.by_message_type: dict[type[Message], tuple[Plugin, ...]] = {}
+
+    def add(self, plugin: Plugin) -> None:
+        self.all += (plugin,)
+        self.by_message_type.update(dict.fromkeys(plugin.message_types, (plugin,)))
+        self._refresh()
+
+    def set_active(self, plugin: Plugin, is_active: bool) -> None:
+        if is_active != plugin.is_active:
+            plugin.is_active = is_active
+            self._refresh()
+
+    def _refresh(self) -> None:
+        self.active = tuple(plugin for plugin in self.all if plugin.is_active)

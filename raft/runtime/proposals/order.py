@@ -1,0 +1,101 @@
+"""Keeps the order of the calls: proposals that succeed are applied in that order, except for urgent ones.
+
+A leader appends in the order of arrival, so only a retry could break it. Therefore:
+
+* Nothing is offered to the core while an earlier proposal waits for its retry, or for the proof of its loss.
+* A retry waits while later proposals are in flight. It is given up (Overtaken) if one of them is applied, or
+  if a live leader leaves them unanswered for long.
+* Nothing follows a retry at a leader that is handing over until it is answered. If the handover fails, that
+  leader could refuse the retry and accept what follows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import takewhile
+from typing import Final
+
+from raft.core.types import Term
+from raft.runtime.proposals.pending import Batch, Proposal
+from raft.runtime.proposals.urgent import UrgentProposals
+
+ORDER_WAIT_TIMEOUTS: Final = 2
+"""For how many election timeouts the queue waits for proposals that may be lost silently. A follower notices
+a dead leader within this time."""
+
+
+class CallOrder:
+    """Observes the table of proposals. `queue` is always its proposals that wait to be offered."""
+
+    def __init__(
+        self,
+        proposals: Mapping[int, Proposal],
+        in_flight: dict[Batch, None],
+        urgent: UrgentProposals,
+        leader_term: Callable[[], Term],
+        election_timeout_ticks: int,
+    ) -> None:
+        """`leader_term` returns 0 if no leader is known."""
+        self._proposals = proposals
+        self._in_flight = in_flight
+        self._urgent = urgent
+        self._leader_term = leader_term
+        self._last_offered = 0
+        self._overtaken_below = 0
+        """Proposals with a lower sequence number can no longer be retried in order."""
+        self.handover_term: Term = 0
+        """The last term whose leader has refused a batch because it was handing over."""
+        self._probe: Batch | None = None
+        """The latest retry at that leader."""
+        self._wait_ticks = 0
+        self._wait_ticks_max = ORDER_WAIT_TIMEOUTS * election_timeout_ticks
+
+    def must_wait(self, queue: Sequence[int]) -> bool:
+        """Whether offering `queue` now could apply its proposals out of order."""
+        return self._probe in self._in_flight or self._awaits_new_term() or self._is_retry_blocked(queue)
+
+    def overtaken(self, queue: Sequence[int]) -> list[int]:
+        """Return the retries at the front of `queue` that can no longer be applied in order."""
+        front = takewhile(lambda sequence: not self._needs_order(sequence), queue)
+        return [sequence for sequence in front if sequence not in self._urgent.sequences]
+
+    def offered(self, batch: Batch) -> None:
+        """Record that the core has accepted `batch`."""
+        if batch.term == self.handover_term and min(batch.sequences) <= self._last_offered:
+            self._probe, self._wait_ticks = batch, 0
+        self._last_offered = max(self._last_offered, batch.sequences[-1])
+
+    def applied(self, sequence: int) -> None:
+        if sequence > self._overtaken_below and sequence not in self._urgent.sequences:
+            self._overtaken_below = sequence
+
+    def tick(self, queue: Sequence[int]) -> None:
+        """Stop waiting for proposals that a live leader leaves unanswered."""
+        is_blocked = self._is_retry_blocked(queue)
+        is_waiting = (is_blocked or self._probe in self._in_flight) and not self._awaits_new_term()
+        self._wait_ticks = self._wait_ticks + 1 if is_waiting else 0
+        if self._wait_ticks > self._wait_ticks_max:
+            self._probe = None
+            if is_blocked:
+                self._overtaken_below = self._last_offered
+
+    def _awaits_new_term(self) -> bool:
+        """Whether proposals are in flight whose leader is gone. The next leader's first entry settles
+        them."""
+        return bool(self._in_flight) and next(iter(self._in_flight)).term != self._leader_term()
+
+    def _is_retry_blocked(self, queue: Sequence[int]) -> bool:
+        """Whether a proposal in `queue` is older than one in flight."""
+        first = next(filter(self._needs_order, queue), self._last_offered)
+        return first < self._last_offered and any(
+            sequence > first and self._needs_order(sequence)
+            for batch in reversed(self._in_flight)
+            for sequence in batch.sequences
+        )
+
+    def _needs_order(self, sequence: int) -> bool:
+        return (
+            sequence >= self._overtaken_below
+            and sequence in self._proposals
+            and sequence not in self._urgent.sequences
+        )

@@ -1,0 +1,28 @@
+"""The prefix of a command in the log, which says who proposed it.
+
+Each command is prefixed with 16 bytes that identify its origin: the run id of the proposing process and a
+sequence number. Every node applies the command; the one with that run id finds the caller by the sequence
+number. After a crash the callers are gone, and the next run has another run id, so results never go to the
+wrong caller.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+ORIGIN: Final = struct.Struct("<QQ")
+"""Run id and sequence, before the user's command in an entry's data."""
+
+ORIGIN_BYTES: Final = ORIGIN.size
+
+VERSION_SHIFT: Final = 48
+"""The bits of the sequence field from this one on hold the command's version (JsonMachine), or 0. Members of
+older releases ignore them, since they read only their own sequence numbers."""
+SEQUENCE_MAX: Final = (1 << VERSION_SHIFT) - 1
+VERSION_MAX: Final = (1 << 64 - VERSION_SHIFT) - 1
+
+
+def version_of(data: bytes) -> int:
+    """Return the version in the data of a command's entry; 0 if it has none."""
+    return int(ORIGIN.unpack_from(data)[1]) >> VERSION_SHIFT if len(data) >= ORIGIN_BYTES else 0

@@ -1,0 +1,475 @@
+"""The table of this node's proposals: where each one is, and when it may be retried.
+
+A proposal is in one of two states:
+
+    waiting     It is in no log anywhere. Either this node has no state yet, or the window is full
+                (window.py), or no leader was known, or one refused it. The latter are retried at
+                each tick and each change of leader.
+    in flight   The core accepted it in some term, so it is in our log or on its way to the leader. It ends
+                when this node applies it.
+
+    submit -> waiting -> in flight -> applied: the caller gets the state machine's result, or, if the ack
+                 ^          |                  policy or the caller requires more members, waits in
+                 |          |                  raft/semisync/waits.py
+                 '----------'  refused by the leader, never sent, or *provably* lost
+
+Provably lost: only the leader of exactly the term in which the core accepted a proposal may append it, and
+terms never decrease along the log. So once an entry of a higher term is applied here, a proposal of an older
+term that has not been applied never will be, and a retry cannot apply it twice. Nothing else proves a loss:
+not silence, not a change of leader, not a broken stream.
+
+At its deadline, a waiting proposal was certainly not applied (NotLeader), while the outcome of one in flight
+is unknown (OutcomeUnknown). It is also unknown if a snapshot replaces this node's state, since the entries
+that the snapshot covers are never seen here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from raft.core.errors import (
+    AcksMissing,
+    DropReason,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    Overtaken,
+    ProposalDropped,
+    ProposalTooLarge,
+    RaftError,
+    Stopping,
+)
+from raft.core.ready import Proposed
+from raft.core.types import Term
+from raft.runtime.deadlines import Deadlines
+from raft.runtime.proposals.order import CallOrder
+from raft.runtime.proposals.origin import ORIGIN, ORIGIN_BYTES, VERSION_SHIFT
+from raft.runtime.proposals.pending import Batch, Proposal
+from raft.runtime.proposals.shedding import SHED_INTERVAL_S, too_late
+from raft.runtime.proposals.urgent import UrgentProposals
+from raft.runtime.proposals.window import ProposalWindow
+from raft.runtime.state_machine import Command
+from raft.runtime.stats import NodeStats
+from raft.semisync.requests import AckedResult, AckRequest
+from raft.semisync.waits import AckWaits
+
+
+class Proposals:
+    """Table of proposals. Bounded in count and bytes; holds one future per proposal and no task."""
+
+    def __init__(
+        self,
+        *,
+        run_id: int,
+        count_max: int,
+        bytes_max: int,
+        batch_count_max: int,
+        batch_bytes_max: int,
+        window: ProposalWindow,
+        tick_s: float,
+        deadlines: Deadlines[int],
+        acks: AckWaits,
+        stats: NodeStats,
+        propose: Callable[[Sequence[bytes], int], Proposed],
+        leader_term: Callable[[], Term],
+        is_ordered: bool,
+        election_timeout_ticks: int,
+        wake: Callable[[], None],
+        why_leaderless: Callable[[], str] = str,
+    ) -> None:
+        """`acks`: where applied writes wait until the ack policy is met. They count against the limits here.
+        `propose` is the core's. `leader_term` returns 0 if no leader is known. `wake` makes the driver call
+        `feed` soon. `why_leaderless` returns the explanation for a NotLeader error."""
+        self._propose = propose
+        self.command_version: Callable[[bytes], int] | None = None
+        """Returns a command's version, if the state machine has versions. `submit` raises its errors."""
+        self.is_paused = False
+        """Whether proposals wait for this node's state. A snapshot would skip their results."""
+        self._wake = wake
+        self._why_leaderless = why_leaderless
+        self._run_id = run_id
+        self._count_max = count_max
+        self._bytes_max = bytes_max
+        self._batch_count_max = batch_count_max
+        self._batch_bytes_max = batch_bytes_max
+        self._window = window
+        self._tick_s = tick_s
+        self._is_held_back = False
+        """Whether the window has kept proposals in `fresh`."""
+        self._next_shed_s = 0.0
+        self._deadlines = deadlines
+        self._acks = acks
+        self._stats = stats
+        self._sequence = 0
+        self._waiters: dict[int, Proposal] = {}
+        self._bytes = 0
+        self.fresh: list[int] = []
+        """Sequence numbers of the proposals not yet offered to the core."""
+        self.max_batch_delay_s = 0.0
+        """The batching delay: how long all of `fresh` may wait for commands of other members
+        (shared_rounds.py)."""
+        self._backlog: deque[int] = deque()
+        self._batches: dict[Batch, None] = {}
+        """In flight, in the order in which the core accepted them, which is also the order of retries."""
+        self._forwarded: dict[int, Batch] = {}
+        self._applied_term: Term = 0
+        self._urgent = UrgentProposals(self._waiters)
+        self._order: CallOrder | None = None
+        if is_ordered:
+            self._order = CallOrder(
+                self._waiters, self._batches, self._urgent, leader_term, election_timeout_ticks
+            )
+
+    def __len__(self) -> int:
+        return len(self._waiters)
+
+    def __contains__(self, sequence: int) -> bool:
+        return sequence in self._waiters
+
+    @property
+    def in_flight_count(self) -> int:
+        """The number of proposals that the core has accepted and that have no result yet, including those
+        that wait for acknowledgements."""
+        return sum(batch.remaining for batch in self._batches) + self._acks.count
+
+    # From the caller
+
+    def submit(
+        self,
+        command: bytes,
+        due_s: float,
+        loop: asyncio.AbstractEventLoop,
+        ack: AckRequest | None = None,
+        max_batch_delay_s: float = 0.0,
+        *,
+        waits_for_acks: bool = True,
+        is_urgent: bool = False,
+    ) -> asyncio.Future[Any]:
+        """Queue a command. The future resolves with its result, with an AckedResult if `ack` is given, or
+        with a RaftError. Raises Overloaded."""
+        size = ORIGIN_BYTES + len(command)
+        count = len(self._waiters) + self._acks.count
+        if count >= self._count_max:
+            raise Overloaded(f"{count} proposals are already pending on this node")
+        waiting_bytes = self._bytes + self._acks.bytes
+        if count and waiting_bytes + size > self._bytes_max:
+            raise Overloaded(f"proposals of {waiting_bytes} bytes are already pending on this node")
+        self._sequence = sequence = self._sequence + 1
+        field = sequence
+        if self.command_version is not None:
+            field |= self.command_version(command) << VERSION_SHIFT
+        try:
+            payload = ORIGIN.pack(self._run_id, field) + command
+        except TypeError:
+            raise TypeError(f"a command is bytes, not {type(command).__name__}") from None
+        future: asyncio.Future[object] = loop.create_future()
+        self._waiters[sequence] = Proposal(future, payload, due_s, ack, waits_for_acks)
+        self._bytes += size
+        if max_batch_delay_s < self.max_batch_delay_s or not self.fresh:
+            self.max_batch_delay_s = max_batch_delay_s
+        self.fresh.append(sequence)
+        if is_urgent:
+            self._urgent.add(sequence)
+        if len(self.fresh) > 2 * self._count_max:
+            # While a log write is stalled this list is not drained, and expired proposals pile up.
+            self.fresh = [number for number in self.fresh if number in self._waiters]
+        self._deadlines.add((due_s, sequence))
+        if ack is not None and ack.asks:
+            self._acks.request_began(ack)
+        self._stats.proposals += 1
+        self._wake()
+        return future
+
+    def submit_ack_barrier(
+        self, committed: Command, due_s: float, loop: asyncio.AbstractEventLoop
+    ) -> asyncio.Future[Any]:
+        """Wait for the ack policy as if the last committed entry were the caller's. Raises Overloaded."""
+        count = len(self._waiters) + self._acks.count
+        if count >= self._count_max:
+            raise Overloaded(f"{count} proposals are already pending on this node")
+        self._sequence += 1
+        future: asyncio.Future[object] = loop.create_future()
+        self._deadlines.add((due_s, self._sequence))
+        self._acks.begin_barrier(self._sequence, future, committed, due_s)
+        self._wake()
+        return future
+
+    # To the core
+
+    def retry_backlog(self) -> None:
+        """Offer waiting proposals to the core once more, before new ones."""
+        if self._backlog:
+            self.fresh, self.max_batch_delay_s = [*self._backlog, *self.fresh], 0.0
+            if self._order is not None:
+                self.fresh.sort()
+            self._backlog.clear()
+
+    def feed(self) -> None:
+        """Offer the fresh proposals that fit the window to the core, in as few batches as the limits
+        allow."""
+        if self.is_paused:
+            return
+        if self._order is None:
+            self._feed_window()
+        elif not (self._backlog or self._order.must_wait(self.fresh)):
+            for sequence in self._order.overtaken(self.fresh):
+                self._fail(sequence, Overtaken())
+            self._feed_window()
+        elif self._urgent.sequences:
+            self.fresh, held = self._urgent.split(self.fresh)
+            self._feed_window()
+            self.fresh += held
+
+    def _feed_window(self) -> None:
+        free_bytes = 1 if self._window.is_stuck else self._window.free_bytes
+        if self._urgent.sequences:
+            free_bytes = max(free_bytes, self._urgent.move_to_front(self.fresh))
+        self._is_held_back = free_bytes <= 0
+        if self._is_held_back:
+            return
+        fresh, self.fresh = self.fresh, []
+        batch = Batch()
+        for position, sequence in enumerate(fresh):
+            if free_bytes <= 0:
+                self.fresh, self._is_held_back = fresh[position:], True
+                break
+            waiter = self._waiters.get(sequence)
+            if waiter is None:
+                continue
+            if waiter.future.done():
+                # Its caller cancelled it before the core got it.
+                self._forget(sequence)
+                continue
+            size = len(waiter.payload)
+            if batch.payloads and (
+                batch.size + size > self._batch_bytes_max or len(batch.payloads) >= self._batch_count_max
+            ):
+                self._offer(batch)
+                batch = Batch()
+            batch.sequences.append(sequence)
+            batch.payloads.append(waiter.payload)
+            batch.size += size
+            free_bytes -= size
+        if batch.payloads:
+            self._offer(batch)
+
+    def _offer(self, batch: Batch) -> None:
+        sequences = batch.sequences
+        try:
+            batch.term, _, batch.request_id = self._propose(batch.payloads, int(self.max_batch_delay_s * 1e6))
+        except (AcksMissing, Overloaded, ProposalTooLarge) as error:
+            self.refuse(sequences, partial(type(error), str(error)))
+            return
+        except ProposalDropped:
+            self._backlog.extend(sequences)
+            return
+        batch.payloads = []
+        if self._order is not None:
+            self._order.offered(batch)
+        batch.remaining = len(sequences)
+        self._batches[batch] = None
+        self._window.admit(batch, batch.size)
+        if batch.request_id:
+            self._forwarded[batch.request_id] = batch
+        for sequence in sequences:
+            self._waiters[sequence].batch = batch
+        self._stats.proposal_batches += 1
+
+    def refuse(self, sequences: Sequence[int], make: Callable[[], ProposalDropped]) -> None:
+        """Fail proposals that the core refused. Each caller gets an error object of its own, since one that
+        is raised in many tasks accumulates all their tracebacks."""
+        for sequence in sequences:
+            self._fail(sequence, make())
+
+    # From the core and the log
+
+    def dropped(self, request_id: int, reason: DropReason) -> None:
+        """Handle a forwarded batch that is certainly in no log."""
+        batch = self._forwarded.get(request_id)
+        if batch is None:
+            return
+        if reason is DropReason.OVERLOADED:
+            self._refuse_batch(batch, lambda: Overloaded("the leader has too much uncommitted data"))
+        elif reason is DropReason.TOO_LARGE:
+            self._refuse_largest(batch)
+        elif reason is DropReason.ACKS_MISSING:
+            self._refuse_batch(batch, lambda: AcksMissing("too few members acknowledge"))
+        else:
+            if reason is DropReason.TRANSFERRING and self._order is not None:
+                self._order.handover_term = batch.term
+            self._retry(batch)
+
+    def applied(self, sequence: int, result: object, command: Command) -> None:
+        """Give the caller the result of its command, which was applied here."""
+        waiter = self._forget(sequence)
+        if waiter is None or waiter.future.done():
+            return
+        if self._order is not None:
+            self._order.applied(sequence)
+        if isinstance(result, Exception):
+            # Nothing was written, so there is nothing to acknowledge.
+            waiter.future.set_exception(_raisable(result))
+        elif not (self._acks.is_needed and waiter.waits_for_acks):
+            is_bare = waiter.ack is None
+            waiter.future.set_result(result if is_bare else AckedResult(result, command.index, command.term))
+        else:
+            size = len(waiter.payload)
+            self._acks.begin(sequence, waiter.future, command, result, waiter.ack, size, waiter.due_s)
+
+    def applied_term(self, term: Term) -> None:
+        """Retry what is provably lost, now that an entry of `term` was applied. To be called after `applied`
+        for each of our own entries up to there."""
+        if term <= self._applied_term:
+            return
+        self._applied_term = term
+        self._window.forget_rate()
+        for batch in [batch for batch in self._batches if batch.term < term]:
+            self._retry(batch)
+        # `term` has a leader, so there is no need to wait for the next tick.
+        self.retry_backlog()
+
+    def skipped(self, term: Term) -> None:
+        """Fail the proposals that an installed snapshot, whose last entry is of `term`, may contain. Whether
+        a proposal of that term or an older one is in it cannot be known here, and a retry could apply it
+        twice."""
+        for batch in [batch for batch in self._batches if batch.term <= term]:
+            for sequence in self._pending_sequences(batch):
+                self._fail(
+                    sequence,
+                    OutcomeUnknown(
+                        "this node installed a snapshot, which does not say if the command was applied"
+                    ),
+                )
+        self._applied_term = max(self._applied_term, term)
+
+    # Deadlines and shutdown
+
+    def expire(self, now_s: float) -> None:
+        """Fail the proposals whose deadline has passed, or will have before their turn. Called each tick."""
+        self._window.tick(has_queue=self._is_held_back and bool(self.fresh))
+        if self._is_held_back and now_s >= self._next_shed_s and (rate := self._window.bytes_per_tick):
+            self._next_shed_s = now_s + SHED_INTERVAL_S
+            self._shed(now_s, rate / self._tick_s)
+        if self._order is not None:
+            self._order.tick(self.fresh)
+        due = self._deadlines.pop_due(now_s)
+        why_leaderless = self._why_leaderless() if due else ""  # computed once: many may be due
+        for sequence in due:
+            self._expired(sequence, why_leaderless)
+
+    def _shed(self, now_s: float, bytes_per_s: float) -> None:
+        ahead_bytes = self._window.in_flight_bytes
+        for sequence, error in too_late(self.fresh, self._waiters, ahead_bytes, bytes_per_s, now_s):
+            self._stats.proposals_shed += 1
+            self._fail(sequence, error)
+        self.fresh = [sequence for sequence in self.fresh if sequence in self._waiters]
+
+    def _expired(self, sequence: int, why_leaderless: str) -> None:
+        waiter = self._waiters.get(sequence)
+        if waiter is None:
+            if self._acks.count:
+                self._acks.expired(sequence)
+            return
+        self._stats.proposals_expired += 1
+        if waiter.batch is None and self.is_paused:
+            self._fail(sequence, ProposalDropped("this member is still waiting for another member's state"))
+        elif waiter.batch is None:
+            self._fail(sequence, NotLeader(reason=why_leaderless))
+        else:
+            self._fail(
+                sequence,
+                OutcomeUnknown("timed out waiting for the result; the command may yet be applied"),
+            )
+
+    def fail_waiting(self, fault: BaseException | None = None) -> None:
+        """Fail the proposals that are in no log yet, because this node is stopping."""
+        for sequence in [s for s, waiter in self._waiters.items() if waiter.batch is None]:
+            self._fail(sequence, Stopping.after(fault))
+
+    def fail_all(self, fault: BaseException | None = None) -> None:
+        """Fail all proposals, because this node is stopping. `fault` is the fatal error, if any."""
+        self.fail_waiting(fault)
+        why = f" ({fault})" if fault is not None else ""
+        text = f"this node stopped{why}; the command may yet be applied by others"
+        for sequence in list(self._waiters):
+            self._fail(sequence, OutcomeUnknown(text).because_of(fault))
+        self._acks.fail_all()
+
+    def abandon(self, refusal: Callable[[], Stopping]) -> None:
+        """Fail the proposals without a result, because this node applies nothing more."""
+        text = f"the command may yet be applied by other members; {refusal()}"
+        for sequence, waiter in list(self._waiters.items()):
+            self._fail(sequence, refusal() if waiter.batch is None else OutcomeUnknown(text))
+
+    # Internals
+
+    def _fail(self, sequence: int, error: RaftError) -> None:
+        waiter = self._waiters.get(sequence)
+        if waiter is None:
+            return
+        if waiter.batch is not None:
+            waiter.batch.has_failed = True
+        self._forget(sequence)
+        if not waiter.future.done():
+            waiter.future.set_exception(error)
+
+    def _forget(self, sequence: int) -> Proposal | None:
+        waiter = self._waiters.pop(sequence, None)
+        if waiter is None:
+            return None
+        self._bytes -= len(waiter.payload)
+        if waiter.ack is not None and waiter.ack.asks:
+            self._acks.request_ended(waiter.ack)
+        batch = waiter.batch
+        if batch is not None:
+            batch.remaining -= 1
+            if not batch.remaining:
+                if not batch.has_failed:
+                    self._window.applied(batch, batch.size)
+                self._release(batch)
+        return waiter
+
+    def _release(self, batch: Batch) -> None:
+        self._batches.pop(batch, None)
+        self._window.remove(batch)
+        if batch.request_id:
+            self._forwarded.pop(batch.request_id, None)
+
+    def _refuse_batch(self, batch: Batch, make: Callable[[], ProposalDropped]) -> None:
+        self.refuse(self._pending_sequences(batch), make)
+
+    def _refuse_largest(self, batch: Batch) -> None:
+        """Refuse the largest of a batch and retry the others: the leader has a lower limit, and does not say
+        which proposals exceed it."""
+        sizes = {
+            sequence: len(self._waiters[sequence].payload) for sequence in self._pending_sequences(batch)
+        }
+        largest = max(sizes.values(), default=0)
+        self.refuse(
+            [sequence for sequence, size in sizes.items() if size == largest],
+            lambda: ProposalTooLarge("the leader has a lower limit"),
+        )
+        self._retry(batch)
+
+    def _pending_sequences(self, batch: Batch) -> list[int]:
+        return [sequence for sequence in batch.sequences if sequence in self._waiters]
+
+    def _retry(self, batch: Batch) -> None:
+        self._release(batch)
+        for sequence in self._pending_sequences(batch):
+            self._waiters[sequence].batch = None
+            self._backlog.append(sequence)
+            self._stats.proposals_repeated += 1
+
+
+def _raisable(error: Exception) -> Exception:
+    """Return an error that a future can raise. StopIteration is wrapped, as Python does in a coroutine."""
+    if not isinstance(error, StopIteration):
+        return error
+    wrapped = RuntimeError("the state machine raised StopIteration; the command was not applied")
+    wrapped.__cause__ = error
+    return wrapped

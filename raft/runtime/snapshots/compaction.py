@@ -1,0 +1,90 @@
+"""Decides when the log is compacted, and how far.
+
+The log may lose only what the state machine has flushed, and keeps what follows a snapshot that is being
+sent. If the state machine cannot make snapshots, the whole log stays: a member that is far behind needs it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from raft.core.errors import RaftError
+from raft.core.types import LogIndex
+from raft.runtime.applier import Applier
+from raft.runtime.log_writer import LogWriter
+from raft.runtime.parts import Parts
+from raft.runtime.snapshots.sender import Pin
+from raft.runtime.snapshots.snapshots import Snapshots
+
+
+class LogCompaction:
+    def __init__(
+        self,
+        bytes_max: int,
+        parts: Parts,
+        writer: LogWriter,
+        applier: Applier,
+        snapshots: Snapshots | None,
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        """`bytes_max` is how much of the log to keep. `failed` gets a fatal error."""
+        self._configured_bytes_max = self._bytes_max = bytes_max
+        self._parts = parts
+        self._writer = writer
+        self._applier = applier
+        self._snapshots = snapshots
+        self._failed = failed
+        self._is_stopped = False
+
+    def stop(self) -> None:
+        self._is_stopped = True
+
+    def compact(self) -> None:
+        """Begin a compaction if the log is longer than its limit."""
+        self._compact_to_size(self._bytes_max)
+
+    def on_compacted(self) -> None:
+        """Show the core the shorter log, now that the log writer has dropped the entries."""
+        if self._is_stopped:
+            return
+        try:
+            self._parts.log.publish_compaction()
+        except Exception as error:
+            self._failed(error)
+
+    def compact_through(self, index: LogIndex) -> None:
+        """Begin whatever is still needed to drop the entries up to `index`: seal their segment, flush the
+        state machine, and compact. The caller repeats this until they are gone."""
+        if self._snapshots is None or self._snapshots.installer.is_busy or self._is_stopped:
+            return
+        core = self._parts.core
+        self._snapshots.unpin_arrived()
+        self._writer.seal(index, min(core.applied_index, core.stable_index))
+        self._compact_to_size(0)
+        if self._applier.flushed_index < core.applied_index:
+            self._flush()
+
+    def keep(self, bytes_max: int) -> None:
+        """Change how much of the log is kept."""
+        is_less = bytes_max < self._bytes_max
+        self._bytes_max = bytes_max
+        if is_less and not self._is_stopped:
+            self._flush()  # the log is then compacted up to the flushed index
+
+    def _compact_to_size(self, bytes_max: int) -> None:
+        if self._snapshots is None or self._is_stopped:
+            return
+        flushed_index, past_terms = self._applier.flushed_index, self._parts.directory.terms
+        pin = self._snapshots.pin or Pin(flushed_index, 0)
+        # If more is written during a snapshot than the snapshot has, the member cannot catch up anyway.
+        is_short_of_space = self._bytes_max < self._configured_bytes_max
+        pinned_bytes_max = 2 * self._bytes_max + (0 if is_short_of_space else pin.sent_bytes)
+        save_terms = partial(past_terms.note, past_terms.through(flushed_index, self._parts.log))
+        self._writer.maybe_compact(flushed_index, bytes_max, pin.after_index, pinned_bytes_max, save_terms)
+
+    def _flush(self) -> None:
+        try:
+            self._applier.flush()
+        except RaftError as error:
+            self._failed(error)

@@ -1,0 +1,66 @@
+"""The interface for state machines whose members compare their states, as those of raft.json_machine do.
+
+Raft ensures that all members apply the same commands, but not that these have the same effect everywhere. A
+state machine that checks this supplies a StateCheck, which may take its member out of service.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Set
+from typing import TYPE_CHECKING
+
+from raft.core.errors import Stopping
+from raft.core.messages import Message, StateReport, StateRequest
+from raft.core.types import NodeId
+from raft.runtime.plugins import Plugin
+
+if TYPE_CHECKING:
+    from raft.runtime.components import Components
+    from raft.runtime.parts import Parts
+    from raft.runtime.snapshots.snapshots import Snapshots
+
+STATE_MESSAGES = (StateRequest, StateReport)
+"""Messages about the state machine. The core never gets them."""
+
+
+class StateCheck(Plugin):
+    """The check of an ordinary state machine, which trusts its state. It only answers other members."""
+
+    message_types = STATE_MESSAGES
+    is_active = False
+    mismatched: Set[NodeId] = frozenset()
+    """The members whose state differed from this one's when they were last compared."""
+    refusal: Callable[[], Stopping] | None = None
+    """Makes the error for calls, while this member does not serve."""
+
+    def __init__(self, parts: Parts, snapshots: Snapshots | None) -> None:
+        self._parts = parts
+        self._donor = snapshots
+
+    @property
+    def problem(self) -> str:
+        """Why this member does not serve, or cannot save its state. Empty if all is well."""
+        return ""
+
+    def on_message(self, message: Message) -> None:
+        core = self._parts.core
+        if isinstance(message, StateRequest) and self._donor is not None:
+            self._donor.state_requested(message)
+        elif isinstance(message, StateReport) and message.vote:
+            # The sender compares states, and must not wait for this member's vote.
+            reply = StateReport(core.node_id, message.sender, core.term, core.applied_index, (), 0, "", 0)
+            self._parts.transport.send([reply])
+
+
+class CheckedMachine(ABC):
+    """A state machine with a check of its own. Its callers wait until other members have applied their
+    commands."""
+
+    @abstractmethod
+    def make_check(self, components: Components) -> StateCheck:
+        """Return the check for the node that runs this machine. For the runtime only."""
+
+    @abstractmethod
+    def discard_initial_state(self) -> None:
+        """Prepare to get another member's state, since this one joins a cluster. For the runtime only."""

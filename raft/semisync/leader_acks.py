@@ -1,0 +1,343 @@
+"""Writes that the leader acknowledges alone, before they are committed.
+
+    fresh -> appended at (term, index) -> on the leader's own disk: acknowledged -> replicated, or lost
+
+Such a write is NOT replicated when it is acknowledged. It is lost if the leader fails permanently, is
+partitioned, or is deposed before a majority has it. Like any other write it is applied only after it is
+committed, so nobody ever reads data that may yet be lost. MySQL's default, asynchronous replication, promises
+as much, but does not say what was lost. Here the limits bound the loss, and each lost write is counted.
+
+When is a write lost? Not when it is truncated from this member's log: another member may still have it, and
+become the leader. As for proposals, only committed entries prove it. Terms never decrease along the log, so
+once an entry of a higher term is committed, a write of an older term that is no longer in its place never
+will be again.
+
+The counts do not survive a crash: there is no record of what an earlier run acknowledged. But `fate_of` can
+tell what became of a write by its term and index, at any member whose log still reaches back to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import Final, NamedTuple, Protocol
+
+from raft.core.errors import (
+    AcksMissing,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    ProposalDropped,
+    ProposalTooLarge,
+    RaftError,
+    Stopping,
+    Transferring,
+)
+from raft.core.ready import Proposed, Role
+from raft.core.types import LogIndex, Term
+from raft.runtime.deadlines import Deadlines
+from raft.runtime.plugins import Plugin
+from raft.runtime.proposals.origin import ORIGIN, VERSION_SHIFT
+from raft.semisync.stats import AckCounters
+
+logger = logging.getLogger(__name__)
+
+NO_CALLER: Final = 0
+"""The sequence number of commands that nobody waits for."""
+
+
+class LeaderAck(NamedTuple):
+    """The position of a write in the leader's log. It has no result, since it is not applied yet."""
+
+    term: Term
+    index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
+
+
+class WriteFate(Enum):
+    COMMITTED = "committed"
+    LOST = "lost"
+    """It is in no valid log, and never will be."""
+    PENDING = "pending"
+    UNKNOWN = "unknown"
+    """The log here does not reach that far back any more."""
+
+
+class LeaderAckRefused(ProposalDropped):
+    """The write was not appended, and will not be applied. The text says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class UnreplicatedLimits:
+    """How much one change of leader can lose."""
+
+    entries_max: int
+    bytes_max: int
+    ms_max: int
+
+
+class LeaderCore(Protocol):
+    """What LeaderAcks needs of the core."""
+
+    @property
+    def role(self) -> Role: ...
+
+    @property
+    def term(self) -> Term: ...
+
+    @property
+    def commit_index(self) -> LogIndex: ...
+
+    @property
+    def stable_index(self) -> LogIndex: ...
+
+    @property
+    def heard_quorum(self) -> bool: ...
+
+    @property
+    def run_id(self) -> int: ...
+
+    def term_at(self, index: LogIndex) -> Term | None: ...
+
+    def propose(self, payloads: Sequence[bytes]) -> Proposed: ...
+
+
+class _Write:
+    __slots__ = ("begin_s", "future", "index", "is_acked", "payload", "size", "term")
+
+    def __init__(self, future: asyncio.Future[LeaderAck], payload: bytes, begin_s: float) -> None:
+        self.future = future
+        self.payload = payload
+        self.size = len(payload)
+        self.begin_s = begin_s
+        self.term: Term = 0
+        self.index: LogIndex = 0
+        self.is_acked = False
+
+
+class LeaderAcks(Plugin):
+    """The leader-acknowledged writes whose fate is not known yet. Owned by the driver; all methods run on the
+    event loop's thread. Every write is in one of `_fresh` and `_appended`; together they are never more than
+    the limits allow."""
+
+    def __init__(
+        self,
+        core: LeaderCore,
+        *,
+        limits: UnreplicatedLimits,
+        clock: Callable[[], float],
+        deadlines: Deadlines[asyncio.Future[LeaderAck]],
+        counters: AckCounters,
+        wake: Callable[[], None],
+    ) -> None:
+        """`wake` makes the driver call `feed` soon."""
+        self._wake = wake
+        self._core = core
+        self._limits = limits
+        self._clock = clock
+        self._deadlines = deadlines
+        self._counters = counters
+        self._fresh: list[_Write] = []
+        self._appended: deque[_Write] = deque()
+        """Appended writes in the order of their entries, until their fate is known."""
+        self._bytes = 0
+
+    @property
+    def count(self) -> int:
+        """Writes whose fate is not known."""
+        return len(self._appended) + len(self._fresh)
+
+    @property
+    def unreplicated_bytes(self) -> int:
+        return self._bytes
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether a caller still waits for this disk."""
+        return any(not write.future.done() for write in (*self._fresh, *self._appended))
+
+    def submit(
+        self, command: bytes, due_s: float, loop: asyncio.AbstractEventLoop, version: int = 0
+    ) -> asyncio.Future[LeaderAck]:
+        """Queue a command. Raises LeaderAckRefused."""
+        payload = ORIGIN.pack(self._core.run_id, NO_CALLER | version << VERSION_SHIFT) + command
+        now_s = self._clock()
+        refusal = self._refusal(len(payload), now_s)
+        if refusal:
+            raise LeaderAckRefused(f"not acknowledged by the leader alone: {refusal}")
+        future: asyncio.Future[LeaderAck] = loop.create_future()
+        self._fresh.append(_Write(future, payload, now_s))
+        self._bytes += len(payload)
+        self._deadlines.add((due_s, future))
+        self._wake()
+        return future
+
+    def _refusal(self, size: int, now_s: float) -> str:
+        limits = self._limits
+        if self._core.role is not Role.LEADER:
+            return "this member is not the leader"
+        if not self._core.heard_quorum:
+            return "no majority was heard within an election timeout"
+        if self.count >= limits.entries_max:
+            return f"{self.count} writes are not replicated yet, at most {limits.entries_max}"
+        if self.count and self._bytes + size > limits.bytes_max:
+            return f"{self._bytes} bytes are not replicated yet, at most {limits.bytes_max}"
+        if self._appended and (now_s - self._appended[0].begin_s) * 1000.0 > limits.ms_max:
+            return f"a write has not been replicated for {limits.ms_max} ms"
+        return ""
+
+    def feed(self) -> None:
+        """Propose the fresh writes to the core, as one batch."""
+        if not self._fresh:
+            return
+        fresh, self._fresh = self._fresh, []
+        writes = [write for write in fresh if not write.future.done()]
+        self._bytes -= sum(write.size for write in fresh if write.future.done())
+        if not writes:
+            return
+        if self._core.role is not Role.LEADER:
+            # The core would forward it, and then this disk would not be the one that counts.
+            self._refuse(
+                writes, LeaderAckRefused, "not acknowledged by the leader alone: it has stepped down"
+            )
+            return
+        if not self._core.heard_quorum:
+            # If they waited for a stalled disk, much may have happened since they were accepted.
+            text = "not acknowledged by the leader alone: no majority was heard within an election timeout"
+            self._refuse(writes, LeaderAckRefused, text)
+            return
+        try:
+            proposed = self._core.propose([write.payload for write in writes])
+        except (AcksMissing, Overloaded, ProposalTooLarge) as error:
+            self._refuse(writes, type(error), str(error))
+        except (NotLeader, Transferring) as error:
+            self._refuse(writes, LeaderAckRefused, f"not acknowledged by the leader alone: {error}")
+        except Exception:
+            # This error stops the node. These writes are in neither list, so `fail_all` would miss them.
+            self._refuse(writes, OutcomeUnknown, "the log failed when it was given the write")
+            raise
+        else:
+            for index, write in enumerate(writes, proposed.first_index):
+                write.term, write.index = proposed.term, index
+                write.payload = b""
+                self._appended.append(write)
+
+    def end_turn(self) -> None:
+        """Acknowledge writes that are on this disk by now, and forget those that are committed or lost."""
+        if not self._appended:
+            return
+        core = self._core
+        stable_index = core.stable_index if core.role is Role.LEADER else 0
+        for write in self._appended:
+            if write.is_acked or write.future.done():
+                continue
+            if write.term != core.term or core.role is not Role.LEADER:
+                write.future.set_exception(
+                    OutcomeUnknown("the leader changed before its disk had the write; it may yet be applied")
+                )
+            elif write.index <= stable_index:
+                write.is_acked = True
+                self._counters.leader_acked_tx += 1
+                write.future.set_result(LeaderAck(write.term, write.index))
+            else:
+                break
+        self._settle()
+
+    def _settle(self) -> None:
+        core = self._core
+        commit_index = core.commit_index
+        if self._appended[0].index > commit_index and self._appended[0].term == core.term:
+            return
+        kept: deque[_Write] = deque()
+        lost: list[_Write] = []
+        for write in self._appended:
+            fate = fate_of(core, write.term, write.index)
+            if fate is WriteFate.PENDING:
+                kept.append(write)
+                continue
+            self._bytes -= write.size
+            if not write.is_acked:
+                # Its caller was told "unknown", or still waits because this disk is slower than the others.
+                self._end_unacked(write, fate)
+            elif fate is WriteFate.LOST:
+                lost.append(write)
+            elif fate is WriteFate.UNKNOWN:
+                self._counters.leader_ack_unknown += 1
+        self._appended = kept
+        if lost:
+            self._counters.leader_ack_lost += len(lost)
+            logger.error(
+                "%d writes acknowledged by the leader alone are lost: entries %d to %d of terms %d to %d",
+                len(lost),
+                lost[0].index,
+                lost[-1].index,
+                lost[0].term,
+                lost[-1].term,
+            )
+
+    def _end_unacked(self, write: _Write, fate: WriteFate) -> None:
+        if write.future.done():
+            return
+        if fate is WriteFate.COMMITTED:
+            self._counters.leader_acked_tx += 1
+            write.future.set_result(LeaderAck(write.term, write.index))
+        else:
+            write.future.set_exception(OutcomeUnknown("the leader changed before its disk had the write"))
+
+    def expire(self, now_s: float) -> None:
+        """Fail the writes whose deadline has passed."""
+        for future in self._deadlines.pop_due(now_s):
+            if future.done():
+                continue
+            if any(write.future is future for write in self._fresh):
+                # It was not appended to the log, and never will be.
+                text = "not acknowledged by the leader alone: timed out before it reached the log"
+                future.set_exception(LeaderAckRefused(text))
+            else:
+                future.set_exception(
+                    OutcomeUnknown("timed out before this disk had the write; it may yet be applied")
+                )
+
+    def fail_all(self, fault: BaseException | None = None) -> None:
+        """Fail all pending writes, because this node is stopping. `fault` is the fatal error, if any."""
+        fresh, self._fresh = self._fresh, []
+        for write in fresh:
+            if not write.future.done():
+                write.future.set_exception(Stopping.after(fault))
+        for write in self._appended:
+            if not write.future.done():
+                text = "this node stopped before its disk had the write; it may yet be applied"
+                write.future.set_exception(OutcomeUnknown(text).because_of(fault))
+
+    def _refuse(self, writes: Sequence[_Write], kind: type[RaftError], text: str) -> None:
+        for write in writes:
+            self._bytes -= write.size
+            if not write.future.done():
+                write.future.set_exception(kind(text))
+
+
+class FateLog(Protocol):
+    """What `fate_of` needs of the core."""
+
+    @property
+    def commit_index(self) -> LogIndex: ...
+
+    def term_at(self, index: LogIndex) -> Term | None: ...
+
+
+def fate_of(core: FateLog, term: Term, index: LogIndex) -> WriteFate:
+    """Return what became of the entry of `term` at `index`, according to what is committed here. After a read
+    barrier this holds for the whole cluster."""
+    commit_index = core.commit_index
+    if index <= commit_index:
+        found = core.term_at(index)
+        if found is None:
+            return WriteFate.UNKNOWN
+        return WriteFate.COMMITTED if found == term else WriteFate.LOST
+    committed_term = core.term_at(commit_index)
+    if committed_term is not None and committed_term > term:
+        return WriteFate.LOST
+    return WriteFate.PENDING

@@ -1,0 +1,173 @@
+"""Counters of the ack policy. They are named after MySQL's semi-sync status variables, and add what those
+lack: how often a wait timed out, and how often the state changed."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from raft.core.acks.types import AckState
+from raft.core.changes import counting
+from raft.core.raft import Raft
+from raft.core.types import LogIndex, NodeId
+from raft.semisync.health import AckHealth
+from raft.semisync.policy import AckView
+from raft.semisync.tracker import AckTracker
+from raft.storage.compaction import SegmentSpan
+
+if TYPE_CHECKING:
+    from raft.semisync.waits import AckWaits
+
+WAIT_BUCKETS_MS: Final = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000)
+"""Upper bounds of the buckets of `wait_histogram`. Its last bucket counts everything above them."""
+
+
+def _no_waits() -> list[int]:
+    return [0] * (len(WAIT_BUCKETS_MS) + 1)
+
+
+@dataclass(slots=True)
+class AckCounters:
+    """Semi-sync counters since the node started, for writes proposed at this node. They never decrease."""
+
+    yes_tx: int = 0
+    """Writes for which the policy, or what their caller asked for, was met."""
+    no_tx: int = 0
+    """Writes for which it was not, or is not known to have been."""
+    policy_failed_tx: int = 0
+    """Writes of `no_tx` that ended with an error. All of them are committed."""
+    tx_waits: int = 0
+    """Writes that had to wait after they were applied here."""
+    tx_wait_time_us: int = 0
+    net_waits: int = 0
+    """Reports of members' progress that came while a write waited."""
+    net_wait_time_us: int = 0
+    """Time to each of them from the one before, or from the beginning of the wait."""
+    wait_timeouts: int = 0
+    """Waits that did not end in time."""
+    wait_pos_backtraverse: int = 0
+    """Reports older than what was known of a member: reordered, or forged."""
+    timefunc_failures: int = 0
+    """Times that the monotonic clock went back."""
+    wait_histogram: list[int] = field(default_factory=_no_waits)
+    """How long writes waited, including those that did not have to: see WAIT_BUCKETS_MS."""
+    leader_acked_tx: int = 0
+    """Writes acknowledged by the leader alone."""
+    leader_ack_lost: int = 0
+    """Writes of that kind that are certainly lost."""
+    leader_ack_unknown: int = 0
+    """Writes of that kind whose fate is unknown, because the log was compacted past them."""
+
+    def waited(self, wait_s: float) -> None:
+        """Count a write that was subject to a policy and has ended."""
+        self.wait_histogram[bisect_left(WAIT_BUCKETS_MS, wait_s * 1000.0)] += 1
+        self.tx_wait_time_us += int(wait_s * 1e6)
+
+
+@dataclass(frozen=True, slots=True)
+class MemberLag:
+    """How far a member is behind the leader, as far as is known here."""
+
+    match_lag_entries: int
+    match_lag_bytes: int | None
+    """None: not known here; the leader knows."""
+    last_ack_age_ms: int | None
+    """The time since it last made progress. None: it has made none yet."""
+    is_heard: bool
+
+
+@dataclass(frozen=True, slots=True)
+class AckStats:
+    """A copy of one node's semi-sync counters, the policy's state, and each member's lag."""
+
+    counters: AckCounters
+    status: AckState | None
+    """None: no policy is on."""
+    clients: int
+    """Members other than the leader that count toward the policy and are active."""
+    wait_sessions: int
+    """Writes that are currently waiting."""
+    no_times: int
+    """Changes to DEGRADED that were committed, as seen here."""
+    state_changes_total: int
+    """All changes of the state, likewise."""
+    members: dict[NodeId, MemberLag]
+    health: AckHealth = field(default_factory=AckHealth)
+
+    @property
+    def tx_avg_wait_time_us(self) -> int:
+        return self.counters.tx_wait_time_us // max(self.counters.tx_waits, 1)
+
+    @property
+    def net_avg_wait_time_us(self) -> int:
+        return self.counters.net_wait_time_us // max(self.counters.net_waits, 1)
+
+
+def collect_stats(
+    core: Raft,
+    tracker: AckTracker,
+    waits: AckWaits,
+    health: AckHealth,
+    log_spans: Sequence[SegmentSpan],
+    tick_ms: float,
+) -> AckStats:
+    """Return a copy of the counters, and each member's lag. `log_spans`: the segments of the log."""
+    view, settings, counts = tracker.view, waits.settings, tracker.counts
+    counters = deepcopy(waits.counters)
+    counters.wait_pos_backtraverse += counts.late_acks
+    who = counting(settings.policy.requirement, view.membership) - {view.leader}
+    return AckStats(
+        counters=counters,
+        status=settings.state if waits.is_on else None,
+        clients=sum(view.members[i].is_heard for i in who if i in view.members),
+        wait_sessions=waits.count,
+        no_times=counts.degrades,
+        state_changes_total=counts.state_changes,
+        members=_lags(core, view, waits, log_spans, tick_ms),
+        health=health,
+    )
+
+
+def _lags(
+    core: Raft, view: AckView, waits: AckWaits, log_spans: Sequence[SegmentSpan], tick_ms: float
+) -> dict[NodeId, MemberLag]:
+    """Return how far each member is behind the leader. The leader knows it even if no policy is on."""
+    status = core.status()
+    if status.peers:
+        return {
+            peer.node_id: MemberLag(
+                match_lag_entries=status.last_index - peer.match_index,
+                match_lag_bytes=_bytes_between(log_spans, peer.match_index, status.last_index),
+                last_ack_age_ms=None if peer.heard_ago_ticks is None else int(peer.heard_ago_ticks * tick_ms),
+                is_heard=peer.is_heard,
+            )
+            for peer in status.peers
+            if peer.node_id != status.node_id
+        }
+    leading = view.members.get(view.leader)
+    end_index = leading.persisted_index if leading is not None else 0
+    return {
+        node_id: MemberLag(
+            match_lag_entries=max(end_index - member.persisted_index, 0),
+            match_lag_bytes=None,
+            last_ack_age_ms=waits.seen_ago_ms(node_id),
+            is_heard=member.is_heard,
+        )
+        for node_id, member in view.members.items()
+        if node_id != view.leader
+    }
+
+
+def _bytes_between(spans: Sequence[SegmentSpan], low: LogIndex, high: LogIndex) -> int:
+    """Return about how many bytes the entries (low, high] take in the log: each segment counts by its share,
+    and compacted entries do not count."""
+    total = 0.0
+    for span in spans:
+        count = span.last_index - span.first_index + 1
+        inside = min(high, span.last_index) - max(low, span.first_index - 1)
+        if count > 0 and inside > 0:
+            total += span.bytes * inside / count
+    return int(total)

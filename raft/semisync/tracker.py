@@ -1,0 +1,643 @@
+"""Enforces the ack policy outside the core: it may hold a commit back, and reports each member's progress
+(ADR 0015).
+
+With `before_apply`, unless the state is DEGRADED, the policy is a gate before a commit:
+
+    commit index = min(what a majority has, max(what the policy allows, the last entry that releases others))
+
+A new leader's first entry releases the commands before it, and so does a change of the members or the policy.
+Bookkeeping (`changes.is_bookkeeping`) needs only a majority too, but waits for the commands before it.
+
+The core knows nothing of this rule: it is given the result, by `Raft.limit_commits`. The limit must be set at
+the latest when a Ready contains the policy's entry, or a new leader's first entry. Before that no disk has
+the entry, so it cannot be committed.
+
+Everything else is reporting. The leader sends each member's progress in Acks messages, and each member
+evaluates its own waiting writes against that (waits.py). What a follower knows comes from the leader of this
+very term: an Acks of an older term may refer to entries that no log has any more. While
+the state is SYNC, only members with callers get reports between heartbeats (`AckWatch._useful_reports`).
+
+The leader changes the policy's state by a MEMBERSHIP entry. The state applies to the entries after it, and
+also to earlier ones once a majority has it. It changes no quorum, so it need not wait for a change of the
+members.
+
+    SYNC --commands wait for the policy alone, for the timeout--> DEGRADED
+    DEGRADED --met--> RECOVERING --met without a break for the hold time--> SYNC
+                                 --not met for as long, or again after twice as long--> DEGRADED
+                                 --the gate holds a command back for the timeout--> DEGRADED
+
+"Met" refers to what was committed half a timeout ago, an election timeout at most, and not to what was
+committed just now. Otherwise a replica that is 100 ms away would never seem to keep up with a steady load.
+
+A command begins to wait when a majority has it: before that, the policy holds nothing up. So a leader without
+a majority does not append a change to DEGRADED (fault matrix A3). If it loses the majority while commands
+wait, it appends that change, but cannot commit it. A flapping member causes one pair of entries per hold time
+at most (A4), or with `before_apply` per timeout if that is shorter.
+
+A crash loses nothing: policy, state and labels are in the log, and members are asked again for what they
+have. The next leader keeps the state and restarts the timers.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from raft.core.acks.types import AckSettings, AckStage, AckState, OnTimeout
+from raft.core.changes import is_bookkeeping, with_state
+from raft.core.configurations import Configuration
+from raft.core.errors import InvariantViolation
+from raft.core.leader import Leadership
+from raft.core.messages import (
+    AckInterest,
+    Acks,
+    AppendEntries,
+    AppendEntriesReply,
+    Applied,
+    Heartbeat,
+    LinkProbe,
+    LinkReport,
+    MemberAcks,
+    Message,
+    ReadIndexReply,
+)
+from raft.core.raft import Raft
+from raft.core.ready import Ready
+from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
+from raft.semisync.policy import AckView, judge, policy_index
+from raft.semisync.reachability import Reachability
+
+ACK_MESSAGES = (Acks, AckInterest, Applied, LinkProbe, LinkReport)
+"""The messages that trackers send each other. The core looks only at their term."""
+
+
+@dataclass(slots=True)
+class AckCounts:
+    """Counts since this process began. Every member counts what it sees committed."""
+
+    state_changes: int = 0
+    degrades: int = 0
+    late_acks: int = 0
+    """Acknowledgements that arrived after a later one. A leader counts them while a policy is on or a member
+    has requested reports."""
+
+
+def member_acks(core: Raft, leadership: Leadership, *, includes_applied: bool = True) -> list[MemberAcks]:
+    """Return what a leader knows of each member, by id. Members that a new leader has not heard from yet
+    count as active: it cannot know that they are missing. `includes_applied`: include the leader's own
+    applied index."""
+    found = []
+    for member, p in sorted(leadership.progress.items()):
+        if member == core.node_id:
+            found.append(
+                MemberAcks(member, p.match_index, core.applied_index if includes_applied else 0, True)
+            )
+        else:
+            is_heard = p.was_heard_recently or (leadership.is_young and not p.recovering_run)
+            found.append(MemberAcks(member, p.counted_index, p.applied_index, is_heard))
+    return found
+
+
+class AckTracker:
+    """One member's part in ack policies: it tracks each member's replication progress, and exchanges progress
+    reports with the others. It is as pure as the core, so the simulator and tests drive it too.
+
+    The driver calls `on_tick`, `on_message`, `append_done` and `apply_done` after the core has had the same
+    event. It takes a Ready also if `has_work`, and shows each Ready to `on_ready`. While `is_needed` is
+    false, only ticks, ACK_MESSAGES and a Ready with `soft_state` or `membership` must come here.
+    """
+
+    on_needed: Callable[[], None] | None = None
+    """Called when `is_needed` is set."""
+
+    def __init__(self, core: Raft) -> None:
+        self._core = core
+        self._config = core.config
+        self.counts = AckCounts()
+        self.is_needed = False
+        """A policy is on, somebody has requested progress reports, or commits are held back."""
+        self.has_work = False
+        """`on_ready` may have a view to return, or messages to send."""
+        self.watch: AckWatch | None = None
+        """Set at a leader with a policy, or one that was asked for reports."""
+        self._is_active = False
+        """A policy is on, or somebody here or elsewhere has requested progress reports; or this was so at the
+        last tick."""
+        self._heard: Mapping[NodeId, MemberAcks] = {}  # replaced, never changed
+        """At a follower: the last report from the leader of this term."""
+        self._last_view: AckView | None = None
+        self._interest_left_ticks = 0
+        """How much longer this node wants progress reports."""
+        self._asked: tuple[Term, bool] | None = None
+        """The term of the leader that was asked, and whether it was asked for applied indexes too."""
+        self._ask_again_ticks = 0
+        self._report_left_ticks = 0
+        """How much longer the leader wants reports of this node's applied index."""
+        self._reported_applied: LogIndex = 0
+        self._reachability = Reachability(core)
+        # The core, as it was last seen
+        self._leader = (core.term, core.leader)
+        self._newest: Configuration | None = None
+        self._committed = core.configurations.committed
+        self._follow()
+
+    # What is known
+
+    @property
+    def view(self) -> AckView:
+        """Each member's progress: as the leader knows it, or as it last reported to this follower.
+
+        The committed configuration decides who counts and with which labels. An appended change may be rolled
+        back after a client was told that its write is where it should be.
+        """
+        core = self._core
+        self._follow_leader()
+        members = self._heard
+        if core.leadership is not None:
+            members = {one.node_id: one for one in member_acks(core, core.leadership)}
+        return AckView(core.term, core.leader, core.configurations.committed.membership, members)
+
+    @property
+    def policy_begin_index(self) -> LogIndex:
+        """Index of the committed entry that enabled the policy. Writes before it wait for nobody."""
+        configurations = self._core.configurations
+        found = configurations.committed
+        while (before := configurations.at(found.index - 1)).index < found.index:
+            if not before.membership.ack.policy.is_on:
+                break
+            found = before
+        return found.index
+
+    def want(self, *, applied: bool) -> None:
+        """Request reports of each member's persisted index and, if `applied`, its applied index. Call this at
+        least once per election timeout while they are needed: the request may be lost, or the leader may
+        change."""
+        self._follow()
+        core, (term, leader) = self._core, self._leader
+        self._interest_left_ticks = 2 * self._config.election_timeout_ticks
+        self._activate()
+        if core.leadership is not None:
+            self._watching(core.leadership).want(core.node_id, applied=applied)
+            self.has_work = True
+        elif leader != NO_NODE and self._asked not in ((term, applied), (term, True)):
+            self._asked = (term, applied)
+            self._ask_again_ticks = self._config.heartbeat_ticks
+            core.send(AckInterest(sender=core.node_id, to=leader, term=term, wants_applied=applied))
+
+    def _activate(self) -> None:
+        self._is_active = self.is_needed = True
+        if self.on_needed is not None:
+            self.on_needed()
+
+    def _watching(self, leadership: Leadership) -> AckWatch:
+        """Return the leader's AckWatch, creating it if needed."""
+        if self.watch is None:
+            self.watch = AckWatch(self._core, leadership)
+        return self.watch
+
+    # Events in the core
+
+    def _follow(self) -> None:
+        """Catch up with the core's leader and configurations."""
+        self._follow_leader()
+        configurations = self._core.configurations
+        if configurations.newest is not self._newest or configurations.committed is not self._committed:
+            self._configured()
+
+    def _follow_leader(self) -> None:
+        """Discard the known progress if the leader or the term has changed: it is valid only for one term's
+        leader."""
+        leader = (self._core.term, self._core.leader)
+        if leader != self._leader:
+            self._leader = leader
+            self._newest = None  # a new leader must look at the policy
+            self.watch = None
+            self._heard = {}
+            self._reachability = Reachability(self._core)
+            self._asked = None
+            self._report_left_ticks = self._reported_applied = 0
+
+    def _configured(self) -> None:
+        """Another configuration was appended or committed, or there is another leader."""
+        core, configurations = self._core, self._core.configurations
+        state_before = self._committed.membership.ack.state
+        self._newest, self._committed = configurations.newest, configurations.committed
+        state = self._committed.membership.ack.state
+        if state is not state_before:
+            self.counts.state_changes += 1
+            self.counts.degrades += state is AckState.DEGRADED
+        membership = self._newest.membership
+        if membership.ack.policy.is_on:
+            self._activate()
+            if core.leadership is not None:
+                self._watching(core.leadership)
+        if self.watch is not None:
+            self.watch.configured(membership)
+        self.has_work = self._is_active
+
+    def append_done(self) -> None:
+        """Handle an append that became durable. The policy may have waited for this disk."""
+        self._follow()
+        if self.watch is not None:
+            self.watch.commit()
+
+    def apply_done(self) -> None:
+        """Handle a new applied index, which may have to be reported."""
+        self._follow()
+        is_wanted = self._report_left_ticks > 0 or (self.watch is not None and self.watch.wants_applied)
+        self.has_work |= self._is_active and is_wanted
+
+    def on_tick(self) -> None:
+        """Advance by one tick. The leader may change the policy's state."""
+        self._follow()
+        if self._is_active:
+            self._tick(self._core.configurations.newest.membership)
+        self.is_needed = self._is_active or (self.watch is not None and self.watch.is_gating)
+
+    def _tick(self, membership: Membership) -> None:
+        self._interest_left_ticks = max(0, self._interest_left_ticks - 1)
+        self._report_left_ticks = max(0, self._report_left_ticks - 1)
+        self._ask_again_ticks -= 1
+        if self._ask_again_ticks <= 0:
+            # The request may have been lost.
+            self._asked = None
+        watch = self.watch
+        if watch is not None:
+            watch.tick(membership)
+        self._reachability.tick(None if watch is None else watch.view(membership))
+        self._is_active = (
+            membership.ack.policy.is_on
+            or self._interest_left_ticks > 0
+            or self._report_left_ticks > 0
+            or (watch is not None and watch.is_wanted)
+        )
+        self.has_work = self._is_active and (self.has_work or watch is not None)
+
+    # Messages
+
+    def on_message(self, message: Message) -> None:
+        """Process the acknowledgements in a message that the core has handled."""
+        core = self._core
+        self._follow()
+        if message.term != core.term or message.to != core.node_id or message.sender == core.node_id:
+            return
+        if isinstance(message, (LinkProbe, LinkReport)):
+            self._reachability.step(message)
+        elif core.leadership is not None:
+            self._step_leader(message, core.leadership)
+        elif isinstance(message, Acks) and message.sender == core.leader:
+            self._step_acks(message)
+
+    def _step_leader(self, message: Message, leadership: Leadership) -> None:
+        match message:
+            case AppendEntriesReply() if self.watch is not None:
+                progress = leadership.progress.get(message.sender)
+                if progress and not message.rejected and message.match_index < progress.match_index:
+                    self.counts.late_acks += 1
+                self.watch.commit()
+            case Applied():
+                leadership.applied(message.sender, message.index)
+                self.has_work = self._is_active
+            case AckInterest() if message.sender in leadership.progress:
+                self._watching(leadership).want(message.sender, applied=message.wants_applied)
+                self._activate()
+                self.has_work = True
+
+    def _step_acks(self, message: Acks) -> None:
+        """Handle the leader's report of each member's progress."""
+        self._heard = {one.node_id: one for one in message.members}
+        if message.wants_applied:
+            self._report_left_ticks = 2 * self._config.election_timeout_ticks
+            self._activate()
+            said = self._heard.get(self._core.node_id)
+            # Our last message may be lost. If it is only late, resending it costs one message.
+            self._reported_applied = min(self._reported_applied, said.applied_index if said else 0)
+        self.has_work = self._is_active
+
+    # Ready
+
+    def on_ready(self, ready: Ready) -> AckView | None:
+        """Add outgoing messages to `ready.messages`, and return each member's progress; None if that has not
+        changed since the last call.
+
+        The leader's messages to the members come before all others: appends and heartbeats may carry a new
+        commit index, and a member must not evaluate the committed writes against a stale report.
+        """
+        self._follow()
+        if not self._is_active:
+            return None
+        core, view = self._core, self.view
+        if core.leadership is not None:
+            self._check(core.leadership)
+            if self.watch is not None and self.watch.wants_applied:
+                # Writes wait for what the members do after the commit, so send the commit index without
+                # delay.
+                core.leadership.broadcast_commit()
+                core.leadership.eager_commit_index = core.last_index
+        if self.watch is not None:
+            ready.messages[:0] = self.watch.due_reports(view, ready.messages)
+        elif (
+            self._report_left_ticks and core.leader != NO_NODE and core.applied_index > self._reported_applied
+        ):
+            self._reported_applied = index = core.applied_index
+            ready.messages.append(Applied(sender=core.node_id, to=core.leader, term=core.term, index=index))
+        self.has_work = False
+        if view == self._last_view:
+            return None
+        self._last_view = view
+        return view
+
+    def _check(self, leadership: Leadership) -> None:
+        """Raise InvariantViolation unless a leader follows the newest configuration. Without the limit it
+        would commit too early, and an outdated refusal would reject commands forever."""
+        ack = self._core.configurations.newest.membership.ack
+        if ack.state is not AckState.SYNC and not ack.policy.is_on:
+            raise InvariantViolation(f"the ack policy is off, and {ack.state.value}")
+        if ack.policy.is_on and self.watch is None:
+            raise InvariantViolation(f"the ack policy is {ack}, and not watched")
+        if ack.gates_commits and leadership.commit_limit is None:
+            raise InvariantViolation(f"the ack policy is {ack}, and the limit of commits is None")
+        if ack.refuses_commands is not leadership.refuses_commands:
+            treated = "refused" if leadership.refuses_commands else "taken"
+            raise InvariantViolation(f"the ack policy is {ack}, and commands are {treated}")
+
+
+class AckWatch:
+    """The leader's side of the ack policy: the commit gate, state transitions, and progress reports."""
+
+    def __init__(self, core: Raft, leadership: Leadership) -> None:
+        self._core = core
+        self._config = core.config
+        self._leadership = leadership
+        self._configurations = core.configurations
+        self.ticks = 0
+        self.state_index: LogIndex = 0
+        """Index of the last entry by which this leader changed the state."""
+        self.is_due = True
+        """Send Acks although nothing is new: the last ones may be lost, or another member has just asked."""
+        self._interest: dict[NodeId, dict[bool, int]] = {}
+        """By member and by whether it wants applied indexes too: the tick until which it wants Acks."""
+        self._sent: tuple[tuple[MemberAcks, ...], bool] = ((), False)
+        self._told: dict[NodeId, LogIndex] = {}
+        """The highest commit index that each member was sent."""
+        self._reported: dict[NodeId, LogIndex] = {}
+        """Up to where the policy is met, according to the last report to each member."""
+        self._begin(core.configurations.newest.index)
+
+    def _begin(self, begin_index: LogIndex) -> None:
+        self._policy = self._configurations.newest.membership.ack.policy
+        self._begin_index = begin_index
+        """Nobody waits for entries up to here."""
+        self._marks: deque[tuple[int, LogIndex]] = deque()
+        """(tick, index): when a majority was first seen to have this command of the leader. Both increase."""
+        self._commits: deque[LogIndex] = deque()
+        """The commit index at each of the last ticks."""
+        self._streak_is_met = False
+        """Whether the policy is met, and has been since `_streak_begin_ticks`. Used while RECOVERING."""
+        self._streak_begin_ticks = self.ticks
+        self._recovering_begin_ticks = self.ticks
+        """When this leader first saw the state RECOVERING."""
+
+    def _ticks_of(self, time_ms: int) -> int:
+        return max(1, -(-time_ms // self._config.tick_ms))
+
+    # What is known
+
+    def view(self, membership: Membership) -> AckView:
+        members = {acks.node_id: acks for acks in member_acks(self._core, self._leadership)}
+        return AckView(self._leadership.term, self._config.node_id, membership, members)
+
+    # The gate
+
+    @property
+    def is_gating(self) -> bool:
+        return self._leadership.commit_limit is not None
+
+    def commit(self) -> None:
+        """Let the core commit what the policy allows. The limit never runs ahead of the commit index, since
+        what is allowed can decrease: a member may lose its data."""
+        if self.is_gating:
+            commit_index = self._core.commit_index
+            allowed_index = self.gated(self._leadership.quorum_commit_index(), commit_index)
+            if allowed_index > commit_index:
+                self._core.limit_commits(allowed_index)
+
+    def gated(self, majority_index: LogIndex, commit_index: LogIndex) -> LogIndex:
+        """Return the highest index that may be committed, given that a majority has `majority_index`.
+
+        The configuration at `majority_index` decides, not the newest one: a configuration that lifts the gate
+        does so for earlier entries only when a majority has it.
+        """
+        if majority_index <= commit_index:
+            return commit_index
+        membership = self._configurations.at(majority_index).membership
+        if not membership.ack.gates_commits:
+            return majority_index
+        control = [i for i in self._leadership.control_indexes if commit_index < i <= majority_index]
+        met_index = policy_index(membership.ack.policy.requirement, self.view(membership))
+        allowed_index = max(commit_index, min(majority_index, met_index), *filter(self._releases, control))
+        while allowed_index + 1 in control:
+            allowed_index += 1
+        return allowed_index
+
+    def _releases(self, index: LogIndex) -> bool:
+        """Whether the control entry at `index` lets a majority commit the commands before it (ADR 0015)."""
+        before, after = (self._configurations.at(i).membership for i in (index - 1, index))
+        return index == self._leadership.noop_index or not is_bookkeeping(before, after)
+
+    # Progress reports
+
+    def want(self, member: NodeId, *, applied: bool) -> None:
+        """Subscribe `member` to Acks for the next two election timeouts. It renews the request before
+        then."""
+        self._interest.setdefault(member, {})[applied] = self.ticks + 2 * self._config.election_timeout_ticks
+        self.is_due = True
+
+    @property
+    def is_wanted(self) -> bool:
+        return bool(self._interest)
+
+    def _forget_interest(self) -> None:
+        for member, until in list(self._interest.items()):
+            for applied in [applied for applied, tick in until.items() if tick <= self.ticks]:
+                del until[applied]
+            if not until:
+                del self._interest[member]
+
+    @property
+    def wants_applied(self) -> bool:
+        """Whether writes may wait until members have applied them."""
+        if self._policy.requirement.stage is AckStage.APPLIED and self._policy.is_on:
+            return True
+        return bool(self._interest) and any(True in until for until in self._interest.values())
+
+    def due_reports(self, view: AckView, outgoing: Sequence[Message]) -> list[Acks]:
+        """Return the messages to be sent now, before `outgoing`, which may carry a new commit index."""
+        membership, wants_applied = self._configurations.newest.membership, self.wants_applied
+        ack, told = membership.ack, self._told
+        is_on = ack.policy.is_on
+        for message in outgoing:
+            if isinstance(message, (AppendEntries, Heartbeat)):
+                told[message.to] = max(told.get(message.to, 0), message.commit_index)
+            elif isinstance(message, ReadIndexReply):
+                told[message.to] = max(told.get(message.to, 0), message.index)
+        is_steady = is_on and ack.state is AckState.SYNC and membership is view.membership
+        if is_steady and ack.policy.wait_no_replica and not (self.is_due or self._interest or wants_applied):
+            return self._useful_reports(view)
+        self._reported.clear()
+        # Only a member itself can say what it has applied, so all of them are asked.
+        targets = membership.members if is_on or wants_applied else self._interest.keys()
+        members = tuple(member_acks(self._core, self._leadership, includes_applied=wants_applied))
+        if not (targets and (self.is_due or self._sent != (members, wants_applied))):
+            return []
+        self.is_due = False
+        self._sent = (members, wants_applied)
+        return self._reports(targets, members, wants_applied=wants_applied)
+
+    def _useful_reports(self, view: AckView) -> list[Acks]:
+        """Report only to members at which that can end a wait: they know of a commit for which their last
+        report does not meet the policy. Such a report usually shares a frame with the commit index.
+        Members without callers get one in each heartbeat interval."""
+        reported, told = self._reported, self._told
+        callers = self._leadership.members_with_callers()
+        waiting = [member for member in callers if told.get(member, 0) > reported.get(member, 0)]
+        if not waiting:
+            return []
+        met_index = policy_index(self._policy.requirement, view)
+        targets = [one for one in waiting if met_index > reported.get(one, 0) and one in view.members]
+        reported.update(dict.fromkeys(targets, met_index))
+        return self._reports(targets, tuple(view.members.values()), wants_applied=False)
+
+    def _reports(
+        self, targets: Iterable[NodeId], members: Sequence[MemberAcks], *, wants_applied: bool
+    ) -> list[Acks]:
+        own_id = self._config.node_id
+        return [
+            Acks(
+                sender=own_id,
+                to=member,
+                term=self._leadership.term,
+                members=members,
+                wants_applied=wants_applied,
+            )
+            for member in sorted(targets)
+            if member != own_id
+        ]
+
+    # Time
+
+    def tick(self, membership: Membership) -> None:
+        """Advance by one tick, and append a state transition if one is due."""
+        self.ticks += 1
+        if self.ticks % self._config.heartbeat_ticks == 0:
+            self.is_due = True
+            self._forget_interest()
+        state = self._next_state(membership, self._core.commit_index)
+        if state is not None and self._leadership.transfer is None:
+            index = self._core.reconfiguration.append(with_state(membership, state), self._leadership)
+            self._changed(state, index)
+
+    def _next_state(self, membership: Membership, commit_index: LogIndex) -> AckState | None:
+        ack = membership.ack
+        view = self.view(membership)
+        if not ack.policy.is_on:
+            return None
+        met_index = policy_index(ack.policy.requirement, view)
+        # Once the policy was met for an entry, nobody waits for that any more, even if a member loses it or
+        # another one takes its place.
+        self._begin_index = max(self._begin_index, min(met_index, commit_index))
+        waits_too_long = self._wait_for_policy(ack, view, met_index)
+        is_met = self._is_met(met_index, commit_index)
+        if waits_too_long and self._leadership.noop_index <= commit_index:
+            return AckState.DEGRADED  # also if the gate holds the previous change of the state back
+        if self.state_index > commit_index or self._leadership.noop_index > commit_index:
+            # One change at a time. A new leader does not know yet what is committed.
+            self._begin_streak(bool(is_met))
+            if ack.state is AckState.DEGRADED:
+                self._commits.clear()  # see `_changed`
+            return None
+        match ack.state:
+            case AckState.SYNC:
+                return None
+            case AckState.DEGRADED:
+                return AckState.RECOVERING if is_met else None
+            case AckState.RECOVERING:
+                hold_ticks = self._ticks_of(ack.policy.recover_hold_ms)
+                if is_met is None:
+                    # This leader has too little history to tell.
+                    self._begin_streak(False)
+                    self._recovering_begin_ticks = self.ticks
+                    return None
+                if is_met != self._streak_is_met:
+                    self._begin_streak(is_met)
+                if self._marks and not is_met:
+                    return None  # degrading now would expose commands before their timeout
+                if self.ticks - self._streak_begin_ticks >= hold_ticks:
+                    return AckState.SYNC if is_met else AckState.DEGRADED
+                is_flapping = not is_met and self.ticks - self._recovering_begin_ticks >= 2 * hold_ticks
+                return AckState.DEGRADED if is_flapping else None
+
+    def configured(self, membership: Membership) -> None:
+        """Another configuration was appended or committed. `membership` is the newest."""
+        if membership.ack.policy != self._policy:
+            self._begin(self._settled_index(self.view(membership)))
+        gates = any(one.membership.ack.gates_commits for one in self._configurations.possible)
+        if gates != self.is_gating:
+            self._core.limit_commits(self._core.commit_index if gates else None)
+
+    def _settled_index(self, view: AckView) -> LogIndex:
+        """Return the index up to which nobody waits when another policy begins.
+
+        Waiting writes keep waiting, now under the new policy. Otherwise, after a change from `fail` to
+        `degrade`, only later writes would let the state degrade, and the waiting ones would time out.
+        """
+        if not self._policy.is_on:
+            return self._configurations.newest.index
+        return max(self._begin_index, policy_index(self._policy.requirement, view))
+
+    def _changed(self, state: AckState, index: LogIndex) -> None:
+        """The entry at `index` changes the state."""
+        self.state_index = index
+        self._recovering_begin_ticks = self.ticks
+        self._begin_streak(state is AckState.RECOVERING)
+        if state is AckState.DEGRADED:
+            # What was committed before says nothing about the entries that timed out.
+            self._commits.clear()
+
+    def _begin_streak(self, is_met: bool) -> None:
+        self._streak_begin_ticks, self._streak_is_met = self.ticks, is_met
+
+    def _wait_for_policy(self, ack: AckSettings, view: AckView, met_index: LogIndex) -> bool:
+        """Record which commands wait only for the policy. Return whether one has waited so long that the
+        policy degrades."""
+        policy, marks = ack.policy, self._marks
+        degrades = policy.on_timeout is OnTimeout.DEGRADE
+        if not (ack.gates_commits or (degrades and ack.state is AckState.SYNC)):
+            # With after_apply and fail, each write has a timeout of its own, which does not change the state.
+            marks.clear()
+            return False
+        while marks and marks[0][1] <= met_index:
+            marks.popleft()
+        leadership = self._leadership
+        # Writes of the previous leader may still wait to be told that the policy has degraded.
+        inherited_index = leadership.noop_index - 1 if degrades else 0
+        index = min(leadership.quorum_commit_index(), max(leadership.command_index, inherited_index))
+        newest_marked = marks[-1][1] if marks else max(met_index, self._begin_index)
+        if index > newest_marked:
+            marks.append((self.ticks, index))
+        if not marks:
+            return False
+        if not policy.wait_no_replica and not judge(policy.requirement, view, marks[0][1]).is_possible:
+            return True
+        return self.ticks - marks[0][0] >= self._ticks_of(policy.wait_timeout_ms)
+
+    def _is_met(self, met_index: LogIndex, commit_index: LogIndex) -> bool | None:
+        lag_ticks = min(
+            self._ticks_of(self._policy.wait_timeout_ms) // 2, self._config.election_timeout_ticks
+        )
+        self._commits.append(commit_index)
+        if len(self._commits) <= lag_ticks:
+            # This leader has not been in office long enough to know what was committed `lag_ticks` ago.
+            return None
+        return met_index >= self._commits.popleft()

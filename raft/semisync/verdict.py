@@ -1,0 +1,166 @@
+"""Decides whether writes that share one ack request still have to wait.
+
+    MET       enough members have the write
+    LIFTED    they do not, but a committed entry has degraded the policy to a majority; the response says so
+    UNMET     they do not, and the time is up, or it cannot happen any more
+    UNKNOWN   the same after a change of the leader, which may not know yet who has the write
+
+A caller's own request is never lifted. Only the reports of the newest term's leader count. An applied entry
+is in the log of every later leader, so a write keeps waiting when the leader changes. The log of an earlier
+leader may have another entry at its index.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import Enum
+from typing import Final
+
+from raft.core.acks.types import (
+    AckPolicy,
+    AckRequirement,
+    AckSettings,
+    AckStage,
+    AckState,
+    LabelRule,
+    OnTimeout,
+)
+from raft.core.types import LogIndex, NodeId, Term
+from raft.semisync.policy import AckView, acked_count, policy_index, strengthened, unmet_rules
+from raft.semisync.requests import AckRequest
+
+INDEX_MAX: Final = (1 << 64) - 1
+
+
+class Verdict(Enum):
+    MET = "met"
+    LIFTED = "lifted"
+    UNMET = "unmet"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, slots=True)
+class Ruling:
+    """The thresholds that decide the verdict for all writes with the same ack request. `rule` makes a new one
+    whenever its inputs change."""
+
+    request: AckRequest | None
+    settings: AckSettings
+    term: Term
+    """The newest term known here."""
+    view: AckView | None
+    """None: the leader of this term has not reported yet."""
+    full: AckRequirement
+    """What the cluster and the caller ask for together."""
+    met_index: LogIndex
+    """The index up to which `full` is met."""
+    base_index: LogIndex
+    """The index up to which the cluster's part of it is met."""
+    own_index: LogIndex | None
+    """The index up to which the caller's part of it is met; None if the caller asks for nothing."""
+    possible_index: LogIndex | None
+    """The index up to which the active members could meet it. None if that is not to be considered."""
+
+    @property
+    def policy(self) -> AckPolicy:
+        return self.settings.policy
+
+    @property
+    def state(self) -> AckState | None:
+        return self.settings.state if self.policy.is_on else None
+
+    def of(self, index: LogIndex, term: Term, *, is_overdue: bool) -> Verdict | None:
+        """Return the verdict for an applied entry; None if it has to wait."""
+        if self.full.is_nothing:
+            return Verdict.MET
+        degrades = self.policy.is_on and self.policy.on_timeout is OnTimeout.DEGRADE
+        if index <= self.met_index:
+            return Verdict.MET
+        is_over = is_overdue or (self.possible_index is not None and index > self.possible_index)
+        is_own_met = self.own_index is None or index <= self.own_index
+        if is_own_met and self._is_lifted(is_over=is_over):
+            return Verdict.LIFTED if degrades else self.failure(term)
+        if not is_over:
+            return None
+        has_own_demand = not is_own_met or (self.request is not None and self.request.timeout_ms is not None)
+        if degrades and not has_own_demand and index > self.base_index:
+            # Keep waiting for the leader's entry that degrades the policy; it cannot degrade unless that
+            # commits. The leader considers only the cluster's requirement, and does nothing if just the
+            # combination with the caller's request is unmet.
+            return None
+        return self.failure(term)
+
+    def failure(self, term: Term) -> Verdict:
+        """Return the verdict for an entry of `term` that can wait no longer."""
+        return Verdict.UNKNOWN if term < self.term else Verdict.UNMET
+
+    def acked(self, index: LogIndex) -> int:
+        """Return how many other members have the entry at `index`, as far as is known here."""
+        return 0 if self.view is None else acked_count(self.full, self.view, index)
+
+    def unmet_rules(self, index: LogIndex) -> tuple[LabelRule, ...]:
+        """Return which label rules the entry at `index` does not meet, as far as is known here."""
+        return self.full.rules if self.view is None else unmet_rules(self.full, self.view, index)
+
+    def _is_lifted(self, *, is_over: bool) -> bool:
+        # RECOVERING: members are catching up, so it is worth waiting until the timeout, but no longer.
+        state = self.state
+        return state is AckState.DEGRADED or (state is AckState.RECOVERING and is_over)
+
+
+def rule(
+    request: AckRequest | None,
+    settings: AckSettings,
+    view: AckView | None,
+    term: Term,
+    own_id: NodeId,
+    applied_index: LogIndex,
+) -> Ruling:
+    """Make the ruling for writes with `request`.
+
+    `settings` must be committed: a policy that is only appended may be rolled back after it has released a
+    write. `applied_index`: this member's own, which the leader learns later.
+    """
+    base = settings.policy.requirement
+    own: AckRequirement | None = None
+    full = base
+    if request is not None:
+        if request.replicas:
+            own = AckRequirement(
+                request.replicas,
+                stage=request.stage or AckStage.PERSISTED,
+                counts_learners=base.counts_learners,
+            )
+            full = strengthened(base, own)
+        elif request.wants_applied and not base.is_nothing:
+            own = full = replace(base, stage=AckStage.APPLIED)
+    known = view if view is not None and view.term == term else None
+    if known is not None and full.stage is AckStage.APPLIED:
+        known = _with_applied(known, own_id, applied_index)
+    if known is None:
+        return Ruling(request, settings, term, None, full, 0, 0, None if own is None else 0, None)
+    possible_index = None
+    if not settings.policy.wait_no_replica and known.members:
+        possible_index = policy_index(full, _at_best(known))
+    base_index = policy_index(base, known)
+    own_index = None if own is None else policy_index(own, known)
+    met_index = base_index if full is base else policy_index(full, known)
+    return Ruling(request, settings, term, known, full, met_index, base_index, own_index, possible_index)
+
+
+def _at_best(view: AckView) -> AckView:
+    """Return the best case: active members get everything, the others nothing more."""
+    best = {
+        node_id: member._replace(persisted_index=INDEX_MAX, applied_index=INDEX_MAX)
+        if member.is_heard
+        else member
+        for node_id, member in view.members.items()
+    }
+    return view._replace(members=best)
+
+
+def _with_applied(view: AckView, own_id: NodeId, applied_index: LogIndex) -> AckView:
+    own = view.members.get(own_id)
+    if own is None or own.applied_index >= applied_index:
+        return view
+    return view._replace(members={**view.members, own_id: own._replace(applied_index=applied_index)})

@@ -1,0 +1,504 @@
+"""Applied writes that wait until enough members have them, by the ack policy or by their caller's own
+request.
+
+    proposals -> begin -> waiting -> one of Verdict: the caller gets the result, or PolicyUnmet
+
+They are evaluated once per turn of the driver, after its entries were applied, and only if something changed:
+a member's progress, the policy or its state, the term, or what this member has applied. The leader reports
+each member's progress before it reports that an entry is committed, so a write is never evaluated against a
+stale report.
+
+A write waits from its application until the timeout of the policy, or of its caller. It never waits beyond
+the deadline of the proposal, when the caller is gone. Under `degrade`, a write without a request of its own
+waits for the leader's entry that declares the cluster degraded. A leader that has lost its majority cannot
+commit that entry, so it never tells a caller that a majority was enough.
+
+An *ack barrier* waits like a write, for the last committed entry. A member that has an entry has all earlier
+ones, so its verdict holds for everything that its caller has written or read. Once a barrier has timed out,
+later ones do not wait again until the policy is met for its entry: they could not end sooner than it did.
+
+Waiting writes are grouped by what was asked for, in the order of their entries, so that a report costs one
+look at each group and at the writes that end. They count against the limits of proposals. Each has one future
+and no task. A crash ends the waiting; the writes themselves are committed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from raft.core.acks.types import NO_ACKS, AckPolicy, AckRequirement, AckSettings, AckStage, AckState
+from raft.core.errors import RaftError
+from raft.core.types import NO_NODE, LogIndex, NodeId, Term
+from raft.runtime.deadlines import Deadlines
+from raft.runtime.state_machine import Command
+from raft.semisync.policy import AckView
+from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
+from raft.semisync.stats import AckCounters
+from raft.semisync.verdict import Ruling, Verdict, rule
+
+logger = logging.getLogger(__name__)
+
+
+class _Kind(NamedTuple):
+    """Writes of one kind share a ruling."""
+
+    request: AckRequest | None
+    """With its own timeout, if any, replaced by 1 ms."""
+    is_free: bool
+    """The write is exempt from the cluster's policy."""
+    is_barrier: bool = False
+    """Barriers have a group of their own, since they may be ahead of writes that are not applied yet."""
+
+
+_BARRIER: Final = _Kind(AckRequest(), is_free=False, is_barrier=True)
+_SOME_TIMEOUT: Final = AckRequest(timeout_ms=1)
+
+
+def _kind(request: AckRequest | None, *, is_free: bool) -> _Kind:
+    if request is not None and request.timeout_ms is not None:
+        asks = request.asks
+        request = AckRequest(request.replicas, request.stage, 1) if asks else _SOME_TIMEOUT
+    return _Kind(request, is_free)
+
+
+class _Waiter:
+    __slots__ = (
+        "begin_s",
+        "due_s",
+        "future",
+        "has_waited",
+        "index",
+        "is_overdue",
+        "kind",
+        "request",
+        "result",
+        "sequence",
+        "size",
+        "term",
+    )
+
+    def __init__(
+        self,
+        sequence: int,
+        future: asyncio.Future[object],
+        command: Command,
+        result: object,
+        request: AckRequest | None,
+        size: int,
+        begin_s: float,
+        due_s: float,
+        kind: _Kind,
+    ) -> None:
+        self.sequence = sequence
+        self.future = future
+        self.index = command.index
+        self.term = command.term
+        self.result = result
+        self.request = request
+        self.size = size
+        self.begin_s = begin_s
+        self.due_s = due_s
+        """The deadline of its proposal."""
+        self.kind = kind
+        self.has_waited = self.is_overdue = False
+
+    def overdue_s(self, wait_timeout_ms: int) -> float:
+        """Return the time at which its wait times out."""
+        request = self.request
+        own_ms = None if request is None else request.timeout_ms
+        return self.begin_s + (own_ms or wait_timeout_ms) / 1000.0
+
+
+class AckWaits:
+    """The applied writes that wait for acknowledgements. Owned by the driver; all methods run on the event
+    loop's thread."""
+
+    def __init__(
+        self,
+        *,
+        own_id: NodeId,
+        clock: Callable[[], float],
+        deadlines: Deadlines[int],
+        want: Callable[[bool], None],
+        want_ticks: int,
+    ) -> None:
+        """`deadlines`: of the waits. `want(applied)`: ask the leader for reports, also of what members have
+        applied; repeated every `want_ticks`."""
+        self._own_id = own_id
+        self._clock = clock
+        self._deadlines = deadlines
+        self._want = want
+        self._want_ticks = self._want_in_ticks = want_ticks
+        self.counters = AckCounters()
+        self.settings: AckSettings = NO_ACKS
+        """As committed."""
+        self.is_on = False
+        """Whether a policy is on: then every write waits."""
+        self.wait_s = 0.0
+        """The policy's timeout, in seconds; 0 if it is off."""
+        self.is_needed = False
+        """Whether there has been a policy, or anybody here who asked which members have a write. Until then
+        no write comes here."""
+        self._policy_begin_index: LogIndex = 0
+        """Entries up to here were written while no policy was on, and do not wait for one."""
+        self._late_index: LogIndex = 0
+        """The entry of the last barrier that has timed out."""
+        self.view: AckView | None = None
+        self.seen_s: dict[NodeId, float] = {}
+        """When each member last made progress, as seen here."""
+        self.needs_judging = False
+        """Whether `judge` has something to do."""
+        self._waiters: dict[int, _Waiter] = {}
+        self._groups: dict[_Kind, dict[int, _Waiter]] = {}
+        """Writes that share a ruling. Each may have a timeout of its own."""
+        self._overdue: dict[int, _Waiter] = {}
+        """Writes that have timed out, but still wait for the entry that declares the cluster degraded."""
+        self._fresh: list[_Waiter] = []
+        self._rulings: dict[_Kind, Ruling] = {}
+        """A cache, cleared whenever an input of the rulings changes."""
+        self.count = 0
+        """The number of waiting writes."""
+        self.bytes = 0
+        """Size of their commands. Their results are also held, of whatever size."""
+        self._asking = 0
+        """Proposals, applied or not, with an ack request of their own."""
+        self._asking_applied = 0
+        self._term: Term = 0
+        self._applied_index: LogIndex = 0
+        self._net_since_s = self._last_tick_s = 0.0
+
+    # Requests for progress reports
+
+    def request_began(self, request: AckRequest) -> None:
+        """Count a new proposal with a request of its own."""
+        self._count_request(request, 1)
+        if self._asking == 1 or (request.wants_applied and self._asking_applied == 1):
+            self.request_reports()
+
+    def request_ended(self, request: AckRequest) -> None:
+        """Stop counting a proposal's request: it was applied here, or has ended otherwise."""
+        self._count_request(request, -1)
+
+    def request_reports(self) -> None:
+        """Ask the leader for reports again if anybody waits: the leader lets such a request expire."""
+        if self._asking:
+            self._want(self._asking_applied > 0)
+
+    # A write
+
+    def begin(
+        self,
+        sequence: int,
+        future: asyncio.Future[object],
+        command: Command,
+        result: object,
+        request: AckRequest | None,
+        size: int,
+        due_s: float,
+    ) -> None:
+        """Start the wait of a write that was applied here with `result`. `request` None: the caller wants the
+        bare result. `due_s`: the deadline of the proposal, at which the owner calls `expired`."""
+        is_free = not self.is_on or command.index <= self._policy_begin_index
+        if is_free and (request is None or not request.asks):
+            future.set_result(self._reply_without_policy(command, result, request))
+            return
+        kind = _kind(request, is_free=is_free)
+        self._add(_Waiter(sequence, future, command, result, request, size, self._clock(), due_s, kind))
+
+    def begin_barrier(
+        self, sequence: int, future: asyncio.Future[object], committed: Command, due_s: float
+    ) -> None:
+        """Start the wait of an ack barrier. `committed` has the index and the term of the last committed
+        entry."""
+        waiter = _Waiter(
+            sequence, future, committed, None, _BARRIER.request, 0, self._clock(), due_s, _BARRIER
+        )
+        self._add(waiter)
+        ruling = self._rule(_BARRIER)
+        if ruling.view is not None and ruling.met_index < self._late_index:
+            waiter.is_overdue = True
+            self._overdue[sequence] = waiter
+
+    def _add(self, waiter: _Waiter) -> None:
+        self._waiters[waiter.sequence] = waiter
+        self._groups.setdefault(waiter.kind, {})[waiter.sequence] = waiter
+        self._fresh.append(waiter)
+        self.count += 1
+        self.bytes += waiter.size
+        if waiter.request is not None:
+            self._count_request(waiter.request, 1)
+        self.needs_judging = True
+
+    def _reply_without_policy(self, command: Command, result: object, request: AckRequest | None) -> object:
+        if request is None:
+            return result
+        acked = 0
+        view = self.view
+        if view is not None and view.term == command.term:
+            # By the last report, which may be stale: at least this many.
+            acked = sum(
+                member.persisted_index >= command.index and node_id != view.leader
+                for node_id, member in view.members.items()
+            )
+        return AckedResult(result, command.index, command.term, True, acked, 0, None)
+
+    # Reports from the leader
+
+    def progress_reported(self, view: AckView) -> None:
+        """Handle the leader's report of each member's progress."""
+        if view.leader == NO_NODE:
+            # No leader is known. What the last one said is still true, but without its id its own copy would
+            # count as an acknowledgement.
+            return
+        now_s = self._clock()
+        self.is_needed = True
+        before, self.view = self.view, view
+        known = before.members if before is not None and before.term == view.term else {}
+        for node_id, member in view.members.items():
+            old = known.get(node_id)
+            if old is None or member.persisted_index > old.persisted_index:
+                self.seen_s[node_id] = now_s
+            elif member.persisted_index < old.persisted_index:
+                self.counters.wait_pos_backtraverse += 1
+        for node_id in self.seen_s.keys() - view.members.keys():
+            del self.seen_s[node_id]
+        if self._waiters:
+            self.counters.net_waits += 1
+            self.counters.net_wait_time_us += max(int((now_s - self._net_since_s) * 1e6), 0)
+            self._net_since_s = now_s
+        self._invalidate_rulings()
+
+    def policy_committed(self, settings: AckSettings, index: LogIndex) -> None:
+        """Adopt the policy and its state, which the entry at `index` committed."""
+        if settings == self.settings:
+            return
+        before, self.settings = self.settings, settings
+        if settings.policy.is_on and not self.is_on:
+            # The leader does not watch older writes either, so it would never degrade because of them.
+            self._policy_begin_index = index
+        if settings.policy != before.policy:
+            self._late_index = 0
+        self.is_on = settings.policy.is_on
+        self.is_needed |= self.is_on
+        timeout_ms = settings.policy.wait_timeout_ms
+        self.wait_s = timeout_ms / 1000 if self.is_on else 0.0
+        if timeout_ms != before.policy.wait_timeout_ms:
+            for waiter in self._waiters.values():
+                self._add_deadline(waiter.overdue_s(timeout_ms), waiter)
+        if settings.state is not before.state:
+            level = logging.WARNING if settings.state is AckState.DEGRADED else logging.INFO
+            logger.log(level, "the ack policy's state is %s", settings.state.value)
+        self._invalidate_rulings()
+
+    def term_began(self, term: Term) -> None:
+        """Record the newest term."""
+        if term > self._term:
+            self._term = term
+            self._invalidate_rulings()
+
+    def judge(self) -> None:
+        """Answer the callers of all writes that need not wait any longer. To be called after each turn in
+        which `needs_judging` is set."""
+        self.needs_judging = False
+        for kind, waiters in list(self._groups.items()):
+            ruling = self._rule(kind)
+            ended = _ended(ruling, waiters.values())
+            if len(ended) < len(waiters) and ruling.possible_index is not None:
+                # From some entry on, the policy can no longer be met.
+                ended += reversed(_ended(ruling, reversed(waiters.values())))
+            if ended:
+                self._end_all(ruling, ended)
+        # A write with a shorter timeout may be queued behind others that are still waiting.
+        for waiter in list(self._overdue.values()):
+            self._judge_one(waiter)
+        fresh, self._fresh = self._fresh, []
+        for waiter in fresh:
+            if waiter.sequence in self._waiters:
+                self._wait(waiter)
+
+    def applied_here(self, index: LogIndex) -> None:
+        """Record this member's applied index, which matters only to writes that wait for the APPLIED
+        stage."""
+        self._applied_index = index
+        if self._asking_applied or self.settings.policy.requirement.stage is AckStage.APPLIED:
+            self._invalidate_rulings()
+
+    def seen_ago_ms(self, node_id: NodeId) -> int | None:
+        """Return how long ago a member last made progress; None if it has made none yet."""
+        seen_s = self.seen_s.get(node_id)
+        return None if seen_s is None else max(int((self._clock() - seen_s) * 1000.0), 0)
+
+    # Time
+
+    def tick(self, now_s: float) -> None:
+        """Advance by one tick. Called after the driver's turn, so that reports which came before a deadline
+        count."""
+        if now_s < self._last_tick_s:
+            self.counters.timefunc_failures += 1
+        self._last_tick_s = now_s
+        self.overdue(self._deadlines.pop_due(now_s))
+        self._want_in_ticks -= 1
+        if self._want_in_ticks <= 0:
+            self._want_in_ticks = self._want_ticks
+            self.request_reports()
+
+    def overdue(self, sequences: Sequence[int]) -> None:
+        """Evaluate the writes whose wait has timed out."""
+        for sequence in sequences:
+            waiter = self._waiters.get(sequence)
+            if waiter is None or waiter.is_overdue:
+                continue
+            overdue_s = waiter.overdue_s(self.settings.policy.wait_timeout_ms)
+            if overdue_s > self._clock():
+                # The policy has a longer timeout now.
+                self._add_deadline(overdue_s, waiter)
+                continue
+            waiter.is_overdue = True
+            self._overdue[sequence] = waiter
+            self._timed_out(waiter)
+            self._judge_one(waiter)
+
+    def expired(self, sequence: int) -> None:
+        """End a write at the deadline of its proposal."""
+        waiter = self._waiters.get(sequence)
+        if waiter is None:
+            return
+        if not waiter.is_overdue:
+            self._timed_out(waiter)
+        ruling = self._rule(waiter.kind)
+        verdict = ruling.of(waiter.index, waiter.term, is_overdue=True) or ruling.failure(waiter.term)
+        self._end_all(ruling, [(waiter, verdict)])
+
+    def fail_all(self) -> None:
+        """End all writes, because this node is stopping. They are committed, but who has them remains
+        unknown."""
+        for waiter in list(self._waiters.values()):
+            self._end(waiter, Verdict.UNKNOWN, self._rule(waiter.kind), 0)
+
+    # Internals
+
+    def _timed_out(self, waiter: _Waiter) -> None:
+        self.counters.wait_timeouts += 1
+        if waiter.kind.is_barrier:
+            self._late_index = waiter.index
+
+    def _count_request(self, request: AckRequest, count: int) -> None:
+        if request.asks:
+            self.is_needed = True
+            self._asking += count
+            if request.wants_applied:
+                self._asking_applied += count
+
+    def _invalidate_rulings(self) -> None:
+        self._rulings.clear()
+        self.needs_judging = bool(self._waiters)
+
+    def _rule(self, kind: _Kind) -> Ruling:
+        ruling = self._rulings.get(kind)
+        if ruling is None:
+            settings = self.settings
+            if kind.is_free:
+                # Only the caller's own request counts. Which members may meet it is a setting of the cluster,
+                # whether or not its policy is on. The server checks requests by the same rule.
+                who = AckRequirement(counts_learners=settings.policy.requirement.counts_learners)
+                settings = AckSettings(AckPolicy(who))
+            ruling = self._rulings[kind] = rule(
+                kind.request, settings, self.view, self._term, self._own_id, self._applied_index
+            )
+        return ruling
+
+    def _judge_one(self, waiter: _Waiter) -> None:
+        ruling = self._rule(waiter.kind)
+        verdict = ruling.of(waiter.index, waiter.term, is_overdue=waiter.is_overdue)
+        if verdict is not None:
+            self._end_all(ruling, [(waiter, verdict)])
+
+    def _add_deadline(self, overdue_s: float, waiter: _Waiter) -> None:
+        # After the proposal's own deadline this one is not needed, but would be kept until then: for a day,
+        # if the caller allows a day.
+        if overdue_s < waiter.due_s:
+            self._deadlines.add((overdue_s, waiter.sequence))
+
+    def _wait(self, waiter: _Waiter) -> None:
+        self._add_deadline(waiter.overdue_s(self.settings.policy.wait_timeout_ms), waiter)
+        waiter.has_waited = True
+        self.counters.tx_waits += 1
+        if len(self._waiters) == 1 or self._net_since_s < waiter.begin_s:
+            self._net_since_s = waiter.begin_s
+
+    def _end_all(self, ruling: Ruling, ended: Sequence[tuple[_Waiter, Verdict]]) -> None:
+        """End writes, given in the order of their entries. If equally many members have the first and the
+        last, as many have those in between."""
+        first = ruling.acked(ended[0][0].index)
+        last = first if len(ended) == 1 else ruling.acked(ended[-1][0].index)
+        for waiter, verdict in ended:
+            acked = first if first == last else ruling.acked(waiter.index)
+            self._end(waiter, verdict, ruling, acked)
+
+    def _end(self, waiter: _Waiter, verdict: Verdict, ruling: Ruling, acked: int) -> None:
+        self._forget(waiter)
+        counters = self.counters
+        counters.waited(self._clock() - waiter.begin_s)
+        if verdict is Verdict.MET:
+            counters.yes_tx += 1
+        else:
+            counters.no_tx += 1
+        future = waiter.future
+        if verdict in (Verdict.UNMET, Verdict.UNKNOWN):
+            counters.policy_failed_tx += 1
+            if not future.done():
+                future.set_exception(_unmet(waiter, verdict, ruling, acked))
+        elif not future.done():
+            future.set_result(
+                waiter.result
+                if waiter.request is None
+                else AckedResult(
+                    waiter.result,
+                    waiter.index,
+                    waiter.term,
+                    verdict is Verdict.MET,
+                    acked,
+                    ruling.full.replicas,
+                    ruling.state,
+                )
+            )
+
+    def _forget(self, waiter: _Waiter) -> None:
+        del self._waiters[waiter.sequence]
+        self.count -= 1
+        self.bytes -= waiter.size
+        self._overdue.pop(waiter.sequence, None)
+        group = self._groups[waiter.kind]
+        del group[waiter.sequence]
+        if not group:
+            del self._groups[waiter.kind]
+        if waiter.request is not None:
+            self.request_ended(waiter.request)
+
+
+def _ended(ruling: Ruling, waiters: Iterable[_Waiter]) -> list[tuple[_Waiter, Verdict]]:
+    """Return the writes that need not wait any longer, up to the first that must. Those after it began later,
+    and no more members have them."""
+    ended: list[tuple[_Waiter, Verdict]] = []
+    for waiter in waiters:
+        verdict = ruling.of(waiter.index, waiter.term, is_overdue=waiter.is_overdue)
+        if verdict is not None:
+            ended.append((waiter, verdict))
+        else:
+            break
+    return ended
+
+
+def _unmet(waiter: _Waiter, verdict: Verdict, ruling: Ruling, acked: int) -> RaftError:
+    return PolicyUnmet(
+        waiter.result,
+        waiter.index,
+        acked=acked,
+        needed=ruling.full.replicas,
+        unmet_rules=ruling.unmet_rules(waiter.index),
+        state=ruling.state,
+        is_known=verdict is Verdict.UNMET,
+    )
