@@ -2,31 +2,35 @@
 whole run.
 
 `check` runs your own state machine on every node of such a cluster (docs/raft/embedding.md).
-`python -m raft.testing --help` is the simulator's command line, and simulator.py is where to begin reading.
-The folders:
+Begin with simulator.py. The folders:
 
-    world           clock, event loop, network and disk, all virtual.
+    world           clock, network and disk, all virtual.
     faults          the faults that a seed plans, and their injection.
     nodes           the simulated nodes, which run the real code.
     actors          clients and operators.
     checkers        invariants after each step, and which responses clients may get.
     planted_bugs    bugs that the simulator must find.
-    runs            many seeds, their summary, and the shrinking of a failing run.
+    runs            the counters and the trace of a run.
 
 VirtualClock, VirtualNetwork and PowerCutDisk know nothing of the simulator. Cluster and AnswerChecker can
 check any other run that reports its events to them.
 """
 
+from typing import TYPE_CHECKING
+
 from raft.testing.check import CheckFailed, check
 from raft.testing.checkers.cluster import Cluster
 from raft.testing.checkers.invariants import Violation
 from raft.testing.checkers.linearizability import AnswerChecker
+from raft.testing.core_bug import CoreBug
 from raft.testing.faults.profile import CoreSettings, NetworkFaults, Profile, draw_profile
-from raft.testing.planted_bugs.catalog import CORE_BUGS, CoreBug
 from raft.testing.simulator import STEPS, Result, Simulation, run_seed
 from raft.testing.world.clock import TICK, VirtualClock
 from raft.testing.world.disk import PowerCut, PowerCutDisk
 from raft.testing.world.network import VirtualNetwork
+
+if TYPE_CHECKING:
+    from raft.testing.planted_bugs.catalog import CORE_BUGS
 
 __all__ = [
     "CORE_BUGS",
@@ -50,3 +54,12 @@ __all__ = [
     "draw_profile",
     "run_seed",
 ]
+
+
+def __getattr__(name: str) -> object:
+    """Load the planted bugs only for a program that asks for them."""
+    if name != "CORE_BUGS":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from raft.testing.planted_bugs.catalog import CORE_BUGS
+
+    return CORE_BUGS

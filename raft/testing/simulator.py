@@ -39,6 +39,7 @@ from raft.testing.checkers.configurations import described
 from raft.testing.checkers.invariants import Violation
 from raft.testing.checkers.key_value_state import KeyValueApplication
 from raft.testing.checkers.linearizability import AnswerChecker, Outcome
+from raft.testing.core_bug import CoreBug
 from raft.testing.faults.injector import FaultInjector
 from raft.testing.faults.lasting import LastingFaults, break_node, draw_lasting_faults
 from raft.testing.faults.parts import left_out, parts_of
@@ -46,7 +47,6 @@ from raft.testing.faults.profile import Profile, draw_profile
 from raft.testing.faults.refused_connections import Refusals
 from raft.testing.nodes.core_node import CoreNode
 from raft.testing.nodes.node import SimNode
-from raft.testing.planted_bugs.catalog import CoreBug
 from raft.testing.runs.counters import new_counts
 from raft.testing.world.clock import TICK, VirtualClock
 from raft.testing.world.interface import Application, Trace

@@ -19,7 +19,7 @@ from raft.core.messages import Message, ReadIndex
 from raft.core.ready import Ready
 from raft.core.types import NO_NODE, Entry, LogIndex, Membership, MembershipChange, NodeId, SnapshotMeta
 from raft.testing.checkers.invariants import Violation
-from raft.testing.planted_bugs.catalog import CoreBug
+from raft.testing.core_bug import CoreBug
 from tests.explorer.objects import clone
 from tests.explorer.properties import Log, Observation, Proposal
 from tests.raft.core.helpers.node import Node

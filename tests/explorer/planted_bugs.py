@@ -21,8 +21,9 @@ from raft.core.messages import (
 from raft.core.raft import Raft
 from raft.core.reads import ReadRounds, Waiter
 from raft.core.types import Membership, NodeId, Term
+from raft.testing.core_bug import CoreBug
 from raft.testing.nodes.core_node import CoreNode
-from raft.testing.planted_bugs.catalog import CORE_BUGS, CoreBug
+from raft.testing.planted_bugs.catalog import CORE_BUGS
 
 
 class KeepsDeposedGoal(Raft):

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Generic, NamedTuple, TypeVar
 
 from raft.core.types import NodeId
-from raft.testing.planted_bugs.catalog import CoreBug
+from raft.testing.core_bug import CoreBug
 from tests.explorer.member import Member, NotEnabled, Packet, show_packet
 from tests.explorer.models import Model
 from tests.explorer.objects import IGNORED, IGNORED_WITHOUT_TIME, clone, fingerprint

@@ -7,7 +7,7 @@ from itertools import islice
 import pytest
 
 from raft.core.raft import Raft
-from raft.testing.planted_bugs.catalog import CoreBug
+from raft.testing.core_bug import CoreBug
 from tests.explorer.__main__ import main
 from tests.explorer.member import EVENTS
 from tests.explorer.planted_bugs import BUGS

@@ -21,7 +21,7 @@ ENVIRONMENT_SHARE = 0.4
 LOST_DATA_SHARE = 0.3
 OLDER_DISKS_SHARE = 0.3
 """Shares of the seeds with fixed members in which disks lose synced data (lost_data.py), or are replaced by
-older ones (replaced_disks.py)."""
+older ones."""
 
 ACKS_SHARE = 0.25
 """Share of the seeds that have ack policies (actors/ack_operator.py)."""
@@ -196,7 +196,7 @@ class Profile:
     lose_data: float = 0.0
     """Probability that a starting node has lost the end of its log (lost_data.py)."""
     older_disks: float = 0.0
-    """Probability that a node starts with an older copy of its disk, or an empty one (replaced_disks.py).
+    """Probability that a node starts with an older copy of its disk, or an empty one.
     Only in runs of the real runtime, where some nodes also start for the first time long after the others."""
     acks: AckFaults = AckFaults()
     priority_ticks: float = 0.0
@@ -329,11 +329,10 @@ def disks_are_rolled_back(profile: Profile, random: Random) -> Profile:
 
 
 def grows_from_one(profile: Profile, random: Random) -> Profile:
-    """Clusters that begin with one member and grow; then only the first member's disk is replaced
-    (replaced_disks.py), by an empty one or by a copy from when it was alone. A node that starts with it
-    founds the same cluster anew.
+    """Clusters that begin with one member and grow; then only the first member's disk is replaced, by an
+    empty one or by a copy from when it was alone. A node that starts with it founds the same cluster anew.
 
-    The cluster is soon complete, and its clients soon turn to another member.
+     The cluster is soon complete, and its clients soon turn to another member.
     """
     profile = disks_are_rolled_back(profile, random)
     # Nobody could give its state back to a member that knows no other.

@@ -7,65 +7,12 @@ each. No production code can reach them.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
-from random import Random
-from typing import TypeAlias
-
 from raft.core.raft import Raft
-from raft.runtime.node import Node
-from raft.semisync.tracker import AckTracker
-from raft.testing.faults.profile import Profile, grows_from_one
-from raft.testing.nodes.core_node import CoreNode
+from raft.testing.core_bug import CoreBug
 from raft.testing.planted_bugs import ack_policy as acks
 from raft.testing.planted_bugs import elections_and_reads as elections
 from raft.testing.planted_bugs import log_and_snapshots as log
-from raft.testing.planted_bugs import lost_data, membership, runtime
-
-Conditions: TypeAlias = Callable[[Profile, Random], Profile]
-"""Changes a seed's profile so that the run often meets what a rare bug needs."""
-
-
-def _one_line(described: type) -> str:
-    return " ".join((described.__doc__ or "").split())
-
-
-@dataclass(frozen=True, slots=True)
-class CoreBug:
-    """A bug in the core, in the ack tracker, or in how a CoreNode uses the log and the state machine."""
-
-    name: str
-    raft: type[Raft]
-    direct: frozenset[str] = frozenset()
-    """Invariants that check for the bug directly. Without them the simulator must still find the bug by
-    its consequences, since nobody has written an invariant for the next unknown bug."""
-    node: type[CoreNode] = CoreNode
-    traps: tuple[int, ...] = ()
-    """Numbers in tests/raft/known-bugs.md."""
-    conditions: Conditions | None = None
-    tracker: type[AckTracker] = AckTracker
-
-    @property
-    def about(self) -> str:
-        if self.tracker is not AckTracker:
-            return _one_line(self.tracker)
-        return _one_line(self.raft if self.node is CoreNode else self.node)
-
-
-@dataclass(frozen=True, slots=True)
-class RuntimeBug:
-    """A bug in the runtime, of which one part is replaced. The fields are those of CoreBug."""
-
-    name: str
-    node_class: type[Node]
-    direct: frozenset[str] = frozenset()
-    traps: tuple[int, ...] = ()
-    conditions: Conditions | None = None
-
-    @property
-    def about(self) -> str:
-        return _one_line(self.node_class)
-
+from raft.testing.planted_bugs import lost_data, membership
 
 CORE_BUGS = {
     bug.name: bug
@@ -269,69 +216,3 @@ CORE_BUGS = {
     )
 }
 """By name, as `--plant` takes it."""
-
-RUNTIME_BUGS = {
-    bug.name: bug
-    for bug in (
-        RuntimeBug(
-            "replies-before-write",
-            runtime.RepliesBeforeWrite,
-            direct=frozenset({"acknowledged_entries_are_durable", "vote_is_durable"}),
-            traps=(14,),
-        ),
-        RuntimeBug(
-            "repeats-what-was-skipped",
-            runtime.RepeatsWhatWasSkipped,
-            traps=(46,),
-            conditions=runtime.many_are_skipped,
-        ),
-        RuntimeBug("repeats-the-unanswered", runtime.RepeatsTheUnanswered, traps=(46,)),
-        RuntimeBug(
-            "sheds-what-is-in-flight",
-            runtime.ShedsWhatIsInFlight,
-            traps=(46,),
-            conditions=runtime.links_are_overloaded,
-        ),
-        RuntimeBug("reads-before-applied", runtime.ReadsBeforeApplied, traps=(36,)),
-        RuntimeBug(
-            "compacts-what-is-applied",
-            runtime.CompactsWhatIsApplied,
-            direct=frozenset({"dropped_is_flushed"}),
-            traps=(18,),
-        ),
-        RuntimeBug(
-            "mark-before-state",
-            runtime.MarkBeforeState,
-            direct=frozenset({"dropped_is_flushed"}),
-            traps=(19,),
-        ),
-        RuntimeBug("writes-the-last-of-many", runtime.WritesTheLastOfMany, traps=(14,)),
-        RuntimeBug(
-            "leads-with-a-hung-disk", runtime.LeadsWithHungDisk, traps=(31,), conditions=runtime.a_disk_hangs
-        ),
-        RuntimeBug(
-            "believes-its-disk",
-            runtime.BelievesItsDisk,
-            direct=frozenset({"recovering_grants_nothing"}),
-            conditions=runtime.disks_are_old,
-        ),
-        RuntimeBug(
-            "founds-by-majority",
-            runtime.FoundsByMajority,
-            direct=frozenset({"one_vote_a_term"}),
-            conditions=runtime.disks_are_emptied_early,
-        ),
-        RuntimeBug("founds-anew", runtime.FoundsAnew, conditions=grows_from_one),
-        RuntimeBug("takes-any-history", runtime.TakesAnyHistory, conditions=runtime.short_logs_grow_from_one),
-        RuntimeBug(
-            "lifted-by-what-is-appended",
-            runtime.LiftedByWhatIsAppended,
-            conditions=runtime.policies_are_missed,
-        ),
-        RuntimeBug(
-            "policy-for-those-who-ask", runtime.PolicyForThoseWhoAsk, conditions=runtime.policies_are_missed
-        ),
-        RuntimeBug("degrades-alone", runtime.DegradesAlone, conditions=runtime.policies_are_missed),
-    )
-}
-"""By name, as `--runtime --plant` takes it."""

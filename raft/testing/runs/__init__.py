@@ -1,5 +1,1 @@
-"""Runs of the simulator, as the command line needs them: one run as plain values, many seeds and their
-summary, and the trace of one.
-
-Begin with case.py.
-"""
+"""What is recorded of a run: its counters, and its trace."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raft.testing.planted_bugs.catalog import CoreBug
+from raft.testing.core_bug import CoreBug
 from tests.explorer.member import Member, NotEnabled, Packet, Setup, show_packet
 from tests.explorer.properties import History, check_step
 from tests.explorer.states import Event

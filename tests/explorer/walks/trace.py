@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from raft.testing.planted_bugs.catalog import CoreBug
+from raft.testing.core_bug import CoreBug
 from tests.explorer.member import Setup
 from tests.explorer.states import parse_events
 from tests.explorer.walks.cluster import Cluster, Envelope

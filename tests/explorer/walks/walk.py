@@ -11,7 +11,7 @@ from random import Random
 from typing import NamedTuple
 
 from raft.core.types import NodeId
-from raft.testing.planted_bugs.catalog import CoreBug
+from raft.testing.core_bug import CoreBug
 from tests.explorer.member import Member, Setup
 from tests.explorer.states import Event
 from tests.explorer.walks.cluster import Cluster, Envelope, Step

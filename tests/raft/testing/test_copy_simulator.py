@@ -6,8 +6,8 @@ import pytest
 
 from raft.runtime import startup
 from raft.testing.checkers.invariants import Violation
-from raft.testing.copy_simulator import CopySimulation
 from raft.transport.copies import PeerProcesses, Refusal
+from tests.raft_simulator.hosts.copies import CopySimulation
 from tests.support.seeds import run_until_enough
 
 pytestmark = pytest.mark.slow

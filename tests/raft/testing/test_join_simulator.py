@@ -19,7 +19,7 @@ from raft.runtime.membership.join_rules import (
     removal,
 )
 from raft.testing.checkers.invariants import Violation
-from raft.testing.join_simulator import JoinSimulation, ReplacementSimulation
+from tests.raft_simulator.hosts.joins import JoinSimulation, ReplacementSimulation
 
 pytestmark = pytest.mark.slow
 

@@ -12,11 +12,11 @@ from raft.testing.faults.environment import LASTING, EnvironmentFaults
 from raft.testing.faults.lasting import LastingFaults, draw_lasting_faults
 from raft.testing.faults.parts import PARTS, left_out
 from raft.testing.faults.profile import CoreSettings, Profile
-from raft.testing.nodes.runtime_node import RuntimeNode
 from raft.testing.nodes.snapshots import STALL_TICKS
-from raft.testing.runtime_simulator import RuntimeSimulation, runtime_profile
 from raft.testing.simulator import Result, Simulation
 from raft.testing.world.clock import TICK
+from tests.raft_simulator.runtime.node import RuntimeNode
+from tests.raft_simulator.runtime.simulation import RuntimeSimulation, runtime_profile
 
 
 def profile_of(seed: int, *kinds: str, voters: int = 5) -> Profile:

@@ -11,8 +11,8 @@ from raft.core.leader import Leadership
 from raft.core.raft import Raft
 from raft.core.reconfiguration import Reconfiguration
 from raft.core.types import NodeId
+from raft.testing.core_bug import CoreBug
 from raft.testing.faults.profile import MembershipSettings, Profile, SnapshotSettings
-from raft.testing.planted_bugs.catalog import CoreBug
 from raft.testing.simulator import Result, Simulation
 from tests.support.seeds import SEEDS_MAX, first_violation, run_until_counted
 

@@ -1,4 +1,4 @@
-"""Mutation tests: the simulators find each bug of raft/testing/planted_bugs/catalog.py.
+"""Mutation tests: the simulators find each bug that `--list-plants` lists.
 
 A test tries one seed after another until it finds the bug. The same seed must then pass without the bug. All
 bugs share one generous limit (tests/support/seeds.py), so that none depends on a lucky seed.
@@ -19,11 +19,11 @@ import pytest
 from raft.testing import planted_bugs
 from raft.testing.checkers.invariants import INVARIANTS
 from raft.testing.checkers.linearizability import RULES
-from raft.testing.planted_bugs.catalog import CORE_BUGS, RUNTIME_BUGS
 from raft.testing.planted_bugs.elections_and_reads import somebody_stays_deaf
-from raft.testing.runs.case import Case
-from raft.testing.runtime_simulator import RuntimeSimulation
 from raft.testing.simulator import STEPS, Result, Simulation
+from tests.raft_simulator.runs.case import CORE_BUGS, Case
+from tests.raft_simulator.runtime.catalog import RUNTIME_BUGS
+from tests.raft_simulator.runtime.simulation import RuntimeSimulation
 from tests.support.seeds import first_violation
 
 FOUND_DIRECTLY_ONLY = {
@@ -106,9 +106,10 @@ def test_a_stale_read_is_found_by_the_answers_to_clients() -> None:
 def test_a_planted_bug_replaces_only_methods_that_exist() -> None:
     """After a method is renamed, the bug that replaces it would otherwise do nothing."""
     found = 0
-    for module in pkgutil.iter_modules(planted_bugs.__path__, f"{planted_bugs.__name__}."):
-        for cls in vars(importlib.import_module(module.name)).values():
-            if not inspect.isclass(cls) or cls.__module__ != module.name or cls.__base__ is object:
+    shipped = [each.name for each in pkgutil.iter_modules(planted_bugs.__path__, f"{planted_bugs.__name__}.")]
+    for module in (*shipped, "tests.raft_simulator.joint_bugs", "tests.raft_simulator.runtime.planted_bugs"):
+        for cls in vars(importlib.import_module(module)).values():
+            if not inspect.isclass(cls) or cls.__module__ != module or cls.__base__ is object:
                 continue
             for name in [name for name, value in vars(cls).items() if inspect.isfunction(value)]:
                 assert hasattr(cls.__base__, name), f"{cls.__qualname__}.{name} replaces nothing"
@@ -123,6 +124,6 @@ def test_every_invariant_that_a_bug_ignores_exists() -> None:
     assert direct >= FOUND_DIRECTLY_ONLY
 
 
-def test_at_least_fifteen_known_traps_are_planted() -> None:
+def test_at_least_fifteen_known_bugs_are_planted() -> None:
     bugs = [*CORE_BUGS.values(), *RUNTIME_BUGS.values()]
-    assert len({trap for bug in bugs for trap in bug.traps}) >= 15
+    assert len({number for bug in bugs for number in bug.traps}) >= 15

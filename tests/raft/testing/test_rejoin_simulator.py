@@ -9,7 +9,7 @@ import pytest
 from raft.runtime.membership import rejoining
 from raft.runtime.membership.join_rules import Decision, Step
 from raft.testing.checkers.invariants import Violation
-from raft.testing.rejoin_simulator import RejoinSimulation
+from tests.raft_simulator.hosts.rejoins import RejoinSimulation
 
 pytestmark = pytest.mark.slow
 

@@ -14,13 +14,13 @@ from raft.core.acks.types import AckPolicy, AckRequirement, WaitPoint
 from raft.core.placement import LeaderReason
 from raft.core.raft import Raft
 from raft.core.types import MembershipChange
+from raft.testing.core_bug import CoreBug
 from raft.testing.faults.partitions import Link, all_but
 from raft.testing.faults.parts import PARTS, STOPS, left_out
 from raft.testing.faults.profile import CoreSettings, NetworkFaults, Profile
-from raft.testing.planted_bugs.catalog import CoreBug
-from raft.testing.runtime_simulator import RuntimeSimulation, runtime_profile
 from raft.testing.simulator import Simulation
 from raft.testing.world.clock import TICK
+from tests.raft_simulator.runtime.simulation import RuntimeSimulation, runtime_profile
 
 ELECTION_TICKS = 10
 SETTLES, LASTS = 6, 15

@@ -1,4 +1,4 @@
-"""A simulated host for join_simulator.py. It keeps its name and address, but may lose its disk and so its id.
+"""A simulated host for joins.py. It keeps its name and address, but may lose its disk and so its id.
 
 Its process runs the real discovery, node and admission of handshakes. Logs are never compacted, so there are
 no pipes.
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from raft.core.errors import MemberRemoved, RaftError
 from raft.core.messages import AppendEntriesReply, HeartbeatReply, Message
-from raft.core.types import NO_NODE, Labels, LogIndex, NodeId
+from raft.core.types import NO_NODE, Labels, NodeId
 from raft.pb import peer_pb2 as pb
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import NodeFactories
@@ -23,13 +23,11 @@ from raft.runtime.membership.join_rules import EmptyMember, Step
 from raft.runtime.membership.joining import Place
 from raft.runtime.node import Node
 from raft.runtime.parts import admits_peer
-from raft.runtime.state_machine import Command
 from raft.storage.directory import DataDirectory
 from raft.storage.errors import WrongIdentity
 from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.invariants import Violation
 from raft.testing.nodes.node import CLUSTER_ID
-from raft.testing.world.event_loop import VirtualLoop, VirtualWorker
 from raft.transport.codec import PROTOCOL_VERSION, Handshake
 from raft.transport.describe import JoinHandler
 from raft.transport.handshake import Admission
@@ -46,9 +44,11 @@ from raft.transport.interface import (
 )
 from raft.transport.options import LocalMember
 from raft.transport.unlisted_peers import UnlistedPeers
+from tests.raft_simulator.event_loop import VirtualLoop, VirtualWorker
+from tests.raft_simulator.hosts.machine import ComparingMachine
 
 if TYPE_CHECKING:
-    from raft.testing.join_simulator import JoinSimulation
+    from tests.raft_simulator.hosts.joins import JoinSimulation
 
 PATH: Final = "/node"
 RETRY_S: Final = 0.5
@@ -104,7 +104,7 @@ class Process:
         self.node: Node | None = None
         self.on_join: JoinHandler | None = None
         self.transport = _Transport(self)
-        self.machine = _Machine(self)
+        self.machine = ComparingMachine(self, "one_cluster")
         self.loop.create_task(self._run())
 
     async def _run(self) -> None:
@@ -290,29 +290,3 @@ class _Transport:
             if isinstance(message, AppendEntriesReply | HeartbeatReply):
                 self._world.record_reply(self._process, message.sender)
             self.handler.on_messages([message])
-
-
-class _Machine:
-    """Keeps its commands in memory, and compares them with those of all other members."""
-
-    def __init__(self, process: Process) -> None:
-        self._process = process
-        self.applied_index: LogIndex = 0
-        self.commands: list[bytes] = []
-
-    def apply(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:
-        for command in commands:
-            if self._process.world.history.setdefault(len(self.commands), command.data) != command.data:
-                self._process.loop.add_finding(Violation("one_cluster", f"entry {command.index} differs"))
-            self.commands.append(command.data)
-        self.applied_index = applied_index
-        return [None] * len(commands)
-
-    def flush_wanted(self) -> bool:
-        return False
-
-    def flush(self) -> LogIndex:
-        return 0
-
-    def close(self) -> None:
-        """There is nothing to release."""

@@ -1,4 +1,4 @@
-"""A simulated host for copy_simulator.py, with a member's disk or a copy of it.
+"""A simulated host for copies.py, with a member's disk or a copy of it.
 
 Its process runs the real node, and the real rules for copies and starts. Its network has a stream from each
 process to each peer, opened by a handshake with the same steps as in the gRPC transport. Logs are never
@@ -14,24 +14,24 @@ from itertools import count
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from raft.core.messages import Message
-from raft.core.types import LogIndex, NodeId
+from raft.core.types import NodeId
 from raft.runtime import startup
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import NodeFactories
 from raft.runtime.node import Node
-from raft.runtime.state_machine import Command
 from raft.storage.directory import DataDirectory
 from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.invariants import Violation
 from raft.testing.nodes.node import CLUSTER_ID
 from raft.testing.world.clock import TICK, Time
-from raft.testing.world.event_loop import TICK_S, VirtualLoop, VirtualWorker
 from raft.transport.copies import PeerProcesses
 from raft.transport.handshake import PROBE_TIMEOUT_S
 from raft.transport.interface import CopyOfMember, Peer, PipeBroken, TransportHandler, TransportStats
+from tests.raft_simulator.event_loop import TICK_S, VirtualLoop, VirtualWorker
+from tests.raft_simulator.hosts.machine import ComparingMachine
 
 if TYPE_CHECKING:
-    from raft.testing.copy_simulator import CopySimulation
+    from tests.raft_simulator.hosts.copies import CopySimulation
 
 SECOND: Final[Time] = int(TICK / TICK_S)
 PATH: Final = "/node"
@@ -92,7 +92,7 @@ class Process:
         self.loop = VirtualLoop(self.world.clock, round_delay=lambda: 0)  # type: ignore[abstract]
         self.world.loops.append(self.loop)
         self.transport = _Transport(self)
-        self.machine = _Machine(self)
+        self.machine = ComparingMachine(self, "one_history")
         self.is_up = False
         self.loop.create_task(self._run())
 
@@ -277,29 +277,3 @@ class _Transport:
             if other.host.node_id == node_id and other.node.run_id != run_id:
                 self._world.counts["copies_displaced"] += stream.is_open and other.host.is_copy
                 stream.close()
-
-
-class _Machine:
-    """Keeps its commands in memory, and compares them with those of all other processes."""
-
-    def __init__(self, process: Process) -> None:
-        self._process = process
-        self.applied_index: LogIndex = 0
-        self.commands: list[bytes] = []
-
-    def apply(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:
-        for command in commands:
-            if self._process.world.history.setdefault(len(self.commands), command.data) != command.data:
-                self._process.loop.add_finding(Violation("one_history", f"entry {command.index} differs"))
-            self.commands.append(command.data)
-        self.applied_index = applied_index
-        return [None] * len(commands)
-
-    def flush_wanted(self) -> bool:
-        return False
-
-    def flush(self) -> LogIndex:
-        return 0
-
-    def close(self) -> None:
-        """There is nothing to release."""

@@ -1,4 +1,4 @@
-"""python -m raft.testing: run the simulator.
+"""python -m tests.raft_simulator: run the simulator.
 
 --seeds 0:5000                run a range of seeds; exit status 1 if any fails
 --seed 17 --trace             run one, and print its events
@@ -21,11 +21,18 @@ import time
 from dataclasses import replace
 
 from raft.testing.faults.parts import PARTS, STOPS
-from raft.testing.runs.case import Case, planted_bugs
-from raft.testing.runs.minimise import minimise
-from raft.testing.runs.summary import Summary, as_json, missing_coverage, run_as_json, run_range, table
 from raft.testing.runs.trace import TextTrace
 from raft.testing.simulator import STEPS, Result
+from tests.raft_simulator.runs.case import Case, planted_bugs
+from tests.raft_simulator.runs.minimise import minimise
+from tests.raft_simulator.runs.summary import (
+    Summary,
+    as_json,
+    missing_coverage,
+    run_as_json,
+    run_range,
+    table,
+)
 
 PROGRESS_SEEDS = 500
 """Seeds between two lines of progress in a log file."""
@@ -54,7 +61,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 def _parse(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="python -m raft.testing",
+        prog="python -m tests.raft_simulator",
         description="Simulates Raft clusters with faults: one seed is one run, the same each time.",
     )
     which = parser.add_mutually_exclusive_group()
@@ -198,9 +205,8 @@ class _Progress:
 
 
 def _reproduce(what: str, case: Case, result: Result) -> str:
-    return (
-        f"{what}: python -m raft.testing {case.arguments}  # {_commit()}{result.violation}: {result.detail}"
-    )
+    command = f"python -m tests.raft_simulator {case.arguments}"
+    return f"{what}: {command}  # {_commit()}{result.violation}: {result.detail}"
 
 
 def _commit() -> str:
@@ -208,7 +214,7 @@ def _commit() -> str:
     here = os.path.dirname(os.path.abspath(__file__))
     try:
         found = subprocess.run(
-            ["git", "-C", here, "rev-parse", "--short", "HEAD"],  # noqa: S607
+            ["git", "-C", here, "rev-parse", "--short", "HEAD"],
             capture_output=True,
             text=True,
             check=True,

@@ -12,14 +12,14 @@ from raft.core.acks.types import AckStage
 from raft.core.errors import AcksMissing, NotLeader, Overloaded, ProposalTooLarge, RaftError, Stopping
 from raft.core.ready import Role
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
-from raft.testing.checkers.acknowledgements import AckChecker
 from raft.testing.checkers.linearizability import Operation
 from raft.testing.nodes.requests import Caller
-from raft.testing.world.event_loop import TICK_S
 from raft.testing.world.interface import World
+from tests.raft_simulator.event_loop import TICK_S
+from tests.raft_simulator.runtime.acknowledgements import AckChecker
 
 if TYPE_CHECKING:
-    from raft.testing.nodes.runtime_node import RuntimeNode
+    from tests.raft_simulator.runtime.node import RuntimeNode
 
 ACK_REQUESTS_SHARE = 0.4
 """Share of the writes that ask for acknowledgements themselves, while policies are set."""

@@ -1,4 +1,4 @@
-"""Adds unusable data directories to join_simulator.py, and checks its properties with rejoining.py.
+"""Adds unusable data directories to joins.py, and checks its properties with rejoining.py.
 
 A host's directory is damaged, or the host boots once without its volume, which returns later. Seeds that may
 lose the majority damage any number of hosts, even all. A host need not return if every directory that it has
@@ -16,10 +16,10 @@ from raft.runtime.membership.joining import Place
 from raft.runtime.membership.rejoining import Rejoining
 from raft.storage.directory import DataDirectory
 from raft.storage.unusable import Owner
-from raft.testing.join_simulator import SECOND, JoinSimulation
-from raft.testing.nodes.host import PATH, RETRY_S, Host, Process
 from raft.testing.nodes.node import CLUSTER_ID
 from raft.transport.interface import ClusterDescription, JoinRequest, MemberEmpty
+from tests.raft_simulator.hosts.host import PATH, RETRY_S, Host, Process
+from tests.raft_simulator.hosts.joins import SECOND, JoinSimulation
 
 
 class RejoinSimulation(JoinSimulation):

@@ -1,0 +1,1 @@
+"""Runs of the simulator, as the command line needs them. Begin with case.py."""

@@ -1,0 +1,1 @@
+"""The simulation with complete nodes (raft.Node). Begin with simulation.py."""
