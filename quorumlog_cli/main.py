@@ -29,7 +29,7 @@ _EPILOG = f"""\
 getting started:
   quorumlog cluster start          three nodes on this machine
   quorumlog put greeting hello
-  quorumlog manual tour            five minutes with these nodes
+  quorumlog manual tour            ten minutes with these nodes
   quorumlog cluster stop
 
 `quorumlog COMMAND --help` explains a command, with examples.

@@ -96,7 +96,7 @@ class Components:
         self.committed.notify()
 
     def stop_serving(self, refusal: Callable[[], Stopping]) -> None:
-        """Fail the calls that wait for the state machine, which applies nothing more for now."""
+        """Fail the calls that wait for the state machine, because it has stopped applying."""
         self.proposals.abandon(refusal)
         self.reads.abandon(refusal)
         self.committed.notify()

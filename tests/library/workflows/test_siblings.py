@@ -14,7 +14,7 @@ from pydantic import AnyUrl, SecretStr
 
 from quorumlog import NeedsAttention, Run
 from quorumlog._protocol.entries import Entry
-from quorumlog.workflows.siblings import Siblings
+from quorumlog.workflows.siblings.records import Siblings
 from tests.library.workflows.siblings import (
     TICKS,
     VALUES,

@@ -81,7 +81,7 @@ class Entry(NamedTuple):
     fields: str = ""
     """Which fields the models and dataclasses in the step's arguments had (`added_fields.py`)."""
     sibling: str = ""
-    """How the step differs from a concurrent one with the same digest (`siblings.py`)."""
+    """How the step differs from a concurrent one with the same digest (`siblings/`)."""
     has_barrier: int = 0
     """In the outcome of a `post`: 1 if the participant has said that it can be asked again without effect."""
     at: int = 0

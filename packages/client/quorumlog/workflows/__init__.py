@@ -28,9 +28,7 @@ One workflow:
     identity.py    detects changed steps
     divergence.py  detects changed arguments, by their hashes from digests.py
     added_fields.py  leaves out the fields that a deploy has added
-    siblings.py    records how concurrent steps with equal digests differ, in hashes from fingerprints.py
-    parts.py       takes apart arguments for those hashes
-    sibling_groups.py  matches such steps in a replay
+    siblings/      matches concurrent steps with equal digests in a replay
     child_ids.py   recognizes a child to which a replay gives a new id
     restores.py    checks it against its barriers after a restore from a backup
     arguments.py   encodes arguments and results; refusals.py does so for refusals

@@ -8,7 +8,7 @@ A digest leaves out what may differ in a correct replay, and what must not be st
     order         that of the items within one argument, which may come from a set
 
 What remains is hashed together, with the workflow's id, to 32 bits. Journals have these digests, and workers
-of release 0.5.0 compare them, so the rules are fixed. `siblings.py` tells apart steps with equal digests.
+of release 0.5.0 compare them, so the rules are fixed. `siblings/` tells apart steps with equal digests.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Digest(NamedTuple):
     names: Sequence[str]
     """The names of their parameters, as far as they are known."""
     task_arguments: Sequence[tuple[str, Any]] = ()
-    """The named arguments of the tasks and branches that the step is in. Only `siblings.py` compares them."""
+    """The named arguments of the tasks and branches that the step is in. Only `siblings/` compares them."""
 
     def text(self, count: int | None = None) -> str:
         """Return the stored form for the first `count` arguments: their number, and a hash of each kind."""

@@ -13,7 +13,7 @@
 
 Only digests are compared (`digests.py`), so connections, times and credentials never count as different.
 Neither do fields that a deploy has added (`added_fields.py`). Concurrent steps with equal digests are told
-apart by all their values (`siblings.py`).
+apart by all their values (`siblings/`).
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from .._protocol.entries import ELSEWHERE, OUTCOME_KINDS, Entry
 from ..values import split_stored
 from .added_fields import AddedFields
 from .digests import Digest, containers_in, text_of
-from .fingerprints import is_index
 from .identity import hash_of_release_0_4
 from .scopes import Operation
 from .sharing import shared_among
-from .sibling_groups import Group
-from .siblings import Siblings
+from .siblings.fingerprints import is_index
+from .siblings.groups import Group
+from .siblings.records import Siblings
 from .signals import Halted
 
 GUESSES_MAX: Final = 10_000

@@ -45,7 +45,7 @@ from .refusals import describe_bug, reason_to_roll_back, text_of
 from .replay import Replay
 from .restores import check_barriers, check_rollback
 from .scopes import Lock, Operation, Work
-from .siblings import Siblings
+from .siblings.records import Siblings
 from .signals import Cancelled, Continued, Gone, Halted, Held, ResultLost
 from .tasks import start_task
 from .world import World

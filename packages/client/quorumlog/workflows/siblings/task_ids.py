@@ -11,8 +11,8 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-from .._protocol.redaction import is_secret_name
-from .digests import Digest
+from ..._protocol.redaction import is_secret_name
+from ..digests import Digest
 from .fingerprints import Input, JournalValues, Kind, Value, inputs_of, values_of
 
 _PLAIN: Final = re.compile(r"[\w ./@-]+")

@@ -7,7 +7,7 @@ Each sibling after the first records how it differs from that one (`Entry.siblin
 fingerprints that only it has, and those that only the first has. The first cannot know whether others will
 follow, and records only its dates and `JournalValues`.
 
-`sibling_groups.py` matches the steps of a replay with these records.
+`groups.py` matches the steps of a replay with these records.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from .._protocol.entries import OUTCOME_KINDS, Entry
-from .._protocol.redaction import redact
-from ..advice import warn_once
-from .digests import Digest
+from ..._protocol.entries import OUTCOME_KINDS, Entry
+from ..._protocol.redaction import redact
+from ...advice import warn_once
+from ..digests import Digest
+from ..scopes import Operation
 from .fingerprints import (
     IN_JOURNAL,
     OPAQUE,
@@ -37,8 +38,7 @@ from .fingerprints import (
     scalars_left_out,
     values_of,
 )
-from .scopes import Operation
-from .sibling_groups import Group, Member
+from .groups import Group, Member
 from .task_differences import steps_identify_tasks
 from .task_ids import find_task_id
 

@@ -12,10 +12,10 @@ from collections.abc import Collection, Iterable
 from types import FunctionType
 from typing import Any, Final
 
-from .digests import Digest
+from ..digests import Digest
+from ..tasks import STEP_CALL
 from .fingerprints import inputs_of
 from .parts import Path, describe, is_object, scalar_attributes, split
-from .tasks import STEP_CALL
 
 TEXT_MAX: Final = 1_000
 """A longer text counts as one word, since splitting it would block the event loop."""

@@ -15,11 +15,11 @@ from types import FunctionType, MemberDescriptorType
 from typing import Any, Final, TypeAlias
 from urllib.parse import unquote
 
-from .._protocol.redaction import is_credential_name
-from ..values import parameters_of
-from .digests import field_names
-from .sharing import package_of
-from .snapshots import CALLABLES, bound_to
+from ..._protocol.redaction import is_credential_name
+from ...values import parameters_of
+from ..digests import field_names
+from ..sharing import package_of
+from ..snapshots import CALLABLES, bound_to
 
 Path: TypeAlias = tuple[object, ...]
 """The keys, indexes and names that lead to a part."""

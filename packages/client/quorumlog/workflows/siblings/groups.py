@@ -1,4 +1,4 @@
-"""Decides which of the recorded siblings (`siblings.py`) a step of a replay is.
+"""Decides which of the recorded siblings (`records.py`) a step of a replay is.
 
 If a step has other values than the one at its position had, then either the order has changed, as with a set,
 or the values have, as with a pool or a clock. The first row that applies decides. A kind of value counts only
@@ -25,9 +25,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence, Set
 from typing import NamedTuple
 
-from .digests import Digest
+from ..digests import Digest
+from ..scopes import Operation
 from .fingerprints import TASKS_DIFFER, Kind, Value, input_of, is_label, kind_of, values_of
-from .scopes import Operation
 from .task_ids import task_id_at
 
 

@@ -1,4 +1,4 @@
-"""Hashes the values in the inputs of a step, so that `siblings.py` can tell steps apart.
+"""Hashes the values in the inputs of a step, so that `records.py` can tell steps apart.
 
 Each value has its own hash, so one that differs in a replay, such as the time, does not hide that the others
 are the same. With fewer than 32 bits, a new value could match some step by chance.
@@ -16,9 +16,10 @@ from itertools import chain, islice, repeat
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from .._protocol.entries import Entry
-from .._protocol.redaction import is_secret_name
-from .digests import Digest, has_time
+from ..._protocol.entries import Entry
+from ..._protocol.redaction import is_secret_name
+from ..digests import Digest, has_time
+from ..snapshots import CALLABLES
 from .parts import (
     Path,
     bound_with_names,
@@ -32,7 +33,6 @@ from .parts import (
     scalar_text,
     split,
 )
-from .snapshots import CALLABLES
 
 TASK_VALUES_MAX: Final = 8
 """How many values in one argument of a task count."""
