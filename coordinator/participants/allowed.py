@@ -17,7 +17,7 @@ from functools import lru_cache, partial
 from ipaddress import ip_address
 from typing import Final
 
-from coordinator.participants.names import Lookup, Names
+from coordinator.participants import names
 from coordinator.participants.rules import Rule, parse_rule, sensitive_network
 from coordinator.participants.target import (
     DEFAULT_PORTS,
@@ -68,7 +68,7 @@ class AllowList:
         self,
         entries: Iterable[str] = (),
         *,
-        look_up: Lookup | None = None,
+        look_up: names.Lookup = names.look_up,
         is_local: Callable[[Address], bool] = is_local,
     ) -> None:
         """Parse the rules. `look_up` replaces the system's resolver. Raises ValueError."""
@@ -80,7 +80,7 @@ class AllowList:
         addresses is cheaper than checking each one again."""
         self._passed: set[str] = set()
         """URLs that the rules allow, and whose port the cluster does not use."""
-        self._look_up = look_up or Names().look_up
+        self._look_up = look_up
         self._is_local = is_local
         self._own: dict[int, frozenset[str]] = {}
         """The hosts on which the cluster listens, by port."""

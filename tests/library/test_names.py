@@ -72,3 +72,22 @@ async def test_a_forked_child_does_not_wait_for_the_lookup_of_its_parent(
         child.setattr(os, "getpid", lambda: 0)
         NameServer(child, *FOUND)
         assert await resolve() == FOUND
+
+
+async def test_the_number_of_lookups_is_limited(server, resolve, monkeypatch) -> None:
+    monkeypatch.setattr(names, "LOOKUPS_MAX", 2)
+    monkeypatch.setattr(names, "_in_flight", set())
+    hanging = [names.Host(NAME), names.Host(NAME)]
+    server.answers.clear()
+    for host in hanging:
+        host.refresh(0)
+    with pytest.raises(OSError, match="2 other names wait"):
+        await resolve()
+
+
+async def test_a_lookup_that_hangs_delays_no_other_name(server) -> None:
+    server.answers.clear()
+    for _ in range(100):
+        names.Host(NAME).refresh(0)
+    io = LoopIo()
+    assert await names.Host("localhost").resolve(io, io.now() + 60)

@@ -22,8 +22,10 @@ from typing import Any, Final, NamedTuple
 
 from .io import Io
 
-NAMES_MAX: Final = 1_024
+NAMES_MAX: Final = 4_096
 """The size of the cache, which keeps the most recently used names."""
+LOOKUPS_MAX: Final = 256
+"""The most concurrent lookups. Each takes a thread of about 40 KiB, which often outlives its callers."""
 FRESH_S: Final = 1.0
 """How long an answer is used without a new lookup."""
 SERVE_STALE_AFTER_S: Final = 0.25
@@ -41,6 +43,9 @@ class _Lookup(NamedTuple):
     began_s: float
     process: int
     """A forked child does not inherit the thread."""
+
+
+_in_flight: set[_Lookup] = set()
 
 
 class Host:
@@ -93,6 +98,11 @@ class Host:
         error: Future[str] = Future()
         error.set_running_or_notify_cancel()  # so that no caller can cancel it
         lookup = self._lookup = _Lookup(error, time.monotonic(), os.getpid())
+        if sum(each.process == lookup.process for each in _in_flight.copy()) >= LOOKUPS_MAX:
+            error.set_result(f"{LOOKUPS_MAX} other names wait for the name server")
+            return lookup
+        _in_flight.add(lookup)
+        error.add_done_callback(lambda _: _in_flight.discard(lookup))
         try:
             Thread(target=self._look_up, args=[error], name=f"look up {self._name}", daemon=True).start()
         except RuntimeError:  # the interpreter is shutting down, or has too many threads
