@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Creates or updates .venv. `./setup.sh` installs the program, and `./setup.sh dev` also the tools for tests.
+# With `--only-python` it leaves out Debian's: browser, databases and network tools.
 # `./setup.sh drivers` adds Patroni and the database drivers that only the slow tests use.
 #
 # cluster.sh and tests/run call this script, so you need not. It returns at once if .venv is up to date. It also
@@ -302,9 +303,9 @@ install_drivers() {
 main() {
     case $1 in
         runtime) set -- runtime dev ;; # either of them is enough
-        dev) set -- dev; ensure_tools ;;
+        dev) [[ ${2:-} == --only-python ]] || ensure_tools; set -- dev ;;
         drivers) main dev; install_drivers; return ;;
-        *) die "usage: ./setup.sh [dev | drivers]" ;;
+        *) die "usage: ./setup.sh [dev [--only-python] | drivers]" ;;
     esac
     warn_of_another_python
     is_current "$@" && return
@@ -312,4 +313,4 @@ main() {
     is_current "$@" || install "$1"
 }
 
-main "${1:-runtime}"
+main "${1:-runtime}" "${2:-}"
