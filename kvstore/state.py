@@ -39,7 +39,7 @@ from kvstore.errors import (
     applied_fault,
 )
 from kvstore.key_ranges import prefix_range
-from kvstore.mvcc import leases, txn
+from kvstore.mvcc import kept_deletes, leases, txn
 from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.compaction import events_begin, swept_end
 from kvstore.mvcc.deletes import DeferredDelete, count_deleted
@@ -164,8 +164,13 @@ class State(ABC):
 
     @property
     def events_begin(self) -> int:
-        """The oldest revision whose events are all retained: the compact revision, or the next one."""
-        return events_begin(self._swept, self.compact_revision)
+        """The oldest revision whose events are all retained: the compact revision, or the next one. Raises
+        ApiError, StateError."""
+        begin = events_begin(self._swept, self.compact_revision)
+        if begin == self.compact_revision:
+            return begin
+        with _Reading(self) as view:
+            return self.compact_revision if kept_deletes.are_complete(view, self._swept) else begin
 
     @property
     def written_revision(self) -> int:

@@ -19,14 +19,15 @@ twice, and a live key that is never written costs a compaction nothing. (etcd wa
     a compaction at a higher C in the middle of a pass only moves the end of the pass
 
 A read at R >= C is unaffected: whatever an event <= C removes is shadowed by that event. But a watch from C
-would miss the deletes at C itself (etcd #18089). So the cursor also records whether the pass has removed any
-of them (`events_begin`).
+needs the deletes at C itself. So the cursor also records whether the pass has removed any of them from the
+history (`events_begin`), and kvstore.mvcc.kept_deletes has these.
 """
 
 from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from kvstore.mvcc import kept_deletes
 from kvstore.mvcc.keys import (
     EVENT,
     EVENT_HEAD_BYTES,
@@ -50,7 +51,8 @@ SLICE_BYTES_MAX = 256 * 1024
 """Bytes of events read in a slice; at least one event, which a client's request limit bounds."""
 LAST_SLICE_FACTOR = 8
 """A slice may grow by this factor to finish the puts of the compact revision. A cursor within that revision
-cannot record that its events are all retained, so watches from it would be refused."""
+cannot record that its events are all retained, so a state that keeps no deletes would refuse watches from
+it."""
 
 NOTHING_SWEPT = pack_revision(0, 0)
 
@@ -79,18 +81,21 @@ def swept_whole(compact_revision: int) -> bytes:
 
 
 def events_begin(swept: bytes, compact_revision: int) -> int:
-    """Return the oldest revision whose events are all retained."""
+    """Return the oldest revision whose events are all in the history."""
     has_begun = compact_revision > 0 and swept >= pack_revision(compact_revision, 0)
     return compact_revision + (has_begun and swept < swept_whole(compact_revision))
 
 
-def sweep_slice(db: Any, swept: bytes, compact_revision: int, through: bytes = b"") -> SweptSlice:
+def sweep_slice(
+    db: Any, swept: bytes, compact_revision: int, through: bytes = b"", *, keeps_deletes: bool = False
+) -> SweptSlice:
     """Remove the next few superseded records in one atomic batch, with the progress in it.
 
     `through`: the packed revision after which key tombstones are still unwritten; empty if none are.
     Call this from the applying thread: a write between the reads here and the batch would be overlooked.
     """
     superseded: list[tuple[bytes, int]] = []
+    deletes: list[bytes] = []
     events = read_bytes = 0
     end = through or swept_whole(compact_revision)
     bound = EVENT + pack_revision(max(compact_revision, 0), 0)
@@ -107,6 +112,9 @@ def sweep_slice(db: Any, swept: bytes, compact_revision: int, through: bytes = b
             gone = _superseded_by(index, record, event)
             if record >= bound and event[0] == EVENT_TOMBSTONE:
                 is_whole = False
+                deletes.append(record[len(EVENT) :] + key_of_event(event))
+                # Nested txns can put a key, and delete it again. Such a put is lost.
+                keeps_deletes &= not any(bound <= each < record for each, _ in gone)
             superseded += gone
             read_bytes += sum(size for _, size in gone) or len(event)
             factor = LAST_SLICE_FACTOR if is_whole and record >= bound else 1
@@ -118,12 +126,19 @@ def sweep_slice(db: Any, swept: bytes, compact_revision: int, through: bytes = b
             # plyvel is silent about damage in the very last block (`SnapshotView.items`), which would look
             # like the end of the work. This raises it.
             index.seek(start)
-            if not is_whole and not through:
-                end = swept_end(compact_revision)
+            if not through:
+                outdated = kept_deletes.outdated(db, compact_revision, SLICE_RECORDS_MAX)
+                superseded += ((each, len(each)) for each in outdated)
+                if len(outdated) == SLICE_RECORDS_MAX:
+                    end = start[len(EVENT) : -1]
+                elif not is_whole:
+                    end = swept_end(compact_revision)
     garbage_bytes = bytes_in_files(db, superseded)
     batch = db.write_batch()
     for record, _ in superseded:
         batch.delete(record)
+    if keeps_deletes and end != swept_whole(compact_revision):
+        kept_deletes.keep(db, batch, compact_revision, swept, end, deletes)
     batch.put(META_SWEPT, end)
     batch.write()
     return SweptSlice(end, events, superseded, garbage_bytes=garbage_bytes)

@@ -45,6 +45,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
+from kvstore.mvcc import kept_deletes
 from kvstore.mvcc.compaction import SweptSlice, bytes_in_files
 from kvstore.mvcc.history import (
     Version,
@@ -335,12 +336,13 @@ def write_tombstones(db: Any, deleted: RangeTombstone, earlier: Sequence[RangeTo
 
 
 def write_deferred_slice(
-    db: Any, deleted: RangeTombstone, *, is_compacted: bool = False
+    db: Any, deleted: RangeTombstone, *, is_compacted: bool = False, is_kept: bool = False
 ) -> tuple[RangeTombstone, SweptSlice]:
     """Write the next few key tombstones of a deferred delete, and its progress, in one atomic batch.
 
     `is_compacted`: a compaction covers the delete, and history is swept up to the first missing tombstone.
     The next sweep would remove each tombstone again, with the version before it. So only remove that version.
+    `is_kept`: the delete is at the compact revision itself, so keep its events (kvstore.mvcc.kept_deletes).
 
     Returns the progress, and what was done, whose sweep cursor is valid only if `is_compacted`. The
     tombstones of older deletes must all be written. To be called from the thread that applies.
@@ -348,6 +350,7 @@ def write_deferred_slice(
     prefix = b""
     count = passed = worked_bytes = 0
     removed: list[tuple[bytes, int]] = []
+    deletes: list[bytes] = []
     batch = db.write_batch()
     with (
         closing(SnapshotView(db, deleted.revision, NO_COMPACTION, is_swept=False)) as view,
@@ -361,6 +364,7 @@ def write_deferred_slice(
                     at = pack_revision(deleted.revision, deleted.sub + deleted.count + count)
                     count += 1
                     if is_compacted:
+                        deletes.append(at + index_key(prefix))
                         event = event_of_index(version.record)
                         size_bytes = len(event) + len(view.head(event) or b"")
                         removed += (version.record, len(version.record)), (event, size_bytes)
@@ -383,6 +387,8 @@ def write_deferred_slice(
     assert not unwritten_from or deleted.unwritten_from < unwritten_from, "a slice has come no further"
     rest = deleted._replace(count=deleted.count + count, unwritten_from=unwritten_from)
     batch.put(*rest.meta())
+    if is_kept:
+        kept_deletes.keep(db, batch, deleted.revision, deleted.written_through, rest.written_through, deletes)
     if is_compacted:
         batch.put(META_SWEPT, rest.written_through)
         for record, _ in removed:

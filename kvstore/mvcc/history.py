@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
+from kvstore.mvcc import kept_deletes
 from kvstore.mvcc.keys import (
     EVENT,
     EVENT_HEAD_BYTES,
@@ -249,7 +250,10 @@ def events_after(
     found: list[Record] = []
     read_bytes = worked = found_bytes = through = 0
     main = b""
-    for item in event_records(view.without_values(), view.revision, after):
+    records = event_records(view.without_values(), view.revision, after)
+    if after < view.compact_revision:
+        records = _merged(records, kept_deletes.events(view))
+    for item in records:
         if item is None:
             yield
             continue

@@ -48,14 +48,20 @@ META_LEASE_CLOCK = META + b"lease-clock"
 META_LEASE = META + b"lease/"
 META_LEASED = META + b"leased/"
 """The prefix of the index from leases to their attached keys; see kvstore.mvcc.leases."""
+META_KEPT_DELETES = META_LEASED + bytes(8) + b"/"
+"""The prefix of the compact revision's deletes; see kvstore.mvcc.kept_deletes."""
 META_SESSIONS = META + b"session"
 """The common prefix of the next two; see kvstore.mvcc.sessions."""
 META_SESSION_FLOOR = META_SESSIONS + b"-floor"
 META_SESSION = META_SESSIONS + b"/"
 
-INDEXED = ((LATEST, LATEST_END), (META + b"lease", META + b"leasf"))
+INDEXED = (
+    (LATEST, LATEST_END),
+    (META + b"lease", META_KEPT_DELETES),
+    (META_KEPT_DELETES[:-1] + b"0", META + b"leasf"),
+)
 """The ranges of records that kvstore.mvcc.known_keys has in memory: keys, and everything about leases."""
-INDEXED_PREFIXES = tuple(start for start, _ in INDEXED)
+INDEXED_PREFIXES = (LATEST, META + b"lease")
 
 FORMAT = 2
 """Stored under META_FORMAT; incremented when the layout changes.

@@ -88,12 +88,18 @@ class History:
         """Yield those of `live` whose lease exists, by the bytes of the lease's id and then by key."""
         return self._changes("retained WHERE is_live AND lease IN leases ORDER BY lease < 0, lease, key")
 
+    def deletes(self, revision: int) -> Iterator[Change]:
+        """Yield the deletes of a revision in their order, retained or not."""
+        return self._changes(f"found WHERE main = {revision:d} AND version = 0 ORDER BY sub")
+
     def count_live(self) -> int:
         return int(self._db.execute("SELECT count(*) FROM retained WHERE is_live").fetchone()[0])
 
     def has_all_changes_of(self, revision: int) -> bool:
-        """Return whether nothing shows that a change of `revision` was dropped, here or by etcd."""
+        """Return whether each change that the compact revision is known to have had is retained, or among
+        its `deletes`."""
         query = """SELECT (SELECT count(*) FROM retained WHERE main = ?1)
+                        + (SELECT count(*) FROM found WHERE main = ?1 AND version = 0)
                         = (SELECT max(sub) + 1 FROM found WHERE main = ?1)"""
         return bool(self._db.execute(query, (revision,)).fetchone()[0])
 

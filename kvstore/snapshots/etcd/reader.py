@@ -219,11 +219,19 @@ class EtcdReader:
             yield keys.META_AUTH, self._auth.SerializeToString()
         for lease in self._leases():
             yield keys.lease_meta(lease.ID), Lease.begun(lease.TTL, clock_ms=0).packed()
+        compacted = self.header.compact_revision
+        swept = swept_end(compacted)
+        if self._history.has_all_changes_of(compacted):
+            if any(self._history.deletes(compacted)):  # see kvstore.mvcc.kept_deletes
+                for change in self._history.deletes(compacted):
+                    yield keys.META_KEPT_DELETES + keys.pack_revision(compacted, change.sub) + change.key, b""
+                yield keys.META_KEPT_DELETES + swept, b""
+            else:
+                swept = swept_whole(compacted)
         for change in self._history.leased():
             yield keys.leased_meta(change.lease, change.key), b""
-        if (compacted := self.header.compact_revision) > 0:
-            can_be_watched = self._history.has_all_changes_of(compacted)
-            yield keys.META_SWEPT, swept_whole(compacted) if can_be_watched else swept_end(compacted)
+        if compacted > 0:
+            yield keys.META_SWEPT, swept
 
     def _stored(self, put: Change) -> bytes:
         kv = schema.parse(KeyValue, self._bolt.read(put.offset, put.size_bytes), put.offset)

@@ -27,8 +27,8 @@ that a client can observe, from etcd's CHANGELOG-3.5.md. quorumlog has each, unl
     3.5.14  LeaseTimeToLive does not answer from a deposed leader
             the revision does not decrease after a crash during a compaction
             the metric etcd_disk_wal_write_duration_seconds. It is missing here
-    3.5.16  a delete at exactly the compacted revision is kept for watches. Here it is removed, and a watch
-            that needs it is cancelled as compacted
+    3.5.16  a delete at exactly the compacted revision is kept for watches. In the old storage format it is
+            removed, and a watch that needs it is cancelled as compacted
 
 Some comparing tests fail if QUORUMLOG_TEST_ETCD names Debian's 3.5.16. Its HashKV of an old revision can name
 an earlier compact_revision, its JSON gateway has other errors, and two tests expect 3.5.1.

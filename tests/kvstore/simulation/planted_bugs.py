@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
+from kvstore.mvcc import kept_deletes
 from kvstore.mvcc.leases import Lease
 from kvstore.mvcc.sessions import Sessions
 from kvstore.server.direct import DirectKv
-from kvstore.state import State
 from kvstore.watch.hub import WatchHub
 from kvstore.watch.watcher import Watcher
 
@@ -34,9 +34,9 @@ PLANTED_BUGS: Final = {
     "a get does not wait for the log": PlantedBug(
         DirectKv, "_wait_for_log", _do_not_wait, "a read saw revision"
     ),
-    # Its deletes are removed with the rest (etcd #18089).
+    # Its deletes have left the history (etcd #18089).
     "a watch from the compact revision misses an event": PlantedBug(
-        State, "events_begin", property(lambda store: store.compact_revision), "lost"
+        kept_deletes, "events", lambda view: iter(()), "lost"
     ),
     # The member knows less than the client, and tells it everything that it learns from now on.
     "a watch that resumes at a member that is behind gets an event twice": PlantedBug(

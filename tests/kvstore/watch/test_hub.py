@@ -28,6 +28,7 @@ from kvstore.watch.hub import WatchHub
 from kvstore.watch.watcher import Watcher
 from tests.kvstore.transfer import install
 from tests.support.kvstore.helpers import fill
+from tests.support.kvstore.value_files import with_value_files
 from tests.support.seeds import SEEDS_MAX
 
 
@@ -216,6 +217,11 @@ async def test_each_watch_receives_every_change_once_and_in_order(
     await run(store, monkeypatch, seed)
 
 
+@pytest.mark.parametrize("seed", range(5))
+async def test_the_same_where_deletes_are_kept(store, monkeypatch, seed) -> None:
+    await run(with_value_files(store), monkeypatch, seed)
+
+
 PLANTED = {
     "a watch that falls behind gets an event twice": (
         WatchHub,
@@ -270,7 +276,7 @@ async def test_planted_bugs_are_found(tmp_path: Path, monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize("is_delete", [False, True])
 async def test_a_watch_from_the_compact_revision_misses_no_delete(store: Store, is_delete: bool) -> None:
-    """A compaction removes deletes at its own revision, too. Then the watch is cancelled, not silent."""
+    """In the old storage format, deletes at the compact revision go. Then the watch is cancelled."""
     fill(store, PutRequest(key=b"a"), DeleteRangeRequest(key=b"a") if is_delete else PutRequest(key=b"a"))
     fill(store, CompactionRequest(revision=3))
     while not store.is_swept:

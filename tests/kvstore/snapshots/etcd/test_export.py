@@ -19,6 +19,7 @@ from kvstore.store import Store
 from tests.kvstore.snapshots.backups import taken
 from tests.support.kvstore.etcd_files import lease, put, read, sample, snapshot, user
 from tests.support.kvstore.helpers import compact_request, fill, sweep_all
+from tests.support.kvstore.value_files import with_value_files
 
 
 def exported(backup: bytes) -> tuple[Exported, bytes]:
@@ -41,6 +42,7 @@ def random_write(random: Random) -> object:
 @pytest.mark.parametrize("seed", range(10))
 async def test_a_round_trip_gives_the_swept_state(seed: int, store: Store) -> None:
     random = Random(seed)
+    with_value_files(store)
     fill(store, *(random_write(random) for _ in range(random.choice([1, 60]))))
     if seed % 3:
         fill(store, compact_request(random.randint(1, store.revision)))

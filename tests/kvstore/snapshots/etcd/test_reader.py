@@ -70,7 +70,7 @@ async def test_an_interrupted_compaction_is_finished(removed: int, tmp_path: Pat
     ("changes", "events_begin"),
     [
         (put(5, b"a") | put(5, b"b", sub=1), 5),
-        (put(5, b"a") | delete(5, b"b", sub=1), 6),
+        (put(5, b"a") | delete(5, b"b", sub=1), 5),
         (put(5, b"a", sub=1), 6),
         ({}, 6),
     ],

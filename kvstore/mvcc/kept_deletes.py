@@ -1,0 +1,68 @@
+"""Keeps the deletes of the compact revision for watches, until the next compaction.
+
+A client reads, and watches from the revision of the response. On a quiet store that may be the compact
+revision, so its events must survive the sweep (kvstore.mvcc.compaction), as they do in etcd. Its puts do
+anyway. Its tombstones cannot stay in the history: release 0.6.0 would hash them, and never remove them. So
+the sweep moves them, without the values that they have deleted:
+
+    prefix | main | sub | key    a delete
+    prefix | sweep cursor        the marker: every event of the compact revision up to here is retained
+
+The prefix is that of lease 0, which does not exist, in the index of leased keys. Only there does release
+0.6.0 accept records that it neither reads nor hashes. Earlier releases may not, so a state in their format
+keeps no deletes.
+
+The marker moves in the same batch as the cursor, so a crash cannot part them, and snapshots and backups carry
+both. If release 0.6.0 continues a sweep, its cursor leaves the marker behind. A watch from the compact
+revision then ends as compacted, rather than miss a delete (etcd #18089).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any
+
+from kvstore.mvcc.keys import EVENT, META_KEPT_DELETES, REVISION_BYTES, pack_revision, tombstone_event
+from kvstore.mvcc.view import View
+
+_KEY_AT = len(META_KEPT_DELETES) + REVISION_BYTES
+
+
+def keep(
+    db: Any, batch: Any, compact_revision: int, swept: bytes, end: bytes, deletes: Iterable[bytes]
+) -> None:
+    """Add to `batch` what a slice keeps, which moves the cursor from `swept` to `end`. `deletes`: those of
+    the compact revision in between, each as its packed revision and its key."""
+    begin = pack_revision(compact_revision, 0)
+    if end < begin:
+        return
+    if swept >= begin:
+        if db.raw.get(META_KEPT_DELETES + swept, verify_checksums=True) is None:
+            return  # some are lost already
+        batch.delete(META_KEPT_DELETES + swept)
+    for name in (*deletes, end):
+        batch.put(META_KEPT_DELETES + name, b"")
+
+
+def are_complete(view: View, swept: bytes) -> bool:
+    """Return whether the sweep, which is within the compact revision, has lost none of its events."""
+    marker = META_KEPT_DELETES + swept
+    return any(view.keys(marker, marker + b"\x00"))
+
+
+def events(view: View) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the deletes of the compact revision that the sweep has moved, as the `r` records they were."""
+    start, stop = (META_KEPT_DELETES + pack_revision(view.compact_revision + step, 0) for step in (0, 1))
+    for record in view.keys(start, stop):
+        if key := record[_KEY_AT:]:
+            yield EVENT + record[len(META_KEPT_DELETES) : _KEY_AT], tombstone_event(key)
+
+
+def outdated(db: Any, compact_revision: int, limit: int) -> list[bytes]:
+    """Return the first records that earlier compactions have kept."""
+    stop = META_KEPT_DELETES + pack_revision(compact_revision, 0)
+    with db.raw.iterator(
+        start=META_KEPT_DELETES, stop=stop, include_value=False, verify_checksums=True, fill_cache=False
+    ) as records:
+        return list(islice(records, limit))
