@@ -25,6 +25,7 @@ x-member: &member
 
 x-settings: &settings
   QUORUMLOG_AUTO_JOIN: "true" # a member whose volume was deleted rejoins by itself
+  QUORUMLOG_AUTO_COMPACTION_RETENTION: 1h # how far back `history` and `undo` reach
   QUORUMLOG_INSECURE: "true"
   QUORUMLOG_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
   QUORUMLOG_LISTEN_PEER_URLS: http://0.0.0.0:2380

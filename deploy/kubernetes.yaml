@@ -90,6 +90,8 @@ spec:
             - --auto-join
             - --name=$(POD)
             - --data-dir=/var/lib/quorumlog/data
+            # How far back `history` and `undo` reach. The volume must hold all that is written in this time.
+            - --auto-compaction-retention=1h
             # The founders. Leave this list as it is when you add replicas.
             - "--initial-cluster=\
               quorumlog-0=https://quorumlog-0.$(DOMAIN):2380,\

@@ -22,6 +22,8 @@ def member_settings(host: Host, members: Sequence[Host], cluster_token: str, *, 
 
 name = "{host.name}"
 data-dir = "/var/lib/quorumlog"
+
+# How far back `history` and `undo` reach. The disk must hold all that is written in this time.
 auto-compaction-retention = "1h"
 
 # Clients of the store need a certificate of store-ca.
