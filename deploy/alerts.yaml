@@ -25,6 +25,10 @@ groups:
       - alert: NoSpace
         expr: max by (job) (quorumlog_no_space) > 0
         annotations: {summary: "New writes are refused: a disk is full, or the quota is reached. See quorumlog doctor"}
+      - alert: SpaceRunsOut
+        expr: quorumlog_space_left_seconds < 14 * 86400
+        for: 15m
+        annotations: {summary: "At the present growth, the {{ $labels.limit }} of {{ $labels.instance }} is full in {{ $value | humanizeDuration }}. See quorumlog doctor"}
   - name: backups and certificates
     rules:
       - alert: BackupOverdue
@@ -33,9 +37,10 @@ groups:
         annotations: {summary: "No member has sent a backup for 26 hours. Check the job that runs quorumlog snapshot save"}
       - alert: CertificateExpires
         expr: >-
-          quorumlog_server_certificate_expiry_timestamp_seconds - time() < 14 * 86400
-          or quorumlog_peer_certificate_expiry_timestamp_seconds - time() < 14 * 86400
-        annotations: {summary: "A certificate of {{ $labels.instance }} expires within two weeks. See quorumlog doctor"}
+          min without (port, role, common_name) (
+            {__name__=~"quorumlog_(server_|peer_)?certificate_expiry_timestamp_seconds"}
+          ) - time() < 14 * 86400
+        annotations: {summary: "A certificate or a CA of {{ $labels.instance }} expires within two weeks. See quorumlog doctor"}
   - name: ack policy
     rules:
       - alert: AckPolicyUnmet

@@ -35,6 +35,7 @@ From top to bottom:
     http_server                 an HTTP/1.1 server, with http_connection and http_messages
     plain_request               an HTTP/2 request that is not gRPC
     restrictions, revocation    TLS versions, cipher suites, allowed names; certificate revocation lists
+    expiry                      when a certificate chain expires
     der                         the encoding of certificates
     status, metadata, compression, addresses   conversions
     grpcio, relay               the fallback, without the compiled extension

@@ -6,16 +6,14 @@ Every certificate in a file of CAs is trusted, as in Go, even an intermediate CA
 
 from __future__ import annotations
 
-import base64
 import logging
 import os
 import ssl
 from collections.abc import Iterable
-from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ngrpc.der import SEQUENCE, UTC_TIME, elements
+from ngrpc.expiry import first_to_expire, from_pem
 from ngrpc.restrictions import UNRESTRICTED, Restrictions
 
 logger = logging.getLogger(__name__)
@@ -46,19 +44,17 @@ def channel_credentials(
 
 
 def certificate_expiry_s(credentials: ssl.SSLContext) -> float:
-    """Return the Unix time at which the certificate expires that a context from `server_credentials` presents
-    to new connections; 0 if it cannot be parsed."""
+    """Return the Unix time at which the certificate chain expires that a context from `server_credentials`
+    presents to new connections; 0 if it cannot be parsed."""
+    chain, authorities = map(from_pem, pem_in_use(credentials))
+    return first_to_expire(chain, authorities).expires_s if chain else 0
+
+
+def pem_in_use(credentials: ssl.SSLContext) -> tuple[bytes, bytes]:
+    """Return the certificate file and the file of CAs with which a context of this module begins new
+    connections. They differ from those on disk while these cannot be loaded. Either may be empty."""
     assert isinstance(credentials, _ReloadingContext)
-    first = credentials.current_pem().partition(b"CERTIFICATE-----")[2].partition(b"-----")[0]
-    try:
-        (_, certificate), *_ = elements(base64.b64decode(first))
-        (_, signed), *_ = elements(certificate)
-        _algorithm, _issuer, validity, *_ = (content for tag, content in elements(signed) if tag == SEQUENCE)
-        _not_before, (tag, not_after) = elements(validity)
-        year = "%y" if tag == UTC_TIME else "%Y"
-        return datetime.strptime(not_after.decode(), f"{year}%m%d%H%M%S%z").timestamp()
-    except ValueError:
-        return 0
+    return credentials.current_pem()
 
 
 class _Files(NamedTuple):
@@ -77,11 +73,11 @@ class _Files(NamedTuple):
             return (error.filename,)
         return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in found)
 
-    def load_into(self, context: ssl.SSLContext) -> bytes:
-        """Load the files, and return the certificate as PEM, if there is one."""
+    def load_into(self, context: ssl.SSLContext) -> tuple[bytes, bytes]:
+        """Load the files, and return the contents of `certificate` and `authorities`."""
         (self._load_server if self.is_server else self._load_client)(context)
         self.restrictions.apply(context)
-        return Path(self.certificate).read_bytes() if self.certificate else b""
+        return _read(self.certificate), _read(self.authorities)
 
     def _load_client(self, context: ssl.SSLContext) -> None:
         if self.authorities:
@@ -112,7 +108,7 @@ class _ReloadingContext(ssl.SSLContext):
 
     _files: _Files
     _stamp: tuple[object, ...]
-    _pem: bytes
+    _pem: tuple[bytes, bytes]
     _protocols: tuple[str, ...] = ()
     _newest: ssl.SSLContext | None = None
     """The context that has taken over, if the files have changed."""
@@ -142,8 +138,7 @@ class _ReloadingContext(ssl.SSLContext):
         begin = super().wrap_socket if self._newest is None else self._newest.wrap_socket
         return begin(*arguments, **options)
 
-    def current_pem(self) -> bytes:
-        """Return the certificate in use. It differs from the file while that cannot be loaded."""
+    def current_pem(self) -> tuple[bytes, bytes]:
         self._renew()
         return self._pem
 
@@ -182,6 +177,10 @@ def _load_authorities(context: ssl.SSLContext, path: str) -> None:
         context.load_verify_locations(path)
     except ssl.SSLError as error:
         raise ValueError(f"{path} has no certificates in PEM") from error
+
+
+def _read(path: str) -> bytes:
+    return Path(path).read_bytes() if path else b""
 
 
 def _check_readable(*paths: str) -> None:

@@ -10,12 +10,14 @@ from kvstore.client import Member, MemberStatus
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from quorumlog_cli.doctor.acks import diagnose_acks
 from quorumlog_cli.doctor.aside import diagnose_aside
+from quorumlog_cli.doctor.certificates import diagnose_certificates
 from quorumlog_cli.doctor.facts import Facts, Observation
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.links import diagnose_links
 from quorumlog_cli.doctor.outsiders import diagnose_outsiders, has_other_founding
 from quorumlog_cli.doctor.records import diagnose_records
 from quorumlog_cli.doctor.rejoining import diagnose_set_aside
+from quorumlog_cli.doctor.space import diagnose_space
 from quorumlog_cli.doctor.transactions import diagnose_transactions
 from quorumlog_cli.doctor.voters import diagnose_voters
 from quorumlog_server.compiled import CONSEQUENCE, MISSING_METRIC, REMEDY
@@ -24,8 +26,6 @@ LAG_ENTRIES: int = 10_000
 """A member that is this far behind does not keep up. Under load, some hundred entries are normal."""
 CLOCKS_APART_S = 5.0
 DESCRIPTORS_USED = 0.8
-CERTIFICATE_DAYS = 14
-"""A certificate that expires sooner is mentioned."""
 
 NO_LEADER = "etcdserver: no leader"
 NO_CLUSTER_YET = "no cluster yet"
@@ -175,7 +175,8 @@ def diagnose(facts: Facts) -> list[Finding]:
         *_descriptors(facts),
         *_repaired(facts),
         *_uncompiled(facts),
-        *_certificates(facts),
+        *diagnose_certificates({_name(facts, seen): seen for seen, _ in _answered(facts)}),
+        *(finding for seen in facts.seen for finding in diagnose_space(_name(facts, seen), seen)),
         *_clocks_and_versions(facts),
         *_old_storage_format(facts),
         *diagnose_transactions(facts),
@@ -545,23 +546,6 @@ def _repaired(facts: Facts) -> Iterator[Finding]:
 def _uncompiled(facts: Facts) -> Iterator[Finding]:
     if slow := [_name(facts, seen) for seen, _ in _answered(facts) if seen.metrics.get(MISSING_METRIC)]:
         yield Finding(", ".join(slow), CONSEQUENCE, REMEDY, Section.COMPILED, is_urgent=False)
-
-
-def _certificates(facts: Facts) -> Iterator[Finding]:
-    """Warn early: open connections survive the expiry of a certificate, so it goes unnoticed until a
-    restart."""
-    for seen, _ in _answered(facts):
-        for whom, left_s in seen.certificates_left_s.items():
-            days = left_s / 86400
-            if days < CERTIFICATE_DAYS:
-                what = f"expires in {days:.0f} days" if days > 0 else "has expired, or is refused"
-                yield Finding(
-                    _name(facts, seen),
-                    f"its certificate for {whom} {what}",
-                    "Replace the files. The member need not be restarted.",
-                    Section.CERTIFICATES,
-                    is_urgent=days <= 0,
-                )
 
 
 def _clocks_and_versions(facts: Facts) -> Iterator[Finding]:

@@ -16,11 +16,14 @@ from coordinator.participants import Participant, Reports
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import prefix_end
 from kvstore.client import AckStatus, Client, ClientError, MemberStatus, PermissionDenied
+from ngrpc.expiry import Certificate
 from ngrpc.tls import channel_credentials
 from quorumlog_cli.doctor.aside import reported_cause
-from quorumlog_cli.doctor.facts import CLIENTS, PEERS, Facts, Failing, Observation
+from quorumlog_cli.doctor.certificates import presented, time_left
+from quorumlog_cli.doctor.facts import Facts, Failing, Observation
 from quorumlog_cli.doctor.outsiders import reported_outsiders
 from quorumlog_cli.doctor.records import find_unreadable, is_readable, reported_unreadable
+from quorumlog_cli.doctor.space import reported_space_left
 from quorumlog_cli.doctor.workers import reported_unserved
 from quorumlog_cli.member_status import ask_members
 from quorumlog_server.monitoring.workflows import UNSERVED_FUNCTIONS
@@ -37,8 +40,8 @@ _SERIES: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{.*\})? (\S+)")
 class _Page(NamedTuple):
     text: str
     clock_ahead_s: float | None = None
-    certificate_expires_s: float | None = None
-    """Seconds since 1970; None without TLS."""
+    chain: Sequence[Certificate] = ()
+    """From `presented`; empty without TLS."""
 
 
 async def examine(client: Client, timeout_s: float, tls: ssl.SSLContext | None) -> Facts:
@@ -91,17 +94,15 @@ async def _seen(
     metrics = await asyncio.to_thread(_get, endpoint, "/metrics", timeout_s, tls)
     version = await asyncio.to_thread(_get, endpoint, "/version", timeout_s, tls)
     numbers = _numbers(metrics.text)
-    expire_s = {
-        CLIENTS: version.certificate_expires_s,
-        PEERS: numbers.get("quorumlog_peer_certificate_expiry_timestamp_seconds"),
-    }
-    now_s = time.time()
+    certificates_left_s, authorities_left_s = time_left(version.chain, metrics.text, numbers, time.time())
     return Observation(
         endpoint,
         answer,
         metrics=numbers,
         clock_ahead_s=version.clock_ahead_s,
-        certificates_left_s={whom: end_s - now_s for whom, end_s in expire_s.items() if end_s is not None},
+        certificates_left_s=certificates_left_s,
+        authorities_left_s=authorities_left_s,
+        space_left_s=reported_space_left(metrics.text),
         unreadable=reported_unreadable(metrics.text),
         unserved=reported_unserved(metrics.text) if UNSERVED_FUNCTIONS in numbers else None,
         outsiders=reported_outsiders(metrics.text),
@@ -119,15 +120,13 @@ def _get(endpoint: str, path: str, timeout_s: float, tls: ssl.SSLContext | None)
         connection = HTTPConnection(place, timeout=timeout_s)
     try:
         connection.request("GET", path)
-        expires_s = None
-        if isinstance(connection.sock, ssl.SSLSocket) and (shown := connection.sock.getpeercert()):
-            expires_s = float(ssl.cert_time_to_seconds(str(shown["notAfter"])))
+        chain = presented(connection.sock) if isinstance(connection.sock, ssl.SSLSocket) else []
         answer = connection.getresponse()
         text = answer.read(_ANSWER_BYTES_MAX).decode(errors="replace")
         date = answer.headers["Date"]
         # The header has only whole seconds.
         ahead_s = parsedate_to_datetime(date).timestamp() + 0.5 - time.time() if date else None
-        return _Page(text if answer.status == 200 else "", ahead_s, expires_s)
+        return _Page(text if answer.status == 200 else "", ahead_s, chain)
     except (OSError, HTTPException, ValueError):
         return _Page("")
     finally:

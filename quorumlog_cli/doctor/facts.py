@@ -24,6 +24,17 @@ class Unserved:
 
 
 @dataclass(frozen=True, slots=True)
+class Authority:
+    """A CA on which a member's connections depend."""
+
+    name: str
+    whom: str
+    """Who is at the other end of these."""
+    is_trusted: bool
+    """Whether the member verifies the other end by it. Otherwise it is in the member's own chain."""
+
+
+@dataclass(frozen=True, slots=True)
 class Observation:
     """What one endpoint answered."""
 
@@ -35,7 +46,7 @@ class Observation:
     clock_ahead_s: float | None = None
     """How far its clock is ahead of this machine's."""
     certificates_left_s: Mapping[str, float] = field(default_factory=dict)
-    """How long its certificates are still accepted, for CLIENTS and PEERS."""
+    """How long its certificates are still accepted, by whom they are for, such as CLIENTS and PEERS."""
     unreadable: Mapping[str, str] = field(default_factory=dict)
     """The records that its coordinator has failed to read, as in `Facts`."""
     unserved: Sequence[Unserved] | None = None
@@ -44,6 +55,9 @@ class Observation:
     """Why it has stepped aside, if it has. It then has no status."""
     outsiders: Mapping[OutsiderKind, Sequence[str]] = field(default_factory=dict)
     """The addresses of the copies, and of the members of other clusters, that it has met lately."""
+    authorities_left_s: Mapping[Authority, float] = field(default_factory=dict)
+    space_left_s: Mapping[str, float] = field(default_factory=dict)
+    """The time until its disk, or its quota, is full."""
 
 
 @dataclass(frozen=True, slots=True)

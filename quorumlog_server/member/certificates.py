@@ -1,8 +1,9 @@
-"""Checks the certificate files in the settings before anything else starts."""
+"""The certificate files in the settings, which are checked before anything else starts."""
 
 from __future__ import annotations
 
 import ngrpc
+from quorumlog_server.monitoring.certificates import Certificates, Port
 from quorumlog_server.settings.flags import ServeConfig
 from raft import ConfigError, PeerTls, TransportOptions
 
@@ -19,6 +20,12 @@ def check_certificates(config: ServeConfig) -> None:
         raise ConfigError([f"{error.filename}: {error.strerror}"]) from error
     except ValueError as error:
         raise ConfigError([str(error)]) from error
+
+
+def monitored_certificates(config: ServeConfig) -> Certificates:
+    coordinator = None if config.coordinator is None else config.coordinator.tls
+    files = {Port.CLIENT: config.client_tls, Port.PEER: config.peer_tls, Port.COORDINATOR: coordinator}
+    return Certificates(files)
 
 
 def transport_options(config: ServeConfig) -> TransportOptions:

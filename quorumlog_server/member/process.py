@@ -79,13 +79,14 @@ from quorumlog_server.files.restored_note import read_base, read_recovery
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.member import full_disk
 from quorumlog_server.member.aside import OtherVoters, Step, SteppedAside, report_state_size, wait_aside
-from quorumlog_server.member.certificates import check_certificates, transport_options
+from quorumlog_server.member.certificates import check_certificates, monitored_certificates, transport_options
 from quorumlog_server.member.data_directory import has_founded, open_directory, warn_of_outdated_beginning
 from quorumlog_server.member.join import StoreJoinPolicy
 from quorumlog_server.member.loop_watchdog import LoopWatchdog
 from quorumlog_server.member.rejoin import may_rejoin, rejoin
 from quorumlog_server.member.waiting import Waiting
 from quorumlog_server.monitoring.aside import AsideStatus, Cause
+from quorumlog_server.monitoring.forecast import DISK, QUOTA
 from quorumlog_server.monitoring.monitor import Monitor, listening
 from quorumlog_server.monitoring.unready import answer_unready
 from quorumlog_server.release import release
@@ -448,6 +449,7 @@ class Member:
         space = self._space_watch(context, node, self._reserve)
         await space.look()
         self._run_in_background(stack, space.keep_measuring(), "space")
+        self._run_in_background(stack, monitor.forecast.run(partial(self._rooms, store)), "space forecast")
         self._run_in_background(stack, report_state_size(node, store), "state size")
         if config.auto_compaction is not None:
             self._run_in_background(stack, self._compact(config.auto_compaction, context), "auto-compaction")
@@ -587,8 +589,7 @@ class Member:
         methods = build_methods(context)
         monitor = Monitor(context, node)
         monitor.aside = self._aside
-        if (tls := self._config.client_tls) is not None:
-            monitor.credentials = server_credentials(*tls)
+        monitor.certificates = monitored_certificates(self._config)
         probes.answer = monitor.answer
 
         def end_monitor() -> None:
@@ -705,6 +706,13 @@ class Member:
 
         limits = SpaceLimits(config.disk_reserve_bytes, quota_bytes)
         return SpaceWatch(context, limits, measure, make_way, partial(self._step_aside, Cause.FULL_DISK))
+
+    def _rooms(self, store: Store) -> dict[str, int]:
+        """Return the bytes that are left under each limit."""
+        rooms = {DISK: self._reserve.free_bytes() - self._config.disk_reserve_bytes}
+        if quota_bytes := self._config.quota_backend_bytes:
+            rooms[QUOTA] = quota_bytes - store.size_bytes()
+        return rooms
 
     async def _publish(self, stack: AsyncExitStack, context: ApiContext, space: SpaceWatch) -> None:
         notify("STATUS=waiting until a majority of the members runs")

@@ -3,12 +3,11 @@
 They cost a request nothing: the counters exist anyway, and are read only on a scrape. A metric that does
 not apply, such as that of a quota that is not set, is left out, so that alerts on it stay silent.
 
-acks.py and transactions.py have further metrics, and monitor.py puts all together.
+The other modules here have further metrics, and monitor.py puts all together.
 """
 
 from __future__ import annotations
 
-import ssl
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
@@ -22,10 +21,9 @@ from kvstore import ApiContext, GrpcServer, Store
 from kvstore.errors import Code
 from kvstore.mvcc.leases import TTL_EXPONENT_MAX, LeaseCounts
 from kvstore.server.version import etcd_version
-from ngrpc.tls import certificate_expiry_s
 from quorumlog_server.compiled import MISSING_METRIC, missing_modules
 from quorumlog_server.monitoring.outsiders import outsider_metrics
-from raft import BOUNDS_S, Durations, Node, PeerTls
+from raft import BOUNDS_S, Durations, Node
 
 if TYPE_CHECKING:
     from kvstore.server.gate import Calls
@@ -231,24 +229,6 @@ def _space(context: ApiContext) -> Iterator[Metric]:
             "Storage quota in bytes.",
             context.settings.quota_backend_bytes,
         )
-
-
-def peer_certificate(tls: PeerTls) -> Metric:
-    """Return the expiry time of the peer certificate. This blocks: call it in a thread."""
-    return gauge(
-        "quorumlog_peer_certificate_expiry_timestamp_seconds",
-        "Unix time at which the peer certificate expires; 0 if peers reject it.",
-        tls.examine().expires_s,
-    )
-
-
-def server_certificate(credentials: ssl.SSLContext) -> Metric:
-    """Return the expiry time of the client port's certificate."""
-    return gauge(
-        "quorumlog_server_certificate_expiry_timestamp_seconds",
-        "Unix time at which the certificate of the client port expires.",
-        certificate_expiry_s(credentials),
-    )
 
 
 def _network(node: Node) -> Iterator[Metric]:

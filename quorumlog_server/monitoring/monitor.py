@@ -23,6 +23,8 @@ from quorumlog_server.descriptors import reserved_descriptors
 from quorumlog_server.files import set_aside
 from quorumlog_server.monitoring import METRICS
 from quorumlog_server.monitoring.aside import AsideStatus
+from quorumlog_server.monitoring.certificates import Certificates
+from quorumlog_server.monitoring.forecast import SpaceForecast
 from quorumlog_server.monitoring.health import CheckId, Health
 from quorumlog_server.monitoring.unready import health_json
 from quorumlog_server.release import release
@@ -48,8 +50,10 @@ class Monitor:
         self.health = Health(context)
         self.servers: list[GrpcServer] = []
         """Filled by `serve` as it starts them."""
-        self.credentials: ssl.SSLContext | None = None
-        """Follows the same certificate files as the client port. Set by `serve` if that has TLS."""
+        self.certificates = Certificates({})
+        """Replaced by `serve` with those of its ports."""
+        self.forecast = SpaceForecast()
+        """Run by `serve`."""
         self.coordinator: Coordinator | None = None
         """Set by `serve` if this member takes part in distributed transactions."""
         self.aside = AsideStatus()
@@ -105,23 +109,15 @@ class Monitor:
         if self._metrics is None:
             await in_thread(import_module, "quorumlog_server.monitoring.metrics")
         from quorumlog_server.monitoring.acks import ack_metrics
-        from quorumlog_server.monitoring.metrics import (  # imported late: it takes 2 MB of memory
-            Metrics,
-            as_text,
-            gauge,
-            peer_certificate,
-            server_certificate,
-        )
+        from quorumlog_server.monitoring.metrics import Metrics, as_text, gauge  # late: it takes 2 MB
 
         self._metrics = self._metrics or Metrics(self._node, self.context, self.health, self.servers)
         read = [*self._metrics.read(await self.health.results()), *ack_metrics(self.context)]
         read += self.aside.metrics()
         kept = await in_thread(set_aside.directories, self._node.config.data_dir)
         read.append(gauge(set_aside.METRIC, "Unusable data directories that were set aside.", len(kept)))
-        if (tls := self._node.config.transport.tls) is not None:
-            read.append(await in_thread(peer_certificate, tls))
-        if self.credentials is not None:
-            read.append(server_certificate(self.credentials))
+        read += await in_thread(self.certificates.metrics, self._node.config.transport.tls)
+        read.append(self.forecast.metric())
         if self.coordinator is not None:
             from quorumlog_server.monitoring.transactions import transaction_metrics
 

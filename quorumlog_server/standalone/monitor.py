@@ -13,6 +13,7 @@ from coordinator.coordinator import Coordinator
 from coordinator.storage.kv import KVUnavailable
 from ngrpc.http_messages import JSON, Request, Response, text_response
 from quorumlog_server.monitoring import METRICS
+from quorumlog_server.monitoring.certificates import Certificates
 from quorumlog_server.monitoring.health import SCRAPE_CHECK_S_MAX
 from quorumlog_server.monitoring.metrics import as_text, gauge
 from quorumlog_server.monitoring.transactions import transaction_metrics
@@ -20,10 +21,11 @@ from quorumlog_server.standalone.etcd_view import NO_SPACE_ALARM, EtcdView
 
 
 class Monitor:
-    def __init__(self, view: EtcdView) -> None:
+    def __init__(self, view: EtcdView, certificates: Certificates) -> None:
         self.coordinator: Coordinator | None = None
         """None while the process starts or stops."""
         self._view = view
+        self._certificates = certificates
         self._process = ProcessCollector(registry=None)
         self._pages = {
             "/livez": self._livez,
@@ -81,6 +83,7 @@ class Monitor:
             ),
             gauge("quorumlog_no_space", "Whether etcd has the alarm NOSPACE.", self._view.is_full),
             *self._process.collect(),
+            *await asyncio.to_thread(self._certificates.metrics),
         ]
         if self.coordinator is not None:
             metrics += transaction_metrics(await self.coordinator.statistics(), time.time_ns() // 1_000_000)

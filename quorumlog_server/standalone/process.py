@@ -22,8 +22,10 @@ from kvstore.server.http import StoreHttpServer
 from ngrpc.tls import server_credentials
 from quorumlog_server.coordinator.service import Backend, coordinating
 from quorumlog_server.coordinator.signing_secrets import signing_keys
+from quorumlog_server.monitoring.certificates import Certificates, Port
 from quorumlog_server.monitoring.monitor import listening
 from quorumlog_server.service_manager import notify
+from quorumlog_server.settings.addresses import TlsFiles
 from quorumlog_server.standalone.etcd_view import LOGIN_HELP, EtcdView
 from quorumlog_server.standalone.flags import StandaloneConfig
 from quorumlog_server.standalone.monitor import Monitor
@@ -83,10 +85,16 @@ async def _serve(config: StandaloneConfig) -> None:
             password=etcd.password,
         )
         metrics_tls = config.metrics_tls and server_credentials(*config.metrics_tls)
-        if config.coordinator.tls is not None:
-            server_credentials(*config.coordinator.tls)
+        store_tls = TlsFiles(etcd.cert or "", etcd.key or "", etcd.cacert or "")
+        certificates = Certificates(
+            {
+                Port.COORDINATOR: config.coordinator.tls,
+                Port.METRICS: config.metrics_tls,
+                Port.STORE: store_tls if etcd.cert or etcd.cacert else None,
+            }
+        )
     view = EtcdView(config.name, client)
-    monitor = Monitor(view)
+    monitor = Monitor(view, certificates)
     async with client, signing_keys(config.coordinator.signing_secret_file) as secrets:
         with (
             listening(StoreHttpServer(monitor.answer), config.listen_metrics_urls, metrics_tls),

@@ -20,6 +20,8 @@ SYNC, MISSED = 'quorumlog_ack_policy_state{state="sync",', "quorumlog_ack_no_tx_
 SUSPENDED = "quorumlog_ack_policy_suspended{"
 BACKUP = "quorumlog_last_backup_timestamp_seconds{"
 EXPIRY = "quorumlog_server_certificate_expiry_timestamp_seconds{"
+CA = 'quorumlog_certificate_expiry_timestamp_seconds{port="client",role="trusted",common_name="ca",'
+SPACE_LEFT = 'quorumlog_space_left_seconds{limit="disk",'
 UP, TERM = "up{", "quorumlog_raft_term{"
 ASIDE, NO_SPACE = 'quorumlog_stepped_aside{cause="full_disk",', "quorumlog_no_space{"
 HEALTHY = dict.fromkeys((UP, TERM, MET, LEADER, SYNC), "1x20") | dict.fromkeys(
@@ -53,6 +55,10 @@ HEALTHY = dict.fromkeys((UP, TERM, MET, LEADER, SYNC), "1x20") | dict.fromkeys(
         ({BACKUP: "-100000x20"}, ["BackupOverdue"]),  # promtool's clock begins at 0
         ({BACKUP: "60x5 -100000x14", EXPIRY: "2000000x20"}, []),
         ({EXPIRY: "1000000x20"}, ["CertificateExpires"]),
+        ({EXPIRY: "2000000x20", CA: "1000000x20"}, ["CertificateExpires"]),
+        ({EXPIRY: "1000000x20", CA: "1000000x20"}, ["CertificateExpires"]),
+        ({SPACE_LEFT: "1000000x20"}, ["SpaceRunsOut"]),
+        ({SPACE_LEFT: "2000000x15 1000000x4"}, []),
     ],
 )
 def test_what_fires_after_twenty_minutes(tmp_path, series, firing):

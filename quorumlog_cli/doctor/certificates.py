@@ -1,0 +1,94 @@
+"""Finds certificates and CAs that expire soon. Open connections survive that, so it would go unnoticed until
+a restart."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from ngrpc.expiry import Certificate, first_to_expire, from_pem
+from quorumlog_cli.doctor.facts import CLIENTS, PEERS, Authority, Observation
+from quorumlog_cli.doctor.findings import Finding, Section
+from quorumlog_cli.doctor.metrics import samples
+from quorumlog_server.monitoring.certificates import EXPIRY_METRIC, PEER_METRIC, Port, Role
+
+CERTIFICATE_DAYS: Final = 14
+"""A certificate that expires sooner is mentioned."""
+
+_WHOM: Final[Mapping[str, str]] = {
+    Port.CLIENT: CLIENTS,
+    Port.PEER: PEERS,
+    Port.COORDINATOR: "clients of the coordinator",
+}
+_ROTATE: Final = (
+    "Make a new CA, and add it wherever this one is trusted. Then replace the certificates that this one has "
+    "issued, and remove it. No member needs a restart."
+)
+
+
+def presented(connection: ssl.SSLSocket) -> list[Certificate]:
+    """Return the server's certificate, followed by the CA of its chain that expires first, if one expires
+    before it. The member itself may not have the root."""
+    # Public only from Python 3.13 on.
+    verified = connection._sslobj.get_verified_chain() or ()  # type: ignore[attr-defined]
+    chain = from_pem("".join(each.public_bytes() for each in verified).encode())
+    trusted = map(ssl.DER_cert_to_PEM_cert, connection.context.get_ca_certs(binary_form=True))
+    if not chain:
+        return []
+    first = first_to_expire(chain[:1], chain + from_pem("".join(trusted).encode()))
+    return [*dict.fromkeys((chain[0], first))]
+
+
+def time_left(
+    chain: Sequence[Certificate], metrics: str, numbers: Mapping[str, float], now_s: float
+) -> tuple[dict[str, float], dict[Authority, float]]:
+    """Return how long a member's certificates last, and how long their CAs do. `chain` is from `presented`,
+    and `numbers` are the `metrics` without labels."""
+    leaves = {CLIENTS: chain[0].expires_s} if chain else {}
+    authorities = {Authority(each.common_name, CLIENTS, False): each.expires_s for each in chain[1:]}
+    for each in samples(metrics, EXPIRY_METRIC, "port", "role", "common_name"):
+        whom, role = _WHOM.get(each.labels["port"], each.labels["port"]), each.labels["role"]
+        if role == Role.LEAF:
+            leaves.setdefault(whom, each.value)
+        else:
+            authority = Authority(each.labels["common_name"], whom, role == Role.TRUSTED)
+            authorities.setdefault(authority, each.value)
+    peer_s = numbers.get(PEER_METRIC)
+    if peer_s is not None and (PEERS not in leaves or not peer_s):  # an older release, or it is refused
+        leaves[PEERS] = peer_s
+    return (
+        {whom: end_s - now_s for whom, end_s in leaves.items()},
+        {authority: end_s - now_s for authority, end_s in authorities.items()},
+    )
+
+
+def diagnose_certificates(members: Mapping[str, Observation]) -> Iterator[Finding]:
+    """`members`: by name."""
+    shared: dict[tuple[Authority, str], list[str]] = {}
+    for name, seen in members.items():
+        for whom, left_s in seen.certificates_left_s.items():
+            if left_s < CERTIFICATE_DAYS * 86400:
+                yield Finding(
+                    name,
+                    f"its certificate for {whom} {_end(left_s) or 'has expired, or is refused'}",
+                    "Replace the files. The member need not be restarted.",
+                    Section.CERTIFICATES,
+                    is_urgent=left_s <= 0,
+                )
+        for authority, left_s in seen.authorities_left_s.items():
+            if left_s < CERTIFICATE_DAYS * 86400:
+                shared.setdefault((authority, _end(left_s)), []).append(name)
+    for (authority, end), names in shared.items():
+        use = "trusted for" if authority.is_trusted else "in the chain of the certificate for"
+        yield Finding(
+            ", ".join(names),
+            f"the CA {authority.name!r}, {use} {authority.whom}, {end or 'has expired'}",
+            _ROTATE + (" If nobody uses it any more, just remove it." if authority.is_trusted else ""),
+            Section.AUTHORITIES,
+            is_urgent=not end,
+        )
+
+
+def _end(left_s: float) -> str:
+    return f"expires in {left_s / 86400:.0f} days" if left_s > 0 else ""

@@ -1,0 +1,105 @@
+"""When the certificates of a process expire, on each port that has TLS."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
+
+from ngrpc.expiry import Certificate, first_to_expire, from_pem, next_to_expire
+from ngrpc.tls import channel_credentials, pem_in_use, server_credentials
+
+if TYPE_CHECKING:
+    import ssl
+
+    from prometheus_client.core import Metric
+
+    from quorumlog_server.settings.addresses import TlsFiles
+    from raft import PeerTls
+
+EXPIRY_METRIC: Final = "quorumlog_certificate_expiry_timestamp_seconds"
+PEER_METRIC: Final = "quorumlog_peer_certificate_expiry_timestamp_seconds"
+SERVER_METRIC: Final = "quorumlog_server_certificate_expiry_timestamp_seconds"
+
+
+class Port(StrEnum):
+    CLIENT = "client"
+    PEER = "peer"
+    COORDINATOR = "coordinator"
+    METRICS = "metrics"
+    """Of a coordinator's own process. A member's has the certificates of its client port."""
+    STORE = "store"
+    """The connections of such a process to etcd."""
+
+
+class Role(StrEnum):
+    LEAF = "leaf"
+    """The certificate that the port presents."""
+    ISSUER = "issuer"
+    """The CA in the chain of that certificate which expires first."""
+    TRUSTED = "trusted"
+    """The next to expire of the CAs by which the port verifies the other side."""
+
+
+class Certificates:
+    """Follows the same files as the ports of this process."""
+
+    def __init__(self, files: Mapping[Port, TlsFiles | None]) -> None:
+        """Raises OSError and ValueError, which name the file."""
+        self._contexts = {port: _context(port, each) for port, each in files.items() if each is not None}
+
+    def expiring(self) -> Iterator[tuple[Port, Role, Certificate]]:
+        """Yield the certificates whose expiry would make new connections fail."""
+        chains, trusted = {}, {}
+        for port, context in self._contexts.items():
+            chains[port], trusted[port] = map(from_pem, pem_in_use(context))
+        # Clients trust a CA that is often only in the file of another port.
+        known = [each for authorities in trusted.values() for each in authorities]
+        for port, chain in chains.items():
+            if chain:
+                yield port, Role.LEAF, chain[0]
+                authorities = trusted[port] if port is Port.PEER else known
+                if issuers := _issuers(chain, authorities):
+                    yield port, Role.ISSUER, first_to_expire(issuers, authorities)
+            # Each member reports its own chain. So a CA that none of them has any more does not matter.
+            if trusted[port] and port is not Port.PEER:
+                yield port, Role.TRUSTED, next_to_expire(trusted[port], time.time())
+
+    def metrics(self, peer_tls: PeerTls | None = None) -> list[Metric]:
+        """This blocks: call it in a thread."""
+        # Imported late: it takes 2 MB of memory.
+        from prometheus_client.core import GaugeMetricFamily
+
+        from quorumlog_server.monitoring.metrics import gauge
+
+        text = "Unix time at which a certificate of this port expires, or one of its CAs."
+        family = GaugeMetricFamily(EXPIRY_METRIC, text, labels=["port", "role", "common_name"])
+        chain_ends_s: dict[Port, float] = {}
+        for port, role, certificate in self.expiring():
+            family.add_metric([port, role, certificate.common_name], certificate.expires_s)
+            if role is not Role.TRUSTED:
+                chain_ends_s[port] = min(certificate.expires_s, chain_ends_s.get(port, certificate.expires_s))
+        found: list[Metric] = [family] if family.samples else []
+        if Port.CLIENT in chain_ends_s:
+            text = "Unix time at which the certificate chain of the client port expires."
+            found.append(gauge(SERVER_METRIC, text, chain_ends_s[Port.CLIENT]))
+        if peer_tls is not None:
+            accepted_until_s = peer_tls.examine().expires_s
+            text = "Unix time at which the peer certificate chain expires; 0 if peers reject it."
+            found.append(gauge(PEER_METRIC, text, min(accepted_until_s, chain_ends_s.get(Port.PEER, 0))))
+        return found
+
+
+def _context(port: Port, files: TlsFiles) -> ssl.SSLContext:
+    if port is Port.STORE:
+        return channel_credentials(files.authorities, files.certificate, files.key)
+    return server_credentials(*files)
+
+
+def _issuers(chain: list[Certificate], authorities: list[Certificate]) -> list[Certificate]:
+    """Return the CAs that are presented with the leaf, or else the longest-lasting one that has issued it."""
+    leaf, *presented = chain
+    fitting = [each for each in authorities if leaf.is_issued_by(each) and each != leaf]
+    fitting.sort(key=lambda each: first_to_expire([each], authorities).expires_s)
+    return presented or fitting[-1:]

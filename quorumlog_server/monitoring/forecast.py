@@ -1,0 +1,86 @@
+"""Predicts when a member runs out of space, on its disk or under its quota.
+
+The rule: take the most room that there was on each of the last four days. The *growth* is the smallest of the
+three decreases from one day to the next. The time left is the least room of the last day, divided by that.
+
+    the most room of a day    is what compaction and garbage collection leave, so their sawtooth cancels out
+    the smallest decrease     ignores a bulk load of up to a day, and is gone as soon as space is freed
+    the least room            is where the sawtooth first reaches the limit
+
+The same rule applies to the last four hours, to catch a sudden rise. That counts only if it leaves less than
+half a day, so that the busy hours of a day are not taken for its average.
+
+The samples are kept in memory. After a restart there is no forecast until they cover the four periods again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from itertools import pairwise
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
+
+SPACE_LEFT_METRIC: Final = "quorumlog_space_left_seconds"
+DISK: Final = "disk"
+QUOTA: Final = "quota"
+"""The values of its label `limit`."""
+
+SAMPLE_INTERVAL_S: Final = 120
+PERIODS: Final = 4
+HOUR_S: Final = 3600
+DAY_S: Final = 24 * HOUR_S
+HORIZONS_S: Final = {HOUR_S: DAY_S / 2, DAY_S: math.inf}
+"""For each length of a period, how far its growth is extrapolated."""
+
+
+class SpaceForecast:
+    def __init__(self) -> None:
+        self._rooms: dict[str, deque[int]] = {}
+
+    async def run(self, measure: Callable[[], Mapping[str, int]]) -> None:
+        """Take samples until cancelled. `measure` returns the bytes that are left under each limit. It is
+        called in a thread, and may raise OSError."""
+        while True:
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            with suppress(OSError):  # kvstore.tasks.space logs it
+                self.add(await asyncio.to_thread(measure))
+
+    def add(self, rooms: Mapping[str, int]) -> None:
+        for limit, room_bytes in rooms.items():
+            samples = self._rooms.setdefault(limit, deque(maxlen=PERIODS * DAY_S // SAMPLE_INTERVAL_S))
+            samples.append(room_bytes)
+
+    def left_s(self) -> dict[str, float]:
+        """Return the time until each limit is reached. One that is not being approached is left out."""
+        found = {limit: _left_s(list(samples)) for limit, samples in self._rooms.items()}
+        return {limit: left_s for limit, left_s in found.items() if left_s < math.inf}
+
+    def metric(self) -> Metric:
+        from prometheus_client.core import GaugeMetricFamily  # imported late: it takes 2 MB of memory
+
+        text = "Time until this member's disk or quota is full at the present growth. Missing without growth."
+        family = GaugeMetricFamily(SPACE_LEFT_METRIC, text, labels=["limit"])
+        for limit, left_s in self.left_s().items():
+            family.add_metric([limit], round(left_s))
+        return family
+
+
+def _left_s(rooms: Sequence[int]) -> float:
+    found = ((_extrapolate(rooms, period_s), horizon_s) for period_s, horizon_s in HORIZONS_S.items())
+    return min((left_s for left_s, horizon_s in found if left_s < horizon_s), default=math.inf)
+
+
+def _extrapolate(rooms: Sequence[int], period_s: int) -> float:
+    count = period_s // SAMPLE_INTERVAL_S
+    begin = len(rooms) - PERIODS * count
+    if begin < 0:
+        return math.inf
+    periods = [rooms[start : start + count] for start in range(begin, len(rooms), count)]
+    growth_bytes = min(earlier - later for earlier, later in pairwise(map(max, periods)))
+    return max(0, min(periods[-1])) / growth_bytes * period_s if growth_bytes > 0 else math.inf
