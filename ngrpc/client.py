@@ -146,6 +146,7 @@ class Channel:
         self._endpoint = parse_target(target)
         self._context = context
         self._rotation = self.settings.address_rotation
+        self._races = self.settings.first_dial_races
         self._link: ClientLink | None = None
         self._dialling: asyncio.Task[ClientLink] | None = None
         agent = f"{self.settings.user_agent} {USER_AGENT}".strip().encode()
@@ -274,10 +275,12 @@ class Channel:
     async def _dial(self) -> ClientLink:
         """Connect to the first address that completes the HTTP/2 handshake. The TCP handshake is not enough:
         the kernel completes that for a process that hangs."""
+        delay_s = NEXT_ADDRESS_DELAY_S if self._races else self.settings.handshake_timeout_s
+        self._races = True
         async with asyncio.timeout(self.settings.handshake_timeout_s):
             attempts = [partial(self._connect, address) for address in await self._addresses()]
             earlier = set(self._links)
-            self._link = await first_success(attempts, NEXT_ADDRESS_DELAY_S)
+            self._link = await first_success(attempts, delay_s)
         for link in self._links - earlier - {self._link}:
             link.end("another address was faster")
         return self._link

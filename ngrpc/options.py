@@ -33,6 +33,8 @@ These are the names and defaults:
                                                     is not the target
     ngrpc.address_rotation               0          a client begins with this address of a name, in sorted
                                                     order and wrapping around; 0: in the resolver's order
+    ngrpc.first_dial_races               1          0: a client's first dial tries the next address only if
+                                                    one has failed, however slow that is
 """
 
 from __future__ import annotations
@@ -66,6 +68,7 @@ _ARGUMENTS: Final = {
     "grpc.default_authority": "authority",
     "grpc.ssl_target_name_override": "tls_name",
     "ngrpc.address_rotation": "address_rotation",
+    "ngrpc.first_dial_races": "first_dial_races",
     "ngrpc.max_connections": "connections_max",
     "ngrpc.spare_descriptors": "spare_descriptors",
     "ngrpc.stalled_write_ms": "stalled_write_s",
@@ -101,6 +104,7 @@ class Settings:
     """The name in the server's certificate, if it is not that of the dialled host."""
     address_rotation: int = 0
     """Channels with consecutive values begin with different addresses of a name."""
+    first_dial_races: bool = True
     connections_max: int = 0
     """0: as many as `spare_descriptors` allows."""
     spare_descriptors: int = 0

@@ -215,14 +215,17 @@ class Connection:
         credentials: Any = None,
         response_bytes_max: int = MESSAGE_BYTES_MAX,
         address_rotation: int = 0,
+        races_addresses: bool = True,
     ) -> None:
         """`credentials`: ngrpc.channel_credentials, for an endpoint with TLS. `address_rotation`: with which
-        address of a name to begin (ngrpc.options)."""
+        address of a name to begin. Without `races_addresses`, the first dial waits for that one
+        (ngrpc.options)."""
         self.endpoint = endpoint
         self._connect_timeout_s = connect_timeout_s
         self._credentials = credentials
         self._response_bytes_max = response_bytes_max
         self._address_rotation = address_rotation
+        self._races_addresses = races_addresses
         self.has_failed = False
         """True if the last attempt to connect, or a probe, failed: worth trying after the others."""
         self.is_slow = False
@@ -245,6 +248,7 @@ class Connection:
     def _new_channel(self) -> ngrpc.Channel:
         options = (
             ("ngrpc.address_rotation", self._address_rotation),
+            ("ngrpc.first_dial_races", self._races_addresses),
             # A web proxy cannot reach a cluster member. It would answer itself, and its 404 would look like
             # the member's answer.
             ("grpc.enable_http_proxy", 0),
@@ -523,7 +527,7 @@ class Connection:
         self.member_id = response.header.member_id
         return True
 
-    def redial(self) -> Connection:
+    def redial(self, *, races_addresses: bool = True) -> Connection:
         """Return a new connection for probes of the same endpoint. It begins with the name's next address."""
         self._address_rotation += 1
         fresh = Connection(
@@ -532,6 +536,7 @@ class Connection:
             self._credentials,
             self._response_bytes_max,
             self._address_rotation,
+            races_addresses,
         )
         fresh.probe_token = self.probe_token
         return fresh

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Final
 
 import ngrpc
-from kvstore.client.connection import Connection
+from kvstore.client.connection import Connection, Deadline
 from ngrpc.racing import first_success
 
 SILENCE_S: Final = 0.5
@@ -29,7 +29,11 @@ IDLE_S: Final = 2.0
 PROBE_INTERVAL_S: Final = 0.2
 """The time until a failed probe is repeated, and until one more connection is tried."""
 REDIALS: Final = 4
-"""How many new connections a check tries if there is no other endpoint. Otherwise it tries one."""
+"""How many new connections a round tries if there is no other endpoint. Otherwise it tries one. Each keeps to
+one address of the name: a member that does not serve is idle, and would win every race between them."""
+ROUNDS: Final = 3
+"""The rounds of probes in a check. Each begins anew, in case a network is back. But those in flight go on: on
+an overloaded machine, none might finish within one round."""
 DOWNLOAD_BYTES_MIN: Final = 2048
 """More than the responses to the probes of one check. A connection that receives so much is only busy."""
 UPLOAD_BYTES_MIN: Final = 4096
@@ -110,19 +114,26 @@ class Watchdog:
 
     async def _find_serving(self, dialled: AsyncExitStack) -> Connection | None:
         """Return the first connection that passes a probe. The watched one has a head start."""
-        timeout_s = 2 * self._timeout_s
+        watched, round_s = self._connection, 2 * self._timeout_s
 
-        async def probe(connection: Connection | None) -> Connection:
-            connection = connection or self._redial(dialled)
-            while not await connection.serves(timeout_s):  # noqa: ASYNC110 # nothing announces a leader
-                await asyncio.sleep(PROBE_INTERVAL_S)
+        async def probe(connection: Connection | None, repeat_until: Deadline) -> Connection:
+            connection = connection or self._redial(dialled, races_addresses=False)
+            while not await connection.serves(ROUNDS * round_s):
+                await asyncio.sleep(PROBE_INTERVAL_S)  # nothing announces a leader
+                if not repeat_until.left_s:
+                    raise TimeoutError
             return connection
 
-        others = [each for each in self._ranked() if each is not self._connection]
-        candidates = [self._connection, *others, *[None] * (1 if others else REDIALS)]
+        async def probe_all() -> Connection:
+            if not (watched.calls or watched.is_suspect):
+                return watched  # there is nothing left to move
+            others, end = [each for each in self._ranked() if each is not watched], Deadline(round_s)
+            candidates = [watched, *others, *[None] * (1 if others else REDIALS)]
+            return await first_success([partial(probe, each, end) for each in candidates], PROBE_INTERVAL_S)
+
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                return await first_success([partial(probe, each) for each in candidates], PROBE_INTERVAL_S)
+            async with asyncio.timeout(ROUNDS * round_s):
+                return await first_success([probe_all] * ROUNDS, round_s)
         return None
 
     async def _is_behind_upload(self, dialled: AsyncExitStack) -> bool:
@@ -139,7 +150,7 @@ class Watchdog:
         is_overdue = silent_s > connection.request_bytes / UPLOAD_BYTES_PER_S_MIN
         return fresh.member_id == connection.member_id and not is_overdue
 
-    def _redial(self, dialled: AsyncExitStack) -> Connection:
-        fresh = self._connection.redial()
+    def _redial(self, dialled: AsyncExitStack, *, races_addresses: bool = True) -> Connection:
+        fresh = self._connection.redial(races_addresses=races_addresses)
         dialled.push_async_callback(fresh.close)
         return fresh

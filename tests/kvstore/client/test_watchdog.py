@@ -8,8 +8,11 @@ from contextlib import aclosing
 
 import pytest
 
+import ngrpc
 from kvstore.client import Client, connection, watchdog
+from ngrpc import client as channels
 from ngrpc import names
+from ngrpc.addresses import parse_target
 from tests.support.endpoints import ScriptedServer, empty, failing, never
 from tests.support.relay import Relay
 
@@ -78,6 +81,75 @@ async def test_an_upload_on_a_thin_link_is_not_interrupted(ours, key, monkeypatc
         gateway.stall()
         await client.put(key, bytes(1_000_000))
     assert verdicts[0]
+
+
+class SharedName:
+    """A name of one member, whose connection stalls. Then it has other addresses."""
+
+    def __init__(self, monkeypatch, first):
+        self.endpoints = [first]
+        monkeypatch.setattr(channels, "resolve_endpoint", self.resolve)
+
+    async def resolve(self, _):
+        return [*map(parse_target, self.endpoints)]
+
+
+class Busy(Gateway):
+    """Takes longer for a handshake than a client waits before it dials the next address."""
+
+    async def hold(self, splice, data, *, is_outward):
+        await asyncio.sleep(0.05)
+
+
+class Overloaded(Gateway):
+    """Serves only its first connection, and only once the client has begun another round of probes."""
+
+    def __init__(self, endpoint):
+        super().__init__(endpoint)
+        self.seen = {}
+
+    async def hold(self, splice, data, *, is_outward):
+        self.seen[splice] = None
+        if len(self.seen) > watchdog.REDIALS:
+            self.resumed.set()
+        await (self.resumed if splice is next(iter(self.seen)) else asyncio.Event()).wait()
+
+
+async def never_answer(request, context):
+    await asyncio.Event().wait()
+
+
+@pytest.mark.slow
+async def test_a_renewal_leaves_a_lagging_member_that_connects_faster_than_the_others(ours, monkeypatch):
+    monkeypatch.setattr(channels, "NEXT_ADDRESS_DELAY_S", 0.001)
+    lagging = ngrpc.server()
+    probes = {"Open": ngrpc.unary_unary_rpc_method_handler(never_answer)}
+    lagging.add_generic_rpc_handlers([ngrpc.method_handlers_generic_handler("quorumlogpb.Sessions", probes)])
+    port = lagging.add_insecure_port("127.0.0.1:0")
+    await lagging.start()
+    try:
+        async with Gateway(ours) as gateway, Busy(ours) as healthy:
+            name = SharedName(monkeypatch, f"127.0.0.1:{gateway.port}")
+            async with Client("members.test:1", timeout_s=30, connect_timeout_s=5) as client:
+                lease_id = await client.lease_grant(600)
+                gateway.stall()
+                name.endpoints = [f"127.0.0.1:{port}", f"127.0.0.1:{healthy.port}"]
+                assert await client.lease_keep_alive(lease_id) == 600
+    finally:
+        await lagging.stop(None)
+
+
+@pytest.mark.slow
+async def test_a_probe_may_take_longer_than_its_round(ours, monkeypatch):
+    monkeypatch.setattr(watchdog, "ROUNDS", 100)
+    async with Gateway(ours) as gateway, Overloaded(ours) as healthy:
+        name = SharedName(monkeypatch, f"127.0.0.1:{gateway.port}")
+        async with Client("members.test:1", timeout_s=30, connect_timeout_s=30) as client:
+            lease_id = await client.lease_grant(600)
+            client._calls._watchdogs[0]._timeout_s = 0.2
+            gateway.stall()
+            name.endpoints = [f"127.0.0.1:{healthy.port}"]
+            assert await client.lease_keep_alive(lease_id) == 600
 
 
 async def test_a_read_asks_the_others_again_while_one_member_is_silent():
