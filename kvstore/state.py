@@ -433,7 +433,7 @@ class State(ABC):
                 form, records = self.format, share_values(view, scan)
             else:
                 form = FORMAT_WITH_AUTH if self.auth.record else FORMAT_WITH_LEASES if self.leases else FORMAT
-                records = scan(view)
+                records = kept_deletes.left_out(scan(view))
             header = SnapshotHeader(
                 form,
                 cluster_id,

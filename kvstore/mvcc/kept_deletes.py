@@ -66,3 +66,8 @@ def outdated(db: Any, compact_revision: int, limit: int) -> list[bytes]:
         start=META_KEPT_DELETES, stop=stop, include_value=False, verify_checksums=True, fill_cache=False
     ) as records:
         return list(islice(records, limit))
+
+
+def left_out(records: Iterable[tuple[bytes, bytes] | None]) -> Iterator[tuple[bytes, bytes] | None]:
+    """Replace the records of this module by yield points, for a backup in the old format."""
+    return (None if each and each[0].startswith(META_KEPT_DELETES) else each for each in records)

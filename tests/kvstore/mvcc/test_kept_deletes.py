@@ -15,6 +15,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.store import Store
+from tests.kvstore.snapshots.backups import restored
 from tests.kvstore.transfer import data_records, install, records
 from tests.support.kvstore.helpers import compact_request, fill, sweep_all
 from tests.support.kvstore.value_files import with_value_files
@@ -141,6 +142,17 @@ async def test_the_next_compaction_removes_them(store, last):
     sweep_all(compact(store))
     assert len(earlier) > len(KEYS) and not {*earlier} & {*kept(store)}
     assert [key_of_event(event) for _, event in await watched(store)] == [b"config"]
+
+
+@pytest.mark.parametrize("old_format", [False, True])
+async def test_only_a_backup_in_the_new_format_has_them(store, tmp_path, old_format):
+    sweep_all(compact(write(store, ALL)))
+    restored(
+        b"".join([piece async for piece in store.backup(1, 2, 3, old_format=old_format)]), tmp_path / "b"
+    )
+    with closing(Store(str(tmp_path / "b"))) as copy:
+        assert kept(copy) == ([] if old_format else kept(store))
+        assert copy.events_begin == store.revision + old_format
 
 
 def test_the_old_storage_format_keeps_none(store):

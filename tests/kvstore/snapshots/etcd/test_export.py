@@ -8,7 +8,7 @@ from random import Random
 import bcrypt
 import pytest
 
-from kvstore.mvcc import keys
+from kvstore.mvcc import kept_deletes, keys
 from kvstore.pb import lease_pb2
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, SnapshotUnusable, snapshot_pieces
@@ -19,7 +19,6 @@ from kvstore.store import Store
 from tests.kvstore.snapshots.backups import taken
 from tests.support.kvstore.etcd_files import lease, put, read, sample, snapshot, user
 from tests.support.kvstore.helpers import compact_request, fill, sweep_all
-from tests.support.kvstore.value_files import with_value_files
 
 
 def exported(backup: bytes) -> tuple[Exported, bytes]:
@@ -42,7 +41,6 @@ def random_write(random: Random) -> object:
 @pytest.mark.parametrize("seed", range(10))
 async def test_a_round_trip_gives_the_swept_state(seed: int, store: Store) -> None:
     random = Random(seed)
-    with_value_files(store)
     fill(store, *(random_write(random) for _ in range(random.choice([1, 60]))))
     if seed % 3:
         fill(store, compact_request(random.randint(1, store.revision)))
@@ -51,7 +49,8 @@ async def test_a_round_trip_gives_the_swept_state(seed: int, store: Store) -> No
     expected, expected_records = read(await taken(store))
     for each in (records, expected_records):
         each.pop(keys.META_SWEPT, None)
-    assert records == expected_records
+    # The store has the old format, which keeps no deletes.
+    assert dict(filter(None, kept_deletes.left_out(records.items()))) == expected_records
     assert summary.header[5:7] == expected.header[5:7] == (store.revision, store.compact_revision)
 
 

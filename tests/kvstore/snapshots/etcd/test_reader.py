@@ -83,6 +83,12 @@ def test_a_watch_from_the_compact_revision_never_misses_a_known_delete(
         assert (store.revision, store.events_begin) == (5, events_begin)
 
 
+async def test_a_delete_that_etcd_kept_reaches_watches(tmp_path: Path) -> None:
+    with restored(snapshot(key=delete(5, b"b"), meta=compacted(5)), tmp_path) as store:
+        events, _ = await store.events_after(4, lambda _: True)
+        assert events == [(keys.EVENT + keys.pack_revision(5, 0), keys.tombstone_event(b"b"))]
+
+
 def test_the_record_of_a_bumped_revision_is_not_a_key() -> None:
     meta = {b"scheduledCompactRev": revision(1002)}
     summary, records = read(snapshot(key=put(2, b"a") | {revision(1002): b""}, meta=meta))
