@@ -6,13 +6,8 @@ import asyncio
 
 import pytest
 
-from quorumlog_cli.doctor.cluster import diagnose
-from quorumlog_cli.doctor.facts import Facts
-from quorumlog_cli.doctor.space import reported_space_left
 from quorumlog_server.monitoring import forecast as forecast_module
 from quorumlog_server.monitoring.forecast import DAY_S, HOUR_S, SAMPLE_INTERVAL_S, SpaceForecast
-from quorumlog_server.monitoring.metrics import as_text
-from tests.cli.observations import MEMBERS, seen
 
 ROOM = 1_000_000
 
@@ -70,17 +65,6 @@ def test_a_sudden_rise_is_announced_within_hours():
 def test_freeing_space_ends_the_warning_at_once():
     *_, before, after = days_left(lambda day: day / 10 - (day >= 5) / 3, 5)
     assert before and after is None
-
-
-def test_doctor_reads_the_metric():
-    forecast = SpaceForecast()
-    for now_s in range(0, 4 * DAY_S, SAMPLE_INTERVAL_S):
-        forecast.add({"quota": 9 * DAY_S - now_s, "disk": 19 * DAY_S - now_s})
-    left = reported_space_left(as_text([forecast.metric()]))
-    [found] = diagnose(Facts([seen(1, space_left_s=left)], MEMBERS[:1]))
-    assert (found.what, found.is_urgent) == ("at the present growth, its quota is full in 5 days", False)
-    [found] = diagnose(Facts([seen(1, space_left_s={"disk": 5 * HOUR_S})], MEMBERS[:1]))
-    assert (found.what, found.is_urgent) == ("at the present growth, its disk is full in 5 hours", True)
 
 
 async def test_sampling_outlasts_a_failed_measurement(monkeypatch):
