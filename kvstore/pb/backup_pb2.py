@@ -5,9 +5,7 @@
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
 from google.protobuf import descriptor as _descriptor
-from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
-from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
@@ -19,16 +17,16 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 )
 # @@protoc_insertion_point(imports)
 
-_sym_db = _symbol_database.Default()
+from kvstore.pb import pool as _pool
 
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvstore/pb/backup.proto\x12\x0bquorumlogpb\",\n\x0fSnapshotRequest\x12\x19\n\x11\x61\x63\x63\x65pts_version_2\x18\x01 \x01(\x08\" \n\x10SnapshotResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32Z\n\x0bMaintenance\x12K\n\x08Snapshot\x12\x1c.quorumlogpb.SnapshotRequest\x1a\x1d.quorumlogpb.SnapshotResponse\"\x00\x30\x01\x62\x06proto3')
+DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x17kvstore/pb/backup.proto\x12\x0bquorumlogpb\",\n\x0fSnapshotRequest\x12\x19\n\x11\x61\x63\x63\x65pts_version_2\x18\x01 \x01(\x08\" \n\x10SnapshotResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32Z\n\x0bMaintenance\x12K\n\x08Snapshot\x12\x1c.quorumlogpb.SnapshotRequest\x1a\x1d.quorumlogpb.SnapshotResponse\"\x00\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvstore.pb.backup_pb2', _globals)
+_pool.define_types(DESCRIPTOR, 'kvstore.pb.backup_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_SNAPSHOTREQUEST']._serialized_start=40

@@ -14,10 +14,11 @@ from http import HTTPStatus
 from itertools import count
 from typing import Any, Final
 
-from google.protobuf import descriptor_pool, message_factory
+from google.protobuf import message_factory
 from google.protobuf.message import Message
 
 from kvstore.errors import ApiError, Code, Trailers
+from kvstore.pb.pool import POOL
 from kvstore.server import gateway_json, gateway_parser
 from kvstore.server.calls import AnyMethod, BidiMethod, Method, error_trailers
 from kvstore.server.dispatch import answer, answer_bidi, answer_stream, why_unimplemented
@@ -288,7 +289,7 @@ def _headers(trailers: Trailers) -> dict[str, str]:
 
 
 def _reply_type(path: str) -> type[Message]:
-    method = descriptor_pool.Default().FindMethodByName(path[1:].replace("/", "."))
+    method = POOL.FindMethodByName(path[1:].replace("/", "."))
     return message_factory.GetMessageClass(method.output_type)
 
 

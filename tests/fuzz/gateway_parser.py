@@ -10,20 +10,18 @@ import json
 from collections.abc import Iterator
 
 import atheris
-from google.protobuf import descriptor_pool, message_factory
+from google.protobuf import message_factory
 
 from tests.fuzz import fuzz
 
 with atheris.instrument_imports(include=["kvstore"]):
     from kvstore.errors import ApiError
+    from kvstore.pb.pool import POOL
     from kvstore.server import gateway_json
     from kvstore.server.gateway import ROUTES
     from kvstore.server.gateway_parser import parse
 
-METHODS = [
-    descriptor_pool.Default().FindMethodByName(path[1:].replace("/", "."))
-    for path in sorted({*ROUTES.values()})
-]
+METHODS = [POOL.FindMethodByName(path[1:].replace("/", ".")) for path in sorted({*ROUTES.values()})]
 TYPES = [message_factory.GetMessageClass(method.input_type) for method in METHODS]
 
 

@@ -3,8 +3,6 @@
 It takes the lock LOCK and renews it. It prints the values of all keys that begin with "n", one on each line,
 up to "last", and in the end whether it still has the lock. "interrupted" stands where its watch has failed,
 and was begun again at the next revision: aetcd leaves that to its users.
-
-A process of its own must run this, because aetcd and our client both register the messages of etcd.
 """
 
 from __future__ import annotations
