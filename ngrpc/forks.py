@@ -7,21 +7,55 @@ parent's ports bound and its connections open: the parent could not restart, and
 from __future__ import annotations
 
 import os
+import threading
 from contextlib import suppress
+from typing import Protocol
+from weakref import WeakKeyDictionary, WeakSet
 
+
+class Socket(Protocol):
+    """A socket, or what a transport gives as its `socket`."""
+
+    def fileno(self) -> int:
+        """Return -1 once it is closed."""
+
+
+_sockets: WeakKeyDictionary[object, Socket] = WeakKeyDictionary()
+"""By their owners. Only the object can tell whether a socket is closed and its number reused: on macOS, all
+TCP sockets have the same device and inode."""
 _files: dict[int, tuple[int, int]] = {}
 """The device and inode of each registered descriptor. They tell if its number has been reused."""
+_locks: WeakSet[ForkSafeLock] = WeakSet()
+
+
+def close_socket_on_fork(socket: Socket, *, owner: object) -> None:
+    """Close this socket in every child that the process forks, while it is open and `owner` exists. Each
+    owner has one socket."""
+    _sockets[owner] = socket
 
 
 def close_on_fork(descriptor: int) -> None:
-    """Close this descriptor in every child that the process forks."""
-    with suppress(OSError):  # a connection may be closed already
-        _files[descriptor] = _identity(descriptor)
+    """Close this file or pipe in every child that the process forks."""
+    _files[descriptor] = _identity(descriptor)
 
 
 def forget(descriptor: int) -> None:
-    """Undo `close_on_fork`. Regular files need this before they are closed, since their inodes are reused."""
+    """Undo `close_on_fork`. Call it before the file is closed, since inodes are reused."""
     _files.pop(descriptor, None)
+
+
+class ForkSafeLock:
+    """A lock for `with` that is free in a forked child, where the thread that held it does not exist."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        _locks.add(self)
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()
 
 
 def _identity(descriptor: int) -> tuple[int, int]:
@@ -29,14 +63,25 @@ def _identity(descriptor: int) -> tuple[int, int]:
     return status.st_dev, status.st_ino
 
 
-def _close_all() -> None:
-    while _files:
-        descriptor, identity = _files.popitem()
-        with suppress(OSError), open(os.devnull, "rb") as placeholder:
+def _after_fork() -> None:
+    for lock in _locks:
+        lock._lock = threading.Lock()
+    for socket in _sockets.values():
+        if socket.fileno() >= 0:
+            _close(socket.fileno())
+    for descriptor, identity in _files.items():
+        with suppress(OSError):
             if _identity(descriptor) == identity:
-                # The number stays in use, since the child's copy of its owner may yet close it.
-                os.dup2(placeholder.fileno(), descriptor, inheritable=False)
+                _close(descriptor)
+    _sockets.clear()
+    _files.clear()
+
+
+def _close(descriptor: int) -> None:
+    """Close what the descriptor refers to. The number stays in use, since its owner may yet close it."""
+    with suppress(OSError), open(os.devnull, "rb") as placeholder:
+        os.dup2(placeholder.fileno(), descriptor, inheritable=False)
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(after_in_child=_close_all)
+    os.register_at_fork(after_in_child=_after_fork)

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from typing import Final, cast
 
 from ngrpc import _http2
-from ngrpc.forks import close_on_fork
+from ngrpc.forks import close_socket_on_fork
 from ngrpc.options import Settings
 
 logger = logging.getLogger(__name__)
@@ -83,7 +83,7 @@ class Link(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         self.transport.set_write_buffer_limits(high=WRITE_BYTES)
         if own := transport.get_extra_info("socket"):
-            close_on_fork(own.fileno())
+            close_socket_on_fork(own, owner=self)
         self._check()
         self.flush()
 

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from ngrpc.forks import close_on_fork
+from ngrpc.forks import close_socket_on_fork
 from ngrpc.handshake import Handshake, is_plaintext, turn_away
 from ngrpc.tcp_keepalive import enable_keepalive
 
@@ -83,7 +83,7 @@ class Listener:
         self._resuming: asyncio.TimerHandle | None = None
         self._warned_s: dict[str, float] = {}
         listening.setblocking(False)
-        close_on_fork(listening.fileno())
+        close_socket_on_fork(listening, owner=self)
         self._listen()
 
     def accept_last(self) -> set[asyncio.Task[None]]:

@@ -11,6 +11,7 @@ came too late for its callers. It is served stale while the name server is slow 
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import threading
 import time
@@ -18,6 +19,8 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeAlias
+
+from ngrpc.forks import ForkSafeLock
 
 Found: TypeAlias = Sequence[tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]]
 """What socket.getaddrinfo returns."""
@@ -38,8 +41,11 @@ class _Answer(NamedTuple):
 _pending: dict[tuple[str, int], Future[Found]] = {}
 _answers: dict[tuple[str, int], _Answer] = {}
 """The oldest first."""
-_lock = threading.Lock()
+_lock = ForkSafeLock()
 """Guards both, since several event loops may use them."""
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_child=_pending.clear)  # their threads do not exist in the child
 
 
 async def look_up(host: str, port: int | str) -> Found:

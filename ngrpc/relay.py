@@ -19,6 +19,7 @@ from typing import Any, Final, cast
 import grpc
 import grpc.aio
 
+from ngrpc.forks import close_socket_on_fork
 from ngrpc.http1 import ProtocolDetector
 from ngrpc.local_sockets import local_sockets
 from ngrpc.options import Settings
@@ -98,6 +99,11 @@ class _End(asyncio.Protocol):
     transport: asyncio.Transport
     other: _End
 
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        if own := transport.get_extra_info("socket"):
+            close_socket_on_fork(own, owner=self)
+
     def data_received(self, data: bytes) -> None:
         if not self.other.transport.is_closing():
             self.other.transport.write(data)
@@ -125,7 +131,7 @@ class _Client(_End):
         self.closed: asyncio.Future[None] = self._loop.create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)
+        super().connection_made(transport)
         self._server.connections.add(self)
         self.address, self.auth_context = address_of(transport), auth_context_of(transport)
         self.transport.pause_reading()
@@ -183,7 +189,7 @@ class _Backend(_End):
         self.other = client
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)
+        super().connection_made(transport)
         self.other.backend_connected(self)
 
     def connection_lost(self, error: Exception | None) -> None:

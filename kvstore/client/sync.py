@@ -7,7 +7,6 @@ notebook, but blocks that loop.
 
 from __future__ import annotations
 
-import threading
 import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
 from concurrent.futures import CancelledError
@@ -21,6 +20,7 @@ from kvstore.client.connection import MESSAGE_BYTES_MAX
 from kvstore.client.lock import Lock
 from kvstore.client.loop_thread import BlockingContext, Closed, LoopThread
 from kvstore.client.sync_lock import SyncLock
+from ngrpc.forks import ForkSafeLock
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -164,7 +164,7 @@ class SyncClient:
             exactly_once=exactly_once,
         )
         self.endpoints = self._client.endpoints
-        self._lock = threading.Lock()
+        self._lock = ForkSafeLock()
         self._running: LoopThread | None = None
         self._is_closed = False
 

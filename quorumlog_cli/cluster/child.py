@@ -10,6 +10,8 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from ngrpc.forks import close_on_fork
+
 _GUARD: Final = Path(__file__).with_name("die_with_parent.py")
 
 
@@ -27,7 +29,8 @@ def start_child(
 
     Returns once the process is guarded, after about 20 ms, so the caller may stop it (SIGSTOP) at once."""
     ready, ready_child = os.pipe()
-    guard = [sys.executable, "-I", "-S", str(_GUARD), str(os.getpid()), str(_lifeline()), str(ready_child)]
+    lifeline = _lifeline(os.getpid())
+    guard = [sys.executable, "-I", "-S", str(_GUARD), str(os.getpid()), str(lifeline), str(ready_child)]
     try:
         with log_path.open("ab") as log:
             process = subprocess.Popen(
@@ -37,7 +40,7 @@ def start_child(
                 stderr=log,
                 env=environment,
                 start_new_session=has_session,
-                pass_fds=(_lifeline(), ready_child),
+                pass_fds=(lifeline, ready_child),
             )
         os.close(ready_child)
         ready_child = -1
@@ -50,6 +53,9 @@ def start_child(
 
 
 @cache
-def _lifeline() -> int:
-    """Return the reading end of a pipe whose other end stays open until this process ends."""
-    return os.pipe()[0]
+def _lifeline(process_id: int) -> int:
+    """Return the reading end of a pipe whose other end stays open until this process ends. A forked child
+    has another id, and so gets a pipe of its own."""
+    reading, writing = os.pipe()
+    close_on_fork(writing)
+    return reading

@@ -1,10 +1,15 @@
-"""A TCP relay on loopback that can delay or break its connections. It leaves no socket or task behind."""
+"""A TCP relay on loopback that can delay or break its connections. It leaves no socket or task behind.
+
+Forked children do not inherit its sockets, or they would keep open what the relay closes.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import socket
+
+from ngrpc.forks import close_socket_on_fork
 
 
 class Splice:
@@ -56,7 +61,9 @@ class Relay:
             self._server = await asyncio.start_server(self._accept, sock=self._bound)
         else:
             self._server = await asyncio.start_server(self._accept, "127.0.0.1", self.port)
-        self.port = self._server.sockets[0].getsockname()[1]
+        listening = self._server.sockets[0]
+        close_socket_on_fork(listening, owner=self)
+        self.port = listening.getsockname()[1]
 
     def close(self) -> None:
         """Refuse new connections. Existing ones stay open."""
@@ -84,6 +91,7 @@ class Relay:
         if self._is_over:
             writer.transport.abort()
             return
+        close_socket_on_fork(writer.get_extra_info("socket"), owner=writer)
         task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -99,6 +107,7 @@ class Relay:
         except asyncio.CancelledError:
             near.transport.abort()
             raise
+        close_socket_on_fork(far.get_extra_info("socket"), owner=far)
         splice = Splice(near, far)
         self.splices.add(splice)
         try:

@@ -27,14 +27,17 @@ def scratch_directory(parent: Path | None = None) -> Iterator[Path]:
     end. Also remove those that killed processes have left there."""
     parent = parent or Path(tempfile.gettempdir())
     remove_leftovers(parent)
-    with tempfile.TemporaryDirectory(prefix=PREFIX, dir=parent) as name:
-        directory = Path(name)
+    directory, creator = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent)), os.getpid()
+    try:
         # Lock it before it gets its name, or another process could take the directory for a leftover.
         unlocked = directory / f"{LOCK}.new"
         with unlocked.open("xb") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             unlocked.rename(directory / LOCK)
             yield directory
+    finally:
+        if os.getpid() == creator:  # a forked child gets here when it exits
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 def remove_leftovers(parent: Path) -> None:
