@@ -40,6 +40,7 @@ From top to bottom:
     status, metadata, compression, addresses   conversions
     grpcio, relay               the fallback, without the compiled extension
     local_sockets               what connects these two
+    grpcio_loops                lets several event loops use grpcio
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ import grpc
 import grpc.aio
 
 from ngrpc import tls
+from ngrpc.grpcio_loops import ignore_poller_errors
 from ngrpc.listener import descriptors_max
 from ngrpc.options import Settings
 from ngrpc.relay import RelayServer
@@ -47,6 +48,7 @@ def server(
     The two kinds of metadata have no effect here: grpcio adds nothing to refusals, and has a task for each
     call.
     """
+    ignore_poller_errors()
     given = tuple(options or ())
     settings = Settings.of(given)
     # grpcio counts only its own connections, not other open files of the process, such as those of other
@@ -94,6 +96,7 @@ class Channel:
 
     def __init__(self, channel: Any) -> None:
         self._channel = channel
+        ignore_poller_errors()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._channel, name)

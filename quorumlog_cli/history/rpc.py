@@ -15,6 +15,7 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from kvstore.pb import rpc_pb2
+from ngrpc.grpcio_loops import ignore_poller_errors
 
 Reply = TypeVar("Reply", bound=Message)
 
@@ -65,6 +66,7 @@ class Rpc:
         self.token = ""
         """For a cluster with authentication."""
         self._channel = grpc.aio.insecure_channel(endpoint, options=CHANNEL_OPTIONS)
+        ignore_poller_errors()
         self._calls: dict[tuple[str, Any], Any] = {}
 
     async def __aenter__(self) -> Self:
