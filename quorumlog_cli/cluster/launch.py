@@ -9,6 +9,7 @@ from typing import Final
 
 from quorumlog_cli.cluster.node import Node
 from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.cluster.shadowing import without_shadowing_paths
 from quorumlog_server.environment import plain_setting, without_etcd_variables
 
 LAST_LINES_MAX: Final = 12
@@ -28,7 +29,7 @@ def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            env=without_etcd_variables(environ),
+            env=without_shadowing_paths(without_etcd_variables(environ)),
             start_new_session=True,
         )
     node.write_pid(process.pid)

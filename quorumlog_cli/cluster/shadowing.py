@@ -1,0 +1,54 @@
+"""An application's modules that have the names of our packages, such as its own `coordinator.py`.
+
+A test's process imports neither `coordinator` nor `raft`, so those names are the application's there. Nodes
+need all our packages, so they get neither the working directory (`python -P`) nor an entry of PYTHONPATH that
+shadows one.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from quorumlog_cli.cluster.node import ClusterError
+
+CLIENT_PACKAGES: Final = ("kvstore", "ngrpc")
+SERVER_PACKAGES: Final = (*CLIENT_PACKAGES, "coordinator", "raft")
+"""Those whose names do not begin with quorumlog."""
+
+
+def without_shadowing_paths(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment without the entries of PYTHONPATH that shadow a package of the server."""
+    result = dict(environ)
+    if paths := result.pop("PYTHONPATH", ""):
+        if kept := [path for path in map(os.path.abspath, paths.split(os.pathsep)) if not _shadows(path)]:
+            result["PYTHONPATH"] = os.pathsep.join(kept)
+    return result
+
+
+def check_client_is_importable() -> None:
+    """Raises ClusterError if another module has the name of a package that the store's client consists of."""
+    for name in CLIENT_PACKAGES:
+        if file := _foreign_file(find_spec(name)):
+            raise ClusterError(
+                f"{file} shadows quorumlog's package {name}, which the test cluster and its clients need. "
+                "Rename it, or move it into a package of your application"
+            )
+
+
+def _shadows(path: str) -> bool:
+    return any(_foreign_file(PathFinder.find_spec(name, [path])) for name in SERVER_PACKAGES)
+
+
+def _foreign_file(spec: ModuleSpec | None) -> str | None:
+    """Return the file of a module, unless it is a package of some copy of quorumlog. A directory without
+    `__init__.py` has no file, and shadows nothing."""
+    if spec is None or spec.origin is None:
+        return None
+    file = Path(spec.origin)
+    is_ours = file.stem == "__init__" and file.parent.with_name("quorumlog_server").is_dir()
+    return None if is_ours else spec.origin
