@@ -18,9 +18,11 @@ of the nodes.
     defaults     where commands send their requests unless they are told
     names        resolves the node names that users type
     launch       starts a node
+    shadowing    keeps an application's modules from shadowing our packages
     child        starts processes that do not outlive this one, for temporary clusters and tests
     temporary    a cluster that ends with this process, for tests and the benchmark
     scratch      its data directory
+    disk         the space that a test cluster needs, and leaves
     restore      makes the nodes of a new cluster from a backup
     probe        checks whether nodes serve requests, and finds the leader
     members      the members that the cluster lists

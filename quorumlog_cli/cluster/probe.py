@@ -36,20 +36,24 @@ class NotServing(NamedTuple):
 
 
 def ask(nodes: Sequence[Node], timeout_s: float, *, linearizable: bool) -> dict[int, Serving | NotServing]:
+    """Like `ask_all`, for a caller without an event loop."""
+    return asyncio.run(ask_all(nodes, timeout_s, linearizable=linearizable))
+
+
+async def ask_all(
+    nodes: Sequence[Node], timeout_s: float, *, linearizable: bool
+) -> dict[int, Serving | NotServing]:
     """Read from all nodes at once, until each answers or the timeout expires. Return the answers by number.
 
     A learner need only answer a serializable read. A node whose process has exited fails immediately, so that
     the user need not wait for the timeout to learn why it did not start."""
     deadline = time.monotonic() + timeout_s
-
-    async def all_of_them() -> list[Serving | NotServing]:
-        return await asyncio.gather(*(ask_node(node, deadline, linearizable) for node in nodes))
-
-    return dict(zip((node.number for node in nodes), asyncio.run(all_of_them()), strict=True))
+    answers = await asyncio.gather(*(ask_node(node, deadline, linearizable) for node in nodes))
+    return dict(zip((node.number for node in nodes), answers, strict=True))
 
 
 async def ask_node(node: Node, deadline: float, linearizable: bool) -> Serving | NotServing:
-    """Like `ask`, for one node. `deadline` is a value of `time.monotonic`."""
+    """Like `ask_all`, for one node. `deadline` is a value of `time.monotonic`."""
     reason = "its process has ended"
     while node.state != "stopped":
         attempt_s = min(ATTEMPT_S_MAX, max(RETRY_INTERVAL_S, deadline - time.monotonic()))
@@ -125,11 +129,16 @@ def _role(is_learner: bool, is_leader: bool, has_leader: bool) -> str:
 
 
 def leader(nodes: Sequence[Node]) -> Node:
+    """Like `find_leader`, for a caller without an event loop."""
+    return asyncio.run(find_leader(nodes))
+
+
+async def find_leader(nodes: Sequence[Node]) -> Node:
     """Return the node that leads. Wait for an election if there may be one. Raises ClusterError."""
     deadline = time.monotonic() + PROBE_TIMEOUT_S
     while True:
         running = [node for node in nodes if node.state == "running"]
-        answers = ask(running, ATTEMPT_S_MAX, linearizable=False)
+        answers = await ask_all(running, ATTEMPT_S_MAX, linearizable=False)
         # A leader that was cut off may not know yet that there is a new one, with a higher term.
         leaders = {
             answer.term: number
@@ -144,7 +153,7 @@ def leader(nodes: Sequence[Node]) -> Node:
             raise ClusterError(
                 "there is no leader: either an election is in progress, or there is no majority"
             )
-        time.sleep(RETRY_INTERVAL_S)
+        await asyncio.sleep(RETRY_INTERVAL_S)
 
 
 def may_have_key(node: Node, key: str) -> bool:

@@ -12,12 +12,14 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-from quorumlog_cli.cluster import probe
+from ngrpc.forks import close_socket_on_fork
+from quorumlog_cli.cluster import disk, probe
 from quorumlog_cli.cluster.child import start_child
 from quorumlog_cli.cluster.launch import serve_command
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.ports import claim_port_block
 from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.cluster.shadowing import without_shadowing_paths
 from quorumlog_server.environment import ENV_PREFIX, without_etcd_variables
 
 POLL_S: Final = 0.02
@@ -29,10 +31,10 @@ def usable_cpus() -> int:
 
 
 def clean_environment() -> dict[str, str]:
-    """Return this process's environment without the settings of the user's own cluster."""
-    return without_etcd_variables(
-        {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
-    )
+    """Return this process's environment without the settings of the user's own cluster, and without
+    the paths to modules that shadow ours."""
+    environ = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
+    return without_shadowing_paths(without_etcd_variables(environ))
 
 
 async def wait_until(condition: Callable[[], Awaitable[bool]], what: str, timeout_s: float) -> None:
@@ -49,6 +51,8 @@ class Nodes:
 
     def __init__(self, directory: Path, size: int) -> None:
         port, self._claim = claim_port_block()
+        close_socket_on_fork(self._claim, owner=self)
+        self._creator = os.getpid()
         numbers = list(range(1, size + 1))
         self.record: Final = Cluster(directory, "", port, port + 2, secrets.token_hex(8), size, numbers)
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -60,11 +64,14 @@ class Nodes:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if os.getpid() != self._creator:  # a forked child gets here when it exits
+            return
         for process in self._processes.values():
             process.kill()
         for process in self._processes.values():
             process.wait()
         self._claim.close()
+        disk.remove_ballast(self.members)
 
     def start(self, index: int, flags: Sequence[str] = ()) -> None:
         """Start a node that is not running. It is killed when the calling thread ends."""
@@ -81,7 +88,7 @@ class Nodes:
     ) -> None:
         """Wait until each of the nodes answers a read. Raises ClusterError."""
         nodes = [self.members[index] for index in indices]
-        answers = await asyncio.to_thread(probe.ask, nodes, timeout_s, linearizable=linearizable)
+        answers = await probe.ask_all(nodes, timeout_s, linearizable=linearizable)
         for node in nodes:
             answer = answers[node.number]
             if isinstance(answer, probe.NotServing):
@@ -90,4 +97,4 @@ class Nodes:
 
     async def leader(self) -> int:
         """Return the index of the node that leads. Raises ClusterError."""
-        return self.members.index(await asyncio.to_thread(probe.leader, self.members))
+        return self.members.index(await probe.find_leader(self.members))

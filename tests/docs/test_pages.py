@@ -41,6 +41,20 @@ def test_the_shop_of_the_readme(tmp_path: Path) -> None:
         reader.follow([Command("./cluster.sh start 1"), ACTIVATE, *shop])
 
 
+@pytest.mark.slow
+def test_the_quick_start_without_a_compiler(tmp_path: Path) -> None:
+    commands = Page.read("README.md").commands()
+    last = next(index for index, each in enumerate(commands) if each.line.startswith("./cluster.sh bench"))
+    with reading(tmp_path) as reader:
+        for module in reader.clone.glob("*/*.so"):
+            module.unlink()
+        reader.follow(commands[: last + 1])
+        logs = [*tmp_path.glob("*.log"), *reader.clone.glob(".cluster/n*/log")]
+        printed = "\n".join(log.read_text() for log in logs)
+    assert "serving with grpcio" in printed
+    assert "Traceback" not in printed
+
+
 def new_database(postgres: Server, page: Page) -> dict[str, str]:
     """Create an empty database for a page, and return the variables that lead to it."""
     name = Path(page.path).stem.replace(".", "_").replace("-", "_")
