@@ -15,11 +15,11 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Final, TypeAlias
 
-from coordinator.storage.keys import PREFIX as COORDINATOR_PREFIX
 from kvstore.checking.describe import operation_text
 from kvstore.checking.history import Effects, Kv, Operation, Put, Txn, apply, is_in_range, kvs_of, update
 from kvstore.checking.revision_checker import Undecided, Violation, check_revisions, missing_revisions
 from kvstore.client import Client, ClientError, HistoryCompacted, WatchEvent
+from kvstore.key_ranges import RESERVED_PREFIX
 from quorumlog_cli.history.messages import kv_from
 from quorumlog_cli.testing.control import TIMEOUT_S
 from quorumlog_cli.testing.recorder import SPARING_DELETE, Recorder
@@ -130,7 +130,7 @@ class _UsedKeys:
                     self._ranges.add((key, range_end))
 
     def __contains__(self, key: bytes) -> bool:
-        if key.startswith(COORDINATOR_PREFIX.encode()):
+        if key.startswith(RESERVED_PREFIX):
             return False
         return key in self._keys or any(is_in_range(key, *bounds) for bounds in self._ranges)
 
@@ -163,7 +163,7 @@ def _with_results(calls: Sequence[Operation], changes: Changes) -> Sequence[Oper
             update(state, actual)
         for call in pending[revision]:
             result, effects = apply(state, call.request, revision + 1)
-            if any(key.startswith(COORDINATOR_PREFIX.encode()) for key in effects):
+            if any(key.startswith(RESERVED_PREFIX) for key in effects):
                 raise Inconclusive(f"the checker does not support {SPARING_DELETE}")
             completed[call.id] = replace(call, result=result)
     return list(completed.values())

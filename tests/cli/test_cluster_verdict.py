@@ -2,11 +2,12 @@
 
 import pytest
 
+from coordinator import RECORDS_PREFIX
 from kvstore.checking.history import Compare, Delete, Kv, Operation, Put, PutResult, Range, RangeResult, Txn
 from kvstore.client import AppliedWithFault, KeyValue, WatchEvent
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.testing.recorder import Recorder
-from quorumlog_cli.testing.verdict import COORDINATOR_PREFIX, Inconclusive, NotLinearizable, judge
+from quorumlog_cli.testing.verdict import Inconclusive, NotLinearizable, judge
 
 A = Kv(b"a", b"x", 2, 2, 1)
 SWAP = Txn((Compare(b"a", "value", b"x"),), (Put(b"a", b"y"),))
@@ -71,7 +72,7 @@ def test_the_loss_of_an_applied_write_is_found(write, rest):
 
 
 def test_an_applied_delete_may_have_spared_the_records_of_the_coordinator():
-    record = A._replace(key=COORDINATOR_PREFIX.encode())
+    record = A._replace(key=RECORDS_PREFIX.encode())
     with pytest.raises(Inconclusive, match="coordinator's records"):
         check([put(record.key, 2), applied(Delete(b"\0", b"\0"), 2), read(2, record)], {})
 
