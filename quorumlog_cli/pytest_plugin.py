@@ -29,12 +29,18 @@ def quorumlog_cluster(
 
     The marker `quorumlog_cluster` takes the arguments of `quorumlog_cli.testing.LocalCluster`.
     """
+    from quorumlog_cli.cluster import disk, shadowing
+
+    shadowing.check_client_is_importable()
     from quorumlog_cli.testing import LocalCluster
 
     marker = request.node.get_closest_marker("quorumlog_cluster", pytest.mark.quorumlog_cluster.mark)
     options = {"directory": tmp_path_factory.mktemp("quorumlog"), **marker.kwargs}
+    failures = request.session.testsfailed
     with LocalCluster(*marker.args, **options) as cluster:
         yield cluster
+    if request.session.testsfailed == failures and "directory" not in marker.kwargs:
+        disk.remove_data(node.direct for node in cluster.nodes)
 
 
 @pytest.hookimpl(hookwrapper=True)  # the older kind of wrapper, which pytest 7 has too

@@ -24,7 +24,7 @@ from typing import Any, Final, Self, TypeVar
 
 from kvstore.client import Client, SyncClient
 from kvstore.client.arguments import to_bytes
-from quorumlog_cli.cluster import faults
+from quorumlog_cli.cluster import disk, faults
 from quorumlog_cli.cluster.node import ClusterError, Node, State
 from quorumlog_cli.cluster.numbering import SIZE_MAX
 from quorumlog_cli.cluster.scratch import scratch_directory
@@ -187,6 +187,7 @@ class LocalCluster:
         directory = self._directory or self._resources.enter_context(scratch_directory())
         if (directory / "n1").exists():
             raise ValueError(f"{directory} has the files of another cluster")
+        disk.check_room(directory, self._size, self._flags)
         self._processes = self._resources.enter_context(Nodes(directory, self._size))
         members = self._processes.members
         self.nodes = tuple(map(LocalNode, members))
@@ -210,7 +211,7 @@ class LocalCluster:
             labels = [f"--labels=zone={self._zones[index]}"] if self._zones else []
             # Clients that discover the members must get the addresses of the client links too.
             advertised = f"--advertise-client-urls={node.client_url}"
-            self._processes.start(index, [advertised, *_SHORT_LOG, *labels, *self._flags])
+            self._processes.start(index, [advertised, disk.RESERVE_FLAG, *_SHORT_LOG, *labels, *self._flags])
         await self._processes.wait_serving(indices, TIMEOUT_S, linearizable=False)
         for node in nodes:
             await asyncio.to_thread(self._peer_links.node_started, node.direct)
@@ -426,6 +427,8 @@ class LocalCluster:
     def report(self) -> str:
         """Return the faults in order, and the end of each node's log."""
         lines = ["Faults, in order:", *(self._events or ["none"])]
+        if self.nodes and (shortage := disk.shortage(self._processes.record.directory)):
+            lines.insert(0, f"Warning: {shortage}.")
         for node in self.nodes:
             if node.log.exists():
                 lines += ["", f"{node} at {node.endpoint} is {node.state}. The end of {node.log}:"]
@@ -455,6 +458,9 @@ class LocalCluster:
         self._events.append(f"{now} {text}")
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        if self._thread is None or not self._thread.is_alive():
+            work.close()
+            raise ClusterError("only the process that started the cluster can control it, not a forked child")
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
 
