@@ -1,9 +1,9 @@
 """Lets several event loops of one process use grpcio without logging tracebacks.
 
-All loops wait on one socket for grpcio's events, and whichever reads it passes them on. The others wake up
-too, and raise BlockingIOError (https://github.com/grpc/grpc/issues/25364). An event for a loop that has been
-closed raises RuntimeError. Neither affects a call: each event has its own byte on that socket, so the
-remaining ones are still delivered.
+All loops wait on one socket for grpcio's events, and whichever reads it passes them on. An event for a
+loop that has been closed raises RuntimeError there. In older versions of grpcio, the loops that wake up in
+vain raise BlockingIOError (https://github.com/grpc/grpc/issues/25364). Neither affects a call: each event has
+its own byte on that socket, so the remaining ones are still delivered.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-_CALLBACK: Final = "PollerCompletionQueue._handle_events"
+_POLLER: Final = "PollerCompletionQueue"
+"""The class whose callback raises them. The event loop names it in its message."""
 
 
 def ignore_poller_errors() -> None:
@@ -42,4 +43,4 @@ class _Filter:
 def _is_harmless(context: dict[str, Any]) -> bool:
     error = context.get("exception")
     is_closed = isinstance(error, RuntimeError) and error.args == ("Event loop is closed",)
-    return (is_closed or isinstance(error, BlockingIOError)) and _CALLBACK in context.get("message", "")
+    return (is_closed or isinstance(error, BlockingIOError)) and _POLLER in context.get("message", "")

@@ -11,10 +11,25 @@ from ngrpc.grpcio_loops import ignore_poller_errors
 from tests.support import ROOT
 
 PROGRAM = """
-import asyncio, ngrpc, uvloop
+import asyncio, os, sys, threading, ngrpc, uvloop
+
+arrived, may_answer, kept = threading.Event(), asyncio.Event(), []
 
 async def echo(request, context):
+    if request == b"late":
+        arrived.set()
+        await may_answer.wait()
     return request
+
+async def leave_a_call(port):
+    channel = ngrpc.insecure_channel(f"127.0.0.1:{port}")
+    kept.extend([channel, channel.unary_unary("/test/Echo")(b"late"), asyncio.all_tasks()])
+    await asyncio.to_thread(arrived.wait)
+
+def close_a_loop_during_a_call(port):
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(leave_a_call(port))
+    loop.close()
 
 async def call(port):
     async with ngrpc.insecure_channel(f"127.0.0.1:{port}") as channel:
@@ -27,17 +42,20 @@ async def main():
     server.add_generic_rpc_handlers([ngrpc.method_handlers_generic_handler("test", methods)])
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
+    await asyncio.to_thread(close_a_loop_during_a_call, port)
+    may_answer.set()
     await asyncio.gather(*(asyncio.to_thread(run, call(port)) for run in [asyncio.run, uvloop.run] * 2))
-    await server.stop(None)
+    os._exit(0)  # the abandoned call cannot be cleaned up
 
-asyncio.run(main())
+sys.modules[sys.argv[1]].run(main())
 """
 
 
 @pytest.mark.slow
-def test_loops_in_several_threads() -> None:
+@pytest.mark.parametrize("library", ["asyncio", "uvloop"])
+def test_loops_in_several_threads(library: str) -> None:
     environment = os.environ | {"NGRPC": "grpcio"}
-    command = [sys.executable, "-c", PROGRAM]
+    command = [sys.executable, "-c", PROGRAM, library]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0 and "Traceback" not in done.stderr, done.stderr
 

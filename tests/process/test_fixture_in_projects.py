@@ -84,6 +84,8 @@ with LocalCluster(1) as cluster:
     cluster.restart(node)
     os.close(writing)
     assert os.waitpid(child, 0)[1] == 0
+    if not node.log.exists():
+        os._exit(1)  # without its pid file, the node cannot be stopped
     cluster.restart(node)
     print([client.get(key).value for key in "ab"])
 """
