@@ -7,7 +7,8 @@
 
 Where to look:
 
-    store.py      the state machine: applies committed commands. Read it first
+    store.py      the state machine: stores the effects of committed commands. Read it first
+    interpreter.py  what each command does
     state.py      reads of the state, and how read failures are handled
     mvcc/         keys with all their versions: layout, reads, puts, txns, deletes, compaction
     watch/        delivers changes to watchers

@@ -145,7 +145,7 @@ cdef class _Layout:
             self.kinds[<int>position] = _kind(field)
 
     cdef bint read(self, Field* field, list values, Py_ssize_t first) except -1:
-        """Note a field in `values`, where those of this layout begin at `first`. Return whether it fits."""
+        """Record a field in `values`, where those of this layout begin at `first`. Return whether it fits."""
         if not 1 <= field.number <= <uint64_t>len(self.names):
             return False
         cdef Kind kind = self.kinds[field.number - 1]

@@ -79,12 +79,12 @@ class Configurations:
         return self._history[0]
 
     def append(self, index: LogIndex, membership: Membership) -> None:
-        """Note the MEMBERSHIP entry at `index`. Whatever was at or after it was truncated before."""
+        """Record the MEMBERSHIP entry at `index`. Whatever was at or after it was truncated before."""
         self.newest = Configuration(index, membership)
         self._history.append(self.newest)
 
     def truncate(self, first: LogIndex) -> bool:
-        """Note that the entries from `first` on are gone. Return whether a configuration went with them."""
+        """Record that the entries from `first` on are gone. Return whether a configuration went with them."""
         if self._history[-1].index < first:
             return False
         # The base stays: committed entries are never truncated.
@@ -94,13 +94,14 @@ class Configurations:
         return True
 
     def restore(self, index: LogIndex, membership: Membership) -> None:
-        """A snapshot at `index` with `membership` replaces the whole log."""
+        """Start again from `membership`, because a snapshot at `index` replaces the whole log."""
         self._history = [Configuration(index, membership)]
         self._committed_position = 0
         self._refresh()
 
     def commit_to(self, commit_index: LogIndex) -> bool:
-        """Note the commit index, which never falls. Return whether another configuration is now committed."""
+        """Record the commit index, which never falls. Return whether another configuration is now
+        committed."""
         position = self._committed_position
         last = len(self._history) - 1
         while position < last and self._history[position + 1].index <= commit_index:
@@ -112,7 +113,7 @@ class Configurations:
         return True
 
     def forget(self, first_index: LogIndex) -> None:
-        """Note that the log begins at `first_index`: nobody asks for earlier configurations."""
+        """Record that the log begins at `first_index`: nobody asks for earlier configurations."""
         kept = 0
         while kept < self._committed_position and self._history[kept + 1].index < first_index:
             kept += 1

@@ -50,7 +50,7 @@ class ElectionTimer:
         self._suspicion_left_ticks = max(0, self._suspicion_left_ticks - 1)
 
     def restart(self, role: Role) -> None:
-        """This member enters `role`."""
+        """Start the timer anew, because this member enters `role`."""
         self.elapsed_ticks = 0
         if role is Role.LEADER:
             self._suspicion_left_ticks = 0
@@ -75,7 +75,7 @@ class ElectionTimer:
         self._draw_short()
 
     def vote_refused(self) -> None:
-        """A candidate that suspected its leader has split the votes with another one: ask again soon."""
+        """Campaign again soon after a split vote, if this member suspects the former leader."""
         if self._suspicion_left_ticks:
             self.elapsed_ticks = 0
             self._draw_short()
@@ -85,6 +85,6 @@ class ElectionTimer:
         self._deadline_ticks = self._random.randrange(timeout, 2 * timeout)
 
     def _draw_short(self) -> None:
-        """All members suspect the leader at the same moment: the one that is drawn first should have won
-        before the next one asks."""
+        """Draw a timeout of a few ticks. All members suspect the leader at the same moment, and the first
+        should have won before the next one campaigns."""
         self._deadline_ticks = self._random.randrange(1, 1 + self._config.suspicion_ticks_max)

@@ -293,7 +293,7 @@ class RaftLog:
         return taken, self.last_position
 
     def stable_to(self, index: LogIndex, term: Term) -> bool:
-        """Note that the entry of `term` at `index`, and all before it, are durable and published.
+        """Record that the entry of `term` at `index`, and all before it, are durable and published.
 
         Return False if that entry has been replaced meanwhile (known bug 9).
         """

@@ -57,7 +57,7 @@ class Inflights:
         return len(self._sent) >= self.messages_max or self.bytes >= self.bytes_max
 
     def add(self, last_index: LogIndex, size_bytes: int) -> None:
-        """Note an append. The caller has checked that the window is not full."""
+        """Record an append. The caller has checked that the window is not full."""
         assert not self.is_full, "append sent into a full window"
         assert not self._sent or self._sent[-1][0] < last_index, "appends must rise"
         self._sent.append((last_index, size_bytes))
@@ -151,7 +151,7 @@ class Progress:
         self.is_active = self.is_trusted = True
 
     def heard(self, now_ticks: int) -> None:
-        """Note an answer, of whatever kind."""
+        """Record a reply, of whatever kind."""
         self.is_active, self.is_trusted = True, False
         self.heard_ticks = now_ticks
 
@@ -166,7 +166,7 @@ class Progress:
         return 0 if self.recovering_run else self.match_index
 
     def record_round(self, last_index: LogIndex, now_ticks: int, quick_ticks: int) -> None:
-        """Note an acknowledgement of a learner; the leader's log ends at `last_index`.
+        """Record an acknowledgement of a learner; the leader's log ends at `last_index`.
 
         A round (dissertation 4.2.1) ends when the learner has everything that the leader had when the round
         began. If one took less than an election timeout, the next will take less again.
@@ -212,7 +212,7 @@ class Progress:
             self.become_probe(last_index)
 
     def become_recovered(self) -> None:
-        """It has acknowledged the goal, and no longer says that it is recovering."""
+        """Count the member again: it has acknowledged the goal, and no longer says that it is recovering."""
         self.recovered_run, self.recovering_run = self.recovering_run, 0
 
     @property
@@ -224,7 +224,7 @@ class Progress:
         return self.sent_commit < commit_index and self.sent_commit < self.next_index - 1
 
     def sent(self, last_index: LogIndex, size_bytes: int, commit_index: LogIndex) -> None:
-        """Note that an append through `last_index` was sent (next_index - 1 if it had no entries)."""
+        """Record that an append through `last_index` was sent (next_index - 1 if it had no entries)."""
         if last_index >= self.next_index:
             if self.flow is Flow.REPLICATE:
                 self.inflights.add(last_index, size_bytes)
@@ -237,7 +237,7 @@ class Progress:
         self.sent_commit = max(self.sent_commit, min(commit_index, last_index))
 
     def accepted(self, match_index: LogIndex) -> bool:
-        """Note that the member has everything through `match_index`. Return whether that is new."""
+        """Record that the member has everything through `match_index`. Return whether that is new."""
         has_advanced = match_index > self.match_index
         self.regressions = 0
         if has_advanced:
@@ -253,7 +253,7 @@ class Progress:
         return has_advanced
 
     def refused(self, reject_index: LogIndex, probe_index: LogIndex) -> bool:
-        """Note that the append after `reject_index` did not fit; `probe_index` may be the last equal
+        """Record that the append after `reject_index` did not fit; `probe_index` may be the last equal
         position. Return False for a stale refusal, which changes nothing."""
         if self.flow is Flow.REPLICATE:
             if reject_index <= self.match_index:

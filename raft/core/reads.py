@@ -50,7 +50,7 @@ class ReadRequests:
         self.asked = self.confirmed
 
     def confirm(self, position: int) -> bool:
-        """Note that reads up to `position` are confirmed. Return whether that is new."""
+        """Record that reads up to `position` are confirmed. Return whether that is new."""
         if not self.confirmed < position <= self.issued:
             return False
         self.confirmed = position
@@ -111,7 +111,7 @@ class ReadRounds:
         return True
 
     def acked(self, node_id: NodeId, round_number: int) -> None:
-        """Note that a member echoed `round_number`: it took this member for its leader then."""
+        """Record that a member echoed `round_number`: it took this member for its leader then."""
         if self._acked.get(node_id, 0) < round_number <= self.current:
             self._acked[node_id] = round_number
 

@@ -219,7 +219,7 @@ class AckTracker:
             self._report_left_ticks = self._reported_applied = 0
 
     def _configured(self) -> None:
-        """Another configuration was appended or committed, or there is another leader."""
+        """Follow a configuration that was appended or committed, or a change of the leader."""
         core, configurations = self._core, self._core.configurations
         state_before = self._committed.membership.ack.state
         self._newest, self._committed = configurations.newest, configurations.committed
@@ -579,7 +579,8 @@ class AckWatch:
                 return AckState.DEGRADED if is_flapping else None
 
     def configured(self, membership: Membership) -> None:
-        """Another configuration was appended or committed. `membership` is the newest."""
+        """Set the commit gate for a configuration that was appended or committed. `membership` is the
+        newest."""
         if membership.ack.policy != self._policy:
             self._begin(self._settled_index(self.view(membership)))
         gates = any(one.membership.ack.gates_commits for one in self._configurations.possible)

@@ -520,7 +520,7 @@ class _Scanner:
 
 
 def find_loss(scan: LogScan, mark: Mark) -> str:
-    """Say what the log lacks although it was durable according to the mark. Return "" if nothing."""
+    """Describe what the log lacks although it was durable according to the mark. Return "" if nothing."""
     state = scan.hard_state
     if scan.batch < mark.batch:
         return f"the log ends with batch {scan.batch}, batch {mark.batch} was durable"

@@ -256,7 +256,7 @@ class MemoryTransport:
             handler.on_greeted(sender, incarnation)
 
     def _refused(self, by: NodeId) -> None:
-        """Another member says that this one was removed. Report it once, in a later iteration of the event
+        """Report another member's word that this one was removed: once, in a later iteration of the event
         loop."""
         if not self._is_refused:
             self._is_refused = True

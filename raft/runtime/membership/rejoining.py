@@ -50,7 +50,7 @@ class Rejoining(Discovery):
         super().learn(addresses_of(old.founder_urls))
 
     def learn(self, addresses: Iterable[str]) -> None:
-        """Note that the member at `addresses` has dialled this process, and ask it too from now on."""
+        """Record that the member at `addresses` has dialled this process, and ask it too from now on."""
         self._is_dialled = True
         super().learn(addresses)
 

@@ -77,23 +77,23 @@ class RequestTable:
         self.reads.append(PendingRead(operation, caller, position))
 
     def mark_sent(self, proposed: Proposed) -> None:
-        """Note that all unsent writes were proposed as one batch."""
+        """Record that all unsent writes were proposed as one batch."""
         for write in self.unsent:
             write.term, write.request_id = proposed.term, proposed.request_id
             self.sent[write.sequence] = write
         self.unsent = []
 
     def batch_refused(self, request_id: int) -> int:
-        """Note that the leader refused a batch. Returns how many writes are unsent again."""
+        """Record that the leader refused a batch. Returns how many writes are unsent again."""
         return self._fall_back([w for w in self.sent.values() if w.request_id == request_id])
 
     def term_applied(self, term: Term) -> int:
-        """Note that an entry of `term` was applied here. Returns how many writes it proves lost."""
+        """Record that an entry of `term` was applied here. Returns how many writes it proves lost."""
         return self._fall_back([w for w in self.sent.values() if w.term < term])
 
     def skipped(self, term: Term) -> list[PendingWrite]:
-        """Note that a snapshot which ends in `term` replaced the state. Returns the writes that may be in the
-        skipped part: this node will never know, and proposing them again could apply them twice."""
+        """Record that a snapshot which ends in `term` replaced the state. Returns the writes that may be in
+        the skipped part: this node will never know, and proposing them again could apply them twice."""
         skipped = [write for write in self.sent.values() if write.term <= term]
         for write in skipped:
             del self.sent[write.sequence]
@@ -107,7 +107,7 @@ class RequestTable:
         return len(writes)
 
     def take_applied(self, origin: Origin) -> PendingWrite | None:
-        """Note that a command was applied. Returns the write that waits for it, if it is ours."""
+        """Record that a command was applied. Returns the write that waits for it, if it is ours."""
         return self.sent.pop(origin.sequence, None) if origin.run_id == self.run_id else None
 
     def give_up(self, operation: Operation) -> bool:

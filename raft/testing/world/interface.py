@@ -108,11 +108,11 @@ class World(Protocol):
         ...
 
     def critical_moment(self, node: SimNode) -> None:
-        """Note a moment at which a crash of `node` is likely to show bugs."""
+        """Record a moment at which a crash of `node` is likely to show bugs."""
         ...
 
     def process_ended(self, node: SimNode) -> None:
-        """Note that the process of `node` has ended. Others may notice."""
+        """Record that the process of `node` has ended. Others may notice."""
         ...
 
     def restart_later(self, node: SimNode) -> None: ...

@@ -9,8 +9,9 @@ this: this program replaces some of its functions before it starts.
 import sys
 from typing import Any
 
-from kvstore import commands, store
+from kvstore import commands
 from kvstore.commands import CommandKind
+from kvstore.interpreter import Interpreter
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
 from kvstore.server import Method
 from quorumlog_cli.main import main
@@ -36,9 +37,9 @@ def _apply_one(self: Any, state: Any, command: Any) -> object:
 
 
 if __name__ == "__main__":
-    build_methods, apply_one = member.build_methods, store.Store._apply_one
+    build_methods, apply_one = member.build_methods, Interpreter.apply
     commands.CommandKind = [*CommandKind, LATER]
     commands.PREFIXES[LATER] = bytes([LATER])
     member.build_methods = _build_methods
-    store.Store._apply_one = _apply_one
+    Interpreter.apply = _apply_one
     sys.exit(main())

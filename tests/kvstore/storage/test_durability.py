@@ -132,9 +132,9 @@ def test_applying_rests_while_a_flush_is_far_behind_and_goes_on_behind_it(tmp_pa
     work = store.apply_sliced([put(3)], 3)
     assert [next(work) for _ in range(100)] == [STEP_S] * 100
     assert store.applied_index == 2
-    store._flushed_bytes = store._written_bytes - 15_000
+    store._budget.flushed_bytes = store._budget.written_bytes - 15_000
     assert next(work, "done") == "done", "slowed down, and not stopped"
-    store._flushed_bytes = store._written_bytes - 40_000
+    store._budget.flushed_bytes = store._budget.written_bytes - 40_000
     work = store.apply_sliced([put(4)], 4)
     assert next(work) == STEP_S
     gate.set()
@@ -400,9 +400,9 @@ def test_tables_are_small_on_a_nearly_full_disk(tmp_path: Path, monkeypatch: pyt
     for free_mib, table_mib in ((640, 10), (0, 1), (1 << 20, 32), (0, 1)):
         free.f_bavail = free_mib
         store.flush()
-        while store._unflushed_bytes < (table_mib - 1) * MIB:
+        while store._budget.unflushed_bytes < (table_mib - 1) * MIB:
             fill(store, PutRequest(key=b"k", value=bytes(MIB // 2)))  # it is written twice
-            assert store.flush_wanted() == (store._unflushed_bytes >= table_mib * MIB)
+            assert store.flush_wanted() == (store._budget.unflushed_bytes >= table_mib * MIB)
         fill(store, PutRequest(key=b"k", value=bytes(MIB)))
         assert store.flush_wanted()
     store.close()

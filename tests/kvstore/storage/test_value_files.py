@@ -477,7 +477,7 @@ async def test_on_a_full_disk_only_files_without_live_values_go(store, monkeypat
 
 def test_a_flush_is_due_when_the_files_have_grown_by_twice_its_threshold(store):
     store.flush()
-    store._flush_bytes = 10 * STORED_BYTES
+    store._budget.limit_bytes = 10 * STORED_BYTES
     fill(store, *map(large, range(19)))
     store.finish_write()
     assert not store.flush_wanted()
