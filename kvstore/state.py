@@ -185,6 +185,10 @@ class State(ABC):
         """Return the size of the state on disk."""
         return self._database.size_bytes()
 
+    def table_file_bytes(self) -> int:
+        """Return the size of LevelDB's table files, with those that a merge is writing."""
+        return leveldb.directory_bytes(self._database.slot, leveldb.TABLE_SUFFIX)
+
     @property
     def is_swept(self) -> bool:
         """Whether all history that the last compaction discards has been physically removed."""

@@ -34,7 +34,7 @@ class SessionCommand(_message.Message):
     def __init__(self, tags: _Optional[bytes] = ..., command: _Optional[bytes] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
-    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "may_go_back", "shortage", "room_bytes", "knows_journals", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "predates_sessions", "predates_value_files", "room_until_aside_bytes", "supports_stepping_aside")
+    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "may_go_back", "shortage", "room_bytes", "knows_journals", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "predates_sessions", "predates_value_files", "room_until_aside_bytes", "supports_stepping_aside", "is_collecting")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CLIENT_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -56,6 +56,7 @@ class PublishRequest(_message.Message):
     PREDATES_VALUE_FILES_FIELD_NUMBER: _ClassVar[int]
     ROOM_UNTIL_ASIDE_BYTES_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_STEPPING_ASIDE_FIELD_NUMBER: _ClassVar[int]
+    IS_COLLECTING_FIELD_NUMBER: _ClassVar[int]
     member_id: int
     name: str
     client_urls: _containers.RepeatedScalarFieldContainer[str]
@@ -77,7 +78,8 @@ class PublishRequest(_message.Message):
     predates_value_files: bool
     room_until_aside_bytes: int
     supports_stepping_aside: bool
-    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., may_go_back: _Optional[bool] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., knows_journals: _Optional[bool] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., journal_format: _Optional[int] = ..., predates_sessions: _Optional[bool] = ..., predates_value_files: _Optional[bool] = ..., room_until_aside_bytes: _Optional[int] = ..., supports_stepping_aside: _Optional[bool] = ...) -> None: ...
+    is_collecting: bool
+    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., may_go_back: _Optional[bool] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., knows_journals: _Optional[bool] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., journal_format: _Optional[int] = ..., predates_sessions: _Optional[bool] = ..., predates_value_files: _Optional[bool] = ..., room_until_aside_bytes: _Optional[int] = ..., supports_stepping_aside: _Optional[bool] = ..., is_collecting: _Optional[bool] = ...) -> None: ...
 
 class LeaseCommand(_message.Message):
     __slots__ = ("grant", "revoke", "renew", "time", "expire")

@@ -301,6 +301,7 @@ class ApiContext:
         if self.room.is_plenty:
             return await self._propose(kind, call, asked, data, tag, timeout_s)
         needed_bytes = await self.room.needed_bytes(proposed, len(data))
+        await self.room.wait(needed_bytes, (timeout_s or self.timeout_s(call)) / 2)
         with self.room.taken(needed_bytes, self.settings.request_timeout_s):
             return await self._propose(kind, call, asked, data, tag, timeout_s)
 

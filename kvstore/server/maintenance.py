@@ -70,10 +70,7 @@ class MaintenanceService:
         ]
 
     async def status(self, request: StatusRequest, call: Call) -> StatusResponse:
-        """Describe this member without asking the others: so it answers without a quorum too.
-
-        dbSize and dbSizeInUse are the same: LevelDB keeps no free pages.
-        """
+        """Describe this member without asking the others: so it answers without a quorum too."""
         context = self._context
         status = context.replica.status()
         lost = []
@@ -84,7 +81,7 @@ class MaintenanceService:
         response = StatusResponse(
             version=etcd_version(context),
             dbSize=size,
-            dbSizeInUse=size,
+            dbSizeInUse=min(context.store.usage().in_use_bytes, size),
             leader=status.leader,
             raftIndex=status.commit_index,
             raftTerm=status.term,

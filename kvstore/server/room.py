@@ -11,11 +11,15 @@ whether or not its disk has space.
 
 An admitted request keeps its space reserved until it is applied. Other members admit requests at the same
 time, so each may use an equal share of the room. kvstore.tasks.space measures it.
+
+A request that does not fit waits while garbage is being collected, so writers slow down to the collector's
+pace. It also waits briefly if it lacks only what recent writes *may* have taken, until that is measured.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
@@ -37,6 +41,12 @@ DISK_BYTES_PER_STATE_BYTE: Final = 2.5
 
 FREE_DELETE_BYTES: Final = 1024 * 1024
 """A delete whose tombstones take at most this much is never refused: the disk reserve covers them."""
+
+MEASUREMENT_WAIT_S: Final = 1.0
+"""How long it may take to measure a disk again, and to publish the result."""
+POLL_S: Final = 0.05
+WAITING_REQUESTS_MAX: Final = 1024
+"""Further requests get `too many requests` at once. Each that waits holds its memory, and polls."""
 
 
 class Shortage(IntEnum):
@@ -66,6 +76,8 @@ class Limit(NamedTuple):
     room_bytes: int
     written_bytes: int
     """`Store.written_bytes` at that moment."""
+    is_collecting: bool = False
+    """Whether the room is nearly used up, but garbage collection is about to free more."""
 
     def left_bytes(self, written_bytes: int) -> float:
         """Return what is left of it now. All members apply the same writes."""
@@ -81,6 +93,9 @@ class Room:
         self._reserved_bytes = 0
         self._limits: Sequence[Limit] = ()
         self._is_short = False
+        self._waiting = 0
+        self.own_bytes = math.inf
+        """The room on this member's own disk, as last measured; negative below the reserve."""
         self.is_plenty = True
         """Whether there is so much room on all disks that requests need not reserve any."""
 
@@ -117,6 +132,39 @@ class Room:
             return 0
         return DISK_BYTES_PER_BYTE * size_bytes + extra
 
+    async def wait(self, needed_bytes: int, timeout_s: float) -> None:
+        """Wait for at most `timeout_s` while a request does not fit, but soon may. `taken` then decides.
+        Raises TOO_MANY_REQUESTS."""
+        if not needed_bytes or not self._may_fit_later(needed_bytes, 0.0):
+            return
+        if self._waiting >= WAITING_REQUESTS_MAX:
+            raise TOO_MANY_REQUESTS.error()
+        now_s = asyncio.get_running_loop().time
+        idle_since_s, end_s = now_s(), now_s() + timeout_s
+        self._waiting += 1
+        try:
+            while now_s() < end_s and self._may_fit_later(needed_bytes, now_s() - idle_since_s):
+                if any(each.is_collecting for each in self._limits):
+                    idle_since_s = now_s()
+                await asyncio.sleep(POLL_S)
+        finally:
+            self._waiting -= 1
+
+    def _may_fit_later(self, needed_bytes: int, waited_s: float) -> bool:
+        """Whether a request lacks room, but only on disks that may have more soon. `waited_s`: how long it
+        has waited since any collection ended."""
+        exceeded = () if self._is_short else self._exceeded(needed_bytes + self._reserved_bytes)
+        measured_bytes = needed_bytes * self._count_members() if waited_s < MEASUREMENT_WAIT_S else math.inf
+        return bool(exceeded) and all(
+            each.is_collecting or measured_bytes <= each.room_bytes for each in exceeded
+        )
+
+    def _exceeded(self, needed_bytes: int) -> Sequence[Limit]:
+        """Return the limits of which this member's share is less than `needed_bytes`."""
+        self._store.finish_write()
+        written_bytes, members = self._store.written_bytes, max(self._count_members(), 1)
+        return [each for each in self._limits if each.left_bytes(written_bytes) < needed_bytes * members]
+
     @contextmanager
     def taken(self, needed_bytes: int, timeout_s: float) -> Iterator[None]:
         """Reserve space for a request while it is in flight. It may be applied until `timeout_s` is over,
@@ -124,12 +172,9 @@ class Room:
         if needed_bytes:
             if self._is_short:
                 raise NO_SPACE.error()
-            if self._limits:
-                left = self.left_bytes()
-                if needed_bytes > left:
-                    raise NO_SPACE.error()
-                if needed_bytes > left - self._reserved_bytes:
-                    raise TOO_MANY_REQUESTS.error()
+            if self._limits and needed_bytes > self.left_bytes() - self._reserved_bytes:
+                is_full = any(not each.is_collecting for each in self._exceeded(needed_bytes))
+                raise (NO_SPACE if is_full else TOO_MANY_REQUESTS).error()
         self._reserved_bytes += needed_bytes
         is_over = False
         try:

@@ -6,7 +6,11 @@
     flush     so that no durable record does either
     remove    each of them, once the readers that began before its retirement have finished
 
-Files without live values go first, since that takes no space. The others follow in rounds, sparsest first.
+Files without live values go first, since that takes no space. The others follow in rounds, sparsest first. A
+file that is too large to copy is moved and truncated from its end, a piece in each round.
+
+With plenty of space, only files that are half garbage are rewritten. Once the garbage exceeds the *room*, the
+space left below the quota and the disk's limit, denser files are too, until it is half of the room.
 
 Scans run in slices on the loop, between batches, and each slice reads the current state. They miss nothing,
 because no write makes another record point into a sealed file. Nothing about a collection is stored: each
@@ -18,10 +22,13 @@ A damaged value is reported, and stays where it is. So does its file, until the 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor
 from shutil import disk_usage
+from time import monotonic
+from typing import NamedTuple
 
 from kvstore.mvcc.keys import (
     EVENT,
@@ -44,14 +51,14 @@ GARBAGE_BYTES_MIN = 4 * 1024 * 1024
 GARBAGE_SHARE = 1 / 8
 """A collection scans all records, so it waits until this share of the files has become garbage."""
 GARBAGE_SHARE_SHORT = 1 / 64
-"""The same while space is short. `GARBAGE_BYTES_MIN` does not apply then."""
-GARBAGE_BYTES_MAX = 1024 * 1024 * 1024
-"""With this much, a collection no longer waits for the sweeper, which steady compactions may keep busy."""
+"""The same once the garbage exceeds the room. `GARBAGE_BYTES_MIN` does not apply then."""
+SWEEP_WAIT_S_MAX = 5.0
+"""How long a collection waits for the sweeper, which steady compactions may keep busy for ever."""
 
 LIVE_SHARE_MAX = 1 / 2
 """A file is rewritten when at most this share of it is live, so no more is written than is freed."""
 LIVE_SHARE_MAX_THOROUGH = 15 / 16
-"""The same for `Defragment`, and while space is short."""
+"""The same for `Defragment`, and while the garbage exceeds the room."""
 
 SMALL_FILE_BYTES = 2 * 1024 * 1024
 SMALL_FILES_MAX = 8
@@ -62,6 +69,10 @@ ROUND_STATE_SHARE = 1 / 16
 ROUND_FREE_SHARE = 1 / 8
 """Moved values exist twice until their round ends, which must not use up the quota or the disk's reserve. So
 a round takes no further file beyond this size, this share of all files, or this share of the free space."""
+PIECE_BYTES_MIN = 1024 * 1024
+PIECE_STATE_SHARE = 1 / 32
+"""Each round scans all records. So however little room is left, a piece of a file is at least this size and
+this share of all files, if the disk allows it."""
 UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
 """Moving waits for a sync after this much, so it never outruns the disk that it shares with the Raft log."""
 
@@ -72,6 +83,14 @@ LOOP_SHARE = 0.3
 """Share of the loop's time. Moving a value takes a small fraction of what its request has taken."""
 PINNED_POLL_S = 0.5
 """How often to check whether the readers of retired files have finished."""
+
+
+class LiveValues(NamedTuple):
+    """The result of a scan, by file."""
+
+    total_bytes: Counter[int]
+    """0 only if no record points to the file."""
+    largest_bytes: Counter[int]
 
 
 class Collector:
@@ -94,19 +113,37 @@ class Collector:
         self._damage = damage
         self._flush = flush
         self._is_swept = is_swept
+        self.room_bytes = math.inf
+        """How much the state may still grow."""
         self.garbage_bytes = 0
+        """How much of the files is not live. The sweeper's reports add to it, and each scan corrects it."""
+        self._new_bytes = 0
         """The size of the values that were swept since the last collection began."""
-        self.is_space_short = False
+        self._kept_bytes = 0
+        """The garbage that the last collection would have left however little room there was."""
         self._is_requested = engine.has_value_files
         self._is_thorough = False
+        self._waits_since_s: float | None = None
+        self._is_early = False
+        """Whether the last collection began before the sweeper had finished, and so must be repeated."""
         self._is_interrupted = False
         """Whether the last collection has left work for when `_removable` is empty."""
         self._removable: set[int] = set()
-        """Retired files that only readers may still need."""
+        """Retired and shortened files whose old contents only readers may still need."""
 
     def request(self) -> None:
         """Make a thorough collection due."""
         self._is_requested = self._is_thorough = self._engine.has_value_files
+
+    def note_swept(self, size_bytes: int) -> None:
+        """Note that values of this size have become garbage."""
+        self._new_bytes += size_bytes
+        self.garbage_bytes += size_bytes
+
+    @property
+    def can_free_space(self) -> bool:
+        """Whether a collection would be worthwhile if there were no room."""
+        return self.garbage_bytes - self._kept_bytes > self._files.size_bytes * GARBAGE_SHARE_SHORT
 
     async def run(self) -> None:
         """Collect until nothing is due or left to remove. Raises plyvel.Error, OSError, and what `flush`
@@ -119,52 +156,77 @@ class Collector:
                 await self._remove_unpinned()
 
     def is_due(self) -> bool:
-        size_bytes = self._files.size_bytes
-        if self.is_space_short:
-            enough_bytes = size_bytes * GARBAGE_SHARE_SHORT
-        else:
-            enough_bytes = max(size_bytes * GARBAGE_SHARE, GARBAGE_BYTES_MIN)
-        may_resume = self._is_interrupted and not self._removable
-        is_wanted = self._is_requested or may_resume or self.garbage_bytes > enough_bytes
-        return is_wanted and (self.garbage_bytes > GARBAGE_BYTES_MAX or self._is_swept())
+        """Call this periodically: a collection also becomes due by waiting."""
+        is_pinned = self._is_interrupted and bool(self._removable)
+        if self.garbage_bytes - self._kept_bytes > self.room_bytes and self.can_free_space and not is_pinned:
+            return True
+        enough_bytes = max(self._files.size_bytes * GARBAGE_SHARE, GARBAGE_BYTES_MIN)
+        may_resume = self._is_interrupted and not is_pinned
+        if not (self._is_requested or may_resume or self._new_bytes > enough_bytes):
+            return self._is_early and self._is_swept()
+        if self._waits_since_s is None:
+            self._waits_since_s = monotonic()
+        return self._is_swept() or monotonic() - self._waits_since_s >= SWEEP_WAIT_S_MAX
 
     async def collect(self) -> None:
         """Run one collection."""
-        is_thorough, self._is_interrupted = self._is_thorough, False
-        share = LIVE_SHARE_MAX_THOROUGH if is_thorough or self.is_space_short else LIVE_SHARE_MAX
-        self._is_requested, self._is_thorough = not self._is_swept(), False
-        self.garbage_bytes = 0
-        self._files.seal()
-        sizes = dict(self._files.sizes)
-        live = await run_in_background(live_bytes(self._engine, self._damage), LOOP_SHARE)
-        await self._retire([number for number in sizes if not live[number]])
-        chosen = worth_rewriting(
-            {number: size for number, size in sizes.items() if live[number]}, live, share
-        )
-        while numbers := self._next_round(chosen, live):
+        self._is_early = not self._is_swept()
+        is_thorough = self._is_thorough and (self._is_requested or not self._is_early)
+        self._is_thorough &= self._is_early  # for the repetition
+        self._is_requested = self._is_interrupted = False
+        self._waits_since_s = None
+        sizes, live = await self._measure()
+        await self._retire({number: 0 for number in sizes if not live.total_bytes[number]})
+        sizes = {number: size for number, size in sizes.items() if live.total_bytes[number]}
+        chosen = worth_rewriting(sizes, live.total_bytes, 0 if is_thorough else self.room_bytes / 2)
+        skipped = set(worth_rewriting(sizes, live.total_bytes, 0)).difference(chosen)
+        while cuts := self._next_round(chosen, live):
             if self._removable:  # while a reader pins the old copies, moving more would only take space
                 self._is_interrupted = True
                 self._is_thorough |= is_thorough
                 return
-            emptied = set(numbers)
-            moving = move_values(self._engine, emptied, self._damage)
+            planned = set(cuts)
+            moving = move_values(self._engine, cuts, self._damage, self._note_moved)
             while not await run_in_background(self._until_sync_is_due(moving), LOOP_SHARE):
                 await self._in_thread(self._files.sync)
-            await self._retire(emptied)
-            chosen = [number for number in chosen if number not in numbers]
+            await self._retire(cuts)
+            chosen = [number for number in chosen if number not in planned or cuts.get(number)]
+        skipped_bytes = sum(sizes[number] - live.total_bytes[number] for number in skipped)
+        self._kept_bytes = max(self.garbage_bytes - self._new_bytes - skipped_bytes, 0)
 
-    def _next_round(self, chosen: list[int], live: Mapping[int, int]) -> set[int]:
-        """Return the first of the `chosen` files, as many as there is room to rewrite."""
-        free_bytes = disk_usage(self._engine.name).free
-        bytes_max = min(
-            ROUND_BYTES_MAX, self._files.size_bytes * ROUND_STATE_SHARE, free_bytes * ROUND_FREE_SHARE
-        )
-        numbers, moved_bytes = set(), 0
+    async def _measure(self) -> tuple[dict[int, int], LiveValues]:
+        """Seal the active file. Return the sizes of the sealed files, and the live values."""
+        self._new_bytes = 0
+        self._files.seal()
+        sizes = dict(self._files.sizes)
+        live = await run_in_background(live_values(self._engine, self._damage), LOOP_SHARE)
+        found_bytes = sum(max(size - live.total_bytes[number], 0) for number, size in sizes.items())
+        # The scan may or may not have seen what was swept meanwhile.
+        self.garbage_bytes = min(max(self.garbage_bytes, found_bytes), found_bytes + self._new_bytes)
+        return sizes, live
+
+    def _next_round(self, chosen: list[int], live: LiveValues) -> dict[int, int]:
+        """Return the first of the `chosen` files, as many as there is space to rewrite, each with the offset
+        from which on it is moved."""
+        free_bytes, state_bytes = disk_usage(self._engine.name).free, self._files.size_bytes
+        piece_bytes = max(self.room_bytes / 2, state_bytes * PIECE_STATE_SHARE, PIECE_BYTES_MIN)
+        piece_bytes = int(min(piece_bytes, free_bytes / 4))
+        bytes_max = min(ROUND_BYTES_MAX, state_bytes * ROUND_STATE_SHARE, free_bytes * ROUND_FREE_SHARE)
+        cuts: dict[int, int] = {}
+        moved_bytes = 0
         for number in chosen:
-            if moved_bytes < bytes_max and moved_bytes + live[number] <= free_bytes / 2:
-                numbers.add(number)
-                moved_bytes += live[number]
-        return numbers
+            size_bytes = self._files.sizes[number]
+            cut, cost_bytes = 0, min(live.total_bytes[number], size_bytes)
+            if cost_bytes > piece_bytes:
+                cut = size_bytes - piece_bytes
+                cost_bytes = min(cost_bytes, piece_bytes + live.largest_bytes[number])  # one may span the cut
+            if moved_bytes < min(bytes_max, piece_bytes) and moved_bytes + cost_bytes <= free_bytes / 2:
+                cuts[number] = cut
+                moved_bytes += cost_bytes
+        return cuts
+
+    def _note_moved(self, size_bytes: int) -> None:
+        self.garbage_bytes += size_bytes  # the old copies
 
     def _until_sync_is_due(self, moving: Sliced[None]) -> Sliced[bool]:
         """Continue `moving`, and return whether it has finished."""
@@ -174,11 +236,14 @@ class Collector:
             yield
         return True
 
-    async def _retire(self, numbers: Collection[int]) -> None:
-        if numbers:
-            self._files.retire(numbers)
+    async def _retire(self, cuts: Mapping[int, int]) -> None:
+        """Give up each file from an offset on."""
+        if cuts:
+            freed_bytes = sum(self._files.sizes[number] - cut for number, cut in cuts.items())
+            self.garbage_bytes = max(self.garbage_bytes - freed_bytes, 0)
+            self._files.retire(cuts)
             await self._in_thread(self._flush)
-            self._removable.update(numbers)
+            self._removable.update(cuts)
         await self._remove_unpinned()
 
     async def _remove_unpinned(self) -> None:
@@ -200,7 +265,7 @@ def make_room_for_replay(engine: Engine, should_stop: Callable[[], bool]) -> Non
         return
     ends: dict[int, int] = {}
     for family in FAMILIES:
-        for some in _stubs(engine, family):
+        for some in _stubs(engine, family, {}):
             if should_stop():
                 raise StateWorkStopped(engine.name)
             for _, stub in some:
@@ -209,56 +274,74 @@ def make_room_for_replay(engine: Engine, should_stop: Callable[[], bool]) -> Non
     engine.files.trim(ends)
 
 
-def worth_rewriting(sizes: Mapping[int, int], live: Mapping[int, int], live_share_max: float) -> list[int]:
-    """Return the files that are sparse, or small and too many. The sparsest comes first."""
-    chosen = {number for number, size in sizes.items() if live[number] <= live_share_max * size}
+def worth_rewriting(sizes: Mapping[int, int], live: Mapping[int, int], garbage_bytes_max: float) -> list[int]:
+    """Return the files that are sparse, or small and too many, the sparsest first. Denser ones are added
+    until at most `garbage_bytes_max` is left."""
     small = {number for number, size in sizes.items() if size < SMALL_FILE_BYTES}
-    if len(small) > SMALL_FILES_MAX:
-        chosen |= small
-    return sorted(chosen, key=lambda number: live[number] / sizes[number])
+    garbage_bytes = sum(size - live[number] for number, size in sizes.items())
+    chosen = []
+    for number in sorted(sizes, key=lambda number: live[number] / max(sizes[number], 1)):
+        share = LIVE_SHARE_MAX_THOROUGH if garbage_bytes > garbage_bytes_max else LIVE_SHARE_MAX
+        if live[number] <= share * sizes[number] or (number in small and len(small) > SMALL_FILES_MAX):
+            chosen.append(number)
+            garbage_bytes -= sizes[number] - live[number]
+    return chosen
 
 
-def live_bytes(engine: Engine, damage: Damage) -> Sliced[Counter[int]]:
-    """Return how many bytes of each file are live. That is 0 only if no record points to it. The values of a
-    missing or truncated file go to `damage`. Raises plyvel.Error."""
+def live_values(engine: Engine, damage: Damage) -> Sliced[LiveValues]:
+    """Scan the stubs. The values of a missing or truncated file go to `damage`. Raises plyvel.Error."""
     live: Counter[int] = Counter()
+    largest: Counter[int] = Counter()
     for family in FAMILIES:
         found: Counter[int] = Counter()
-        for some in _stubs(engine, family):
+        for some in _stubs(engine, family, {}):
             for record, stub in some:
                 number, offset, length, _ = pointer_of(stub)
                 if offset + length > engine.files.sizes.get(number, 0):
                     damage.add(damaged(record, stub, "is missing or truncated"))
                 found[number] += length
+                if length > largest[number]:
+                    largest[number] = length
             yield
         live |= found  # the maximum: a `c` record shares its event's value, unless it awaits its removal
-    return live
+    return LiveValues(live, largest)
 
 
-def move_values(engine: Engine, numbers: set[int], damage: Damage) -> Sliced[None]:
-    """Move all live values out of some sealed files. A file with a damaged value cannot be emptied, and is
-    removed from `numbers`. Raises plyvel.Error."""
+def move_values(
+    engine: Engine, cuts: dict[int, int], damage: Damage, on_moved: Callable[[int], None]
+) -> Sliced[None]:
+    """Move all live values that end behind an offset out of some sealed files. A file with a damaged value
+    cannot be cut, and is removed from `cuts`. `on_moved` gets the size of the copies. Raises plyvel.Error."""
     for family in FAMILIES:
-        for some in _stubs(engine, family, moved=numbers):
-            records = [record for record, stub in some if pointer_of(stub)[0] in numbers]
-            while records and not _rewrite(engine, records, numbers, damage):
+        for some in _stubs(engine, family, cuts):
+            records = [record for record, stub in some if _is_behind(stub, cuts)]
+            while records:
+                before_bytes = engine.files.appended_bytes
+                if _rewrite(engine, records, cuts, damage):
+                    on_moved(engine.files.appended_bytes - before_bytes)
+                    break
                 yield
             yield
 
 
-def _rewrite(engine: Engine, records: list[bytes], numbers: set[int], damage: Damage) -> bool:
-    """Move the values of those `records` that still point into the files `numbers`, and update the `c`
-    records that share them. Return False if a flush is in the way."""
+def _is_behind(stub: bytes, cuts: Mapping[int, int]) -> bool:
+    number, offset, length, _ = pointer_of(stub)
+    return number in cuts and offset + length > cuts[number]
+
+
+def _rewrite(engine: Engine, records: list[bytes], cuts: dict[int, int], damage: Damage) -> bool:
+    """Move the values of those `records` that still point behind the `cuts`, and update the `c` records
+    that share them. Return False if a flush is in the way."""
     large: dict[bytes, bytes] = {}
     for record in records:
         stub = engine.raw.get(record, b"", verify_checksums=True)
-        if stub < STUB_MIN or pointer_of(stub)[0] not in numbers:
+        if stub < STUB_MIN or not _is_behind(stub, cuts):
             continue
         try:
             whole = large[record] = engine.whole(record, stub)
         except ValueDamaged as error:
             damage.add(error)
-            numbers.remove(pointer_of(stub)[0])
+            del cuts[pointer_of(stub)[0]]
             continue
         if record.startswith(EVENT):
             latest = LATEST + key_of_event(stub)
@@ -277,8 +360,8 @@ def events_end(engine: Engine) -> bytes:
     return EVENT + pack_revision(revision + 1, 0)
 
 
-def _stubs(engine: Engine, family: bytes, moved: Collection[int] = ()) -> Iterator[list[tuple[bytes, bytes]]]:
-    """Yield the stubs of a family, a slice at a time. Values in the files `moved` count towards a slice."""
+def _stubs(engine: Engine, family: bytes, cuts: Mapping[int, int]) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Yield the stubs of a family, a slice at a time. Values behind the `cuts` count towards a slice."""
     start, stop = family, LATEST_END if family == LATEST else events_end(engine)
     while start < stop:
         found, worked = [], 0
@@ -290,7 +373,7 @@ def _stubs(engine: Engine, family: bytes, moved: Collection[int] = ()) -> Iterat
                 worked += len(start) + len(value) + RECORD_COST_BYTES
                 if value >= STUB_MIN:
                     found.append((start, value))
-                    number, _, length, _ = pointer_of(value)
-                    worked += length if number in moved else 0
+                    if cuts and _is_behind(value, cuts):
+                        worked += pointer_of(value)[2]
                 cursor.next()
         yield found

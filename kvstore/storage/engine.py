@@ -50,6 +50,17 @@ class Engine:
         self._may_have_switched_itself = False
         """Whether a write has found the memtable full since then. A new WAL proves nothing after that."""
         self._pause_end_s = 0.0
+        self._written_bytes = self._flushed_bytes = 0
+
+    @property
+    def unflushed_bytes(self) -> int:
+        """The size of the writes that are in no table yet, uncompressed."""
+        return self._written_bytes - self._flushed_bytes
+
+    def table_bytes(self) -> int:
+        """Return the size of LevelDB's tables, without those that a merge is writing or has replaced."""
+        size_bytes: int = self.approximate_size(b"", b"\xff")
+        return size_bytes
 
     @property
     def has_value_files(self) -> bool:
@@ -125,6 +136,7 @@ class Engine:
             written = list(large.items() if is_closed else self._separate(large)) if large else []
             for record, value in written:
                 batch.put(record, value)
+            self._written_bytes += batch.approximate_size()
             batch.write()
         if self.on_stub is not None and not is_closed:
             for record, stub in written:
@@ -179,10 +191,12 @@ class Engine:
         try:
             with self._write_lock:
                 self._closed_log = newest_log(self.name)
+                written_bytes = self._written_bytes
                 self._may_have_switched_itself = False
                 self._pause_end_s = monotonic() + PAUSE_S_MAX if has_new_values else 0.0
             self.files.sync()
             self.raw.compact_range(**bounds)
+            self._flushed_bytes = written_bytes
         finally:
             with self._write_lock:
                 self._closed_log = None

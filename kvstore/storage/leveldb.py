@@ -24,6 +24,7 @@ import os
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
+from shutil import disk_usage
 from threading import Lock, Thread
 from time import monotonic, sleep
 from typing import Any
@@ -47,6 +48,12 @@ BLOCK_BYTES = 8 * 1024
 """Twice LevelDB's default. Tables are smaller and faster to write, but a read decompresses a whole block."""
 
 BLOCK_CACHE_BYTES = 32 * 1024 * 1024
+
+TABLE_SUFFIX = ".ldb"
+TABLE_BYTES = 2 * 1024 * 1024
+SMALL_DISK_BYTES = 1024 * 1024 * 1024
+"""A merge may write two dozen tables before it removes any, which a small reserve cannot take. So with less
+free space than this at the start, tables have half the usual size, which is LevelDB's minimum."""
 
 OPEN_FILES_MAX = 1000
 """LevelDB's default. It maps the tables that it keeps open, so what was read of them is resident memory."""
@@ -100,6 +107,7 @@ def open_level_db(
             paranoid_checks=True,
             write_buffer_size=memtable_bytes_max,
             max_open_files=open_files_max,
+            max_file_size=TABLE_BYTES if disk_usage(slot).free >= SMALL_DISK_BYTES else TABLE_BYTES // 2,
             lru_cache_size=BLOCK_CACHE_BYTES,
             block_size=BLOCK_BYTES,
             bloom_filter_bits=BLOOM_BITS,
@@ -219,11 +227,12 @@ def wipe(path: str) -> None:
         raise state_failed(path, error) from error
 
 
-def directory_bytes(path: str) -> int:
-    """Return the size of the files in `path`. Files come and go meanwhile, so it is approximate."""
+def directory_bytes(path: str, suffix: str = "") -> int:
+    """Return the size of the files in `path` whose names end in `suffix`. Files come and go meanwhile, so it
+    is approximate."""
     total = 0
     with os.scandir(path) as entries:
         for entry in entries:
             with suppress(FileNotFoundError):
-                total += entry.stat().st_size
+                total += entry.stat().st_size if entry.name.endswith(suffix) else 0
     return total

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -35,13 +36,14 @@ from typing import Any
 
 from kvstore.errors import ApiError, applied_fault
 from kvstore.mvcc.compaction import SweptSlice, swept_end
-from kvstore.mvcc.keys import EVENT, INDEX, INDEX_END, LATEST, LATEST_END, pack_revision
+from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END, LATEST, LATEST_END, pack_revision
 from kvstore.storage.collector import Collector
 from kvstore.storage.damage import Damage
 from kvstore.storage.deletion_backlog import DeletionBacklog, RemovedRange, touch
 from kvstore.storage.engine import Engine
 from kvstore.storage.leveldb import compact_range
 from kvstore.storage.scrub import Scrub
+from kvstore.storage.usage import Usage
 
 logger = logging.getLogger(__name__)
 
@@ -52,11 +54,16 @@ events a second are removed."""
 LATE_S = 0.003
 """Timers are exact to a millisecond. A slice that begins later than this had to wait for other work."""
 
-RECLAIM_BYTES_MIN = 16 * 1024 * 1024
+RECLAIM_BYTES_MIN = 2 * 1024 * 1024
 RECLAIM_SHARE = 8
 """Reclaim space once the removed bytes reach LevelDB's size divided by this: it rewrites all tables."""
 RECLAIM_SHARE_SHORT = 64
-"""The same divisor while space is short. `RECLAIM_BYTES_MIN` does not apply then."""
+"""The same divisor once the garbage exceeds the room. `RECLAIM_BYTES_MIN` does not apply then."""
+COPIES = 2
+"""A removed version was also its key's latest one, and that record may still be in a table."""
+
+FLUSH_BYTES_MIN = 4096
+"""Unflushed writes are not compressed, so they are flushed early if they exceed the room, and this size."""
 
 DISCARD_PAUSE_S = 5.0
 """LevelDB deletes tables that a closed iterator had pinned only after it writes another table. On a full disk
@@ -72,6 +79,10 @@ BACKLOG_SHARE = 8
 
 PIECE_BYTES = 16 * 1024 * 1024
 """What one compact_range rewrites: a few tables, some tenths of a second."""
+PIECE_FREE_SHARE = 8
+SMALL_PIECE_BYTES = 1024 * 1024
+"""It writes before it removes, and also the tables around the piece. So a piece is at most the free space
+divided by that share, down to this size."""
 
 SPLIT_BYTES = 64
 """How many leading key bytes are used to bisect a range. Keys with a longer common prefix stay in one
@@ -91,7 +102,6 @@ class Sweeper:
         is_done: Callable[[], bool],
         sweep_slice: Callable[[], SweptSlice],
         sync: Callable[[], None],
-        size_bytes: Callable[[], int],
         failed: Callable[[Exception], object],
     ) -> None:
         """`state` returns the sweep cursor and the compact revision. `is_done`: whether nothing is left to
@@ -101,7 +111,6 @@ class Sweeper:
         self._is_done = is_done
         self._sweep_slice = sweep_slice
         self._sync = sync
-        self._size_bytes = size_bytes
         self._failed = failed
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -111,10 +120,14 @@ class Sweeper:
         self._is_abandoned = False
         self._is_reclaiming = False
         self._is_space_short = False
+        self._room_bytes = math.inf
+        self._flushing: asyncio.Future[None] | None = None
         self._discard_s = 0.0
         """When to next force a flush, so that LevelDB deletes obsolete tables."""
         self._removed_bytes = 0
         """Bytes removed since space was last reclaimed, minus what backlog compactions have freed."""
+        self._reclaiming_bytes = 0
+        """What `_removed_bytes` was when the reclaiming in progress began."""
         self._unsynced_bytes = 0
         self._pause_slices = 1.0
         """The length of a pause, as a multiple of the slice before."""
@@ -206,19 +219,44 @@ class Sweeper:
                 raise
         return not self._is_abandoned
 
-    def note_space(self, *, is_short: bool) -> None:
-        """While space `is_short`, reclaim even small amounts. Call this periodically."""
+    def usage(self) -> Usage:
+        """Return how much space the state takes, and how much of that is garbage."""
+        db, collector = self._db, self._collector
+        table_bytes = db.table_bytes()
+        size_bytes = table_bytes + db.unflushed_bytes + db.files.size_bytes
+        removed_bytes = self._removed_bytes + self._reclaiming_bytes
+        pending_bytes = db.unflushed_bytes + COPIES * removed_bytes + int(size_bytes * self._unswept_share())
+        is_busy = self._is_reclaiming or self._is_collecting or not self._is_done()
+        can_free_space = is_busy or collector.can_free_space or self._can_reclaim(table_bytes)
+        return Usage(size_bytes, collector.garbage_bytes, pending_bytes, can_free_space, table_bytes)
+
+    def _unswept_share(self) -> float:
+        """Return the share of the history that the sweep has yet to pass. It removes about as much."""
+        swept, compact_revision = self._state()
+        if swept >= swept_end(compact_revision):
+            return 0.0
+        unswept_bytes = self._approximate_size(EVENT + swept, EVENT + swept_end(compact_revision))
+        return unswept_bytes / max(self._approximate_size(EVENT, EVENT_END), 1)
+
+    def note_space(self, *, is_short: bool, room_bytes: float) -> None:
+        """Keep the garbage below `room_bytes`, by which the state may still grow. While space `is_short`,
+        there is no room. Call this periodically."""
         begins = is_short and not self._is_space_short
-        self._is_space_short = self._collector.is_space_short = is_short
+        self._is_space_short = is_short
+        self._room_bytes = self._collector.room_bytes = 0 if is_short else max(room_bytes, 0)
         if begins:
             self.collect_soon()
-        if is_short and self._loop is not None and not self._stopped.is_set():
-            now_s = self._loop.time()
-            if now_s >= self._discard_s:
+        if self._loop is None or self._stopped.is_set():
+            return
+        self._maybe_reclaim()
+        enough_bytes = max(self._room_bytes, self._db.table_bytes() / RECLAIM_SHARE_SHORT, FLUSH_BYTES_MIN)
+        is_flush_due = self._db.unflushed_bytes > enough_bytes
+        now_s = self._loop.time()
+        if is_flush_due or (is_short and now_s >= self._discard_s):
+            if self._flushing is None or self._flushing.done():
                 self._discard_s = now_s + DISCARD_PAUSE_S
-                self._loop.run_in_executor(self._threads, self._discard).add_done_callback(self._check_result)
-        if begins and self._is_done():
-            self._maybe_reclaim()
+                self._flushing = self._loop.run_in_executor(self._threads, self._discard)
+                self._flushing.add_done_callback(self._check_result)
 
     def sync_soon(self) -> None:
         """Start making all writes durable in the background."""
@@ -230,10 +268,14 @@ class Sweeper:
         self._collector.request()
         self._maybe_collect()
 
+    @property
+    def _is_collecting(self) -> bool:
+        return self._collecting is not None and not self._collecting.done()
+
     def _maybe_collect(self) -> None:
-        if self._loop is None or self._stopped.is_set() or not self._collector.is_due():
+        if self._loop is None or self._stopped.is_set() or self._is_collecting:
             return
-        if self._collecting is None or self._collecting.done():
+        if self._collector.is_due():
             self._collecting = self._loop.create_task(self._collector.run())
             self._collecting.add_done_callback(self._check_result)
 
@@ -242,7 +284,7 @@ class Sweeper:
         if self._loop is None or self._is_reclaiming or self._stopped.is_set():
             return
         self._is_reclaiming = True
-        self._removed_bytes = 0
+        self._reclaiming_bytes, self._removed_bytes = self._removed_bytes, 0
         # Flush first: LevelDB's size estimates, from which the pieces are cut, leave out the memtable.
         self._loop.run_in_executor(self._threads, self._sync).add_done_callback(self._begin_reclaiming)
 
@@ -250,9 +292,14 @@ class Sweeper:
         if not self._check_result(synced):
             return
         events = EVENT, EVENT + pack_revision(max(self._state()[1], 0) + 1, 0)
+        try:
+            fitting_bytes = max(disk_usage(self._db.name).free // PIECE_FREE_SHARE, SMALL_PIECE_BYTES)
+        except OSError as error:
+            self._failed(error)
+            return
         # Deletes leave gaps among the newest versions too.
         for start, stop in (events, (INDEX, INDEX_END), (LATEST, LATEST_END)):
-            self._pieces.extend(pieces(self._approximate_size, start, stop, PIECE_BYTES))
+            self._pieces.extend(pieces(self._approximate_size, start, stop, min(PIECE_BYTES, fitting_bytes)))
         self._reclaim_next()
 
     def _reclaim_next(self) -> None:
@@ -260,7 +307,7 @@ class Sweeper:
         assert self._loop is not None
         if self._stopped.is_set() or not self._pieces:
             self._pieces.clear()
-            self._is_reclaiming = False
+            self._is_reclaiming, self._reclaiming_bytes = False, 0
             return
         start, stop = self._pieces.popleft()
         try:
@@ -335,7 +382,7 @@ class Sweeper:
     def _account(self, done: SweptSlice) -> None:
         self._unsynced_bytes += done.written_bytes
         if done.garbage_bytes:
-            self._collector.garbage_bytes += done.garbage_bytes
+            self._collector.note_swept(done.garbage_bytes)
             self._maybe_collect()
         for record, size_bytes in done.removed:
             self._removed_bytes += size_bytes
@@ -347,13 +394,14 @@ class Sweeper:
 
     def _maybe_reclaim(self) -> None:
         self._maybe_collect()
-        size_bytes = self._size_bytes() - self._db.files.size_bytes
-        if self._is_space_short:
-            enough_bytes = size_bytes // RECLAIM_SHARE_SHORT + 1
-        else:
-            enough_bytes = max(RECLAIM_BYTES_MIN, size_bytes // RECLAIM_SHARE)
-        if self._removed_bytes >= enough_bytes:
+        table_bytes = self._db.table_bytes()
+        is_urgent = COPIES * self._removed_bytes > self._room_bytes and self._can_reclaim(table_bytes)
+        enough_bytes = max(RECLAIM_BYTES_MIN, table_bytes // RECLAIM_SHARE)
+        if is_urgent or (self._removed_bytes >= enough_bytes and self._is_done()):
             self.reclaim_soon()
+
+    def _can_reclaim(self, table_bytes: int) -> bool:
+        return self._removed_bytes > table_bytes // RECLAIM_SHARE_SHORT
 
     def _resume(self, done: asyncio.Future[int | None]) -> None:
         self._is_suspended = False
@@ -367,7 +415,7 @@ class Sweeper:
     # -- in a thread ------------------------------------------------------------------------------------
 
     def _discard(self) -> None:
-        """Flush, so that LevelDB deletes the tables that are no longer pinned."""
+        """Flush, so that LevelDB deletes its WAL, and the tables that are no longer pinned."""
         if disk_usage(self._db.name).free >= DISCARD_FREE_BYTES:
             self._sync()
 

@@ -31,7 +31,7 @@ SUFFIX: Final = ".values"
 _NAME: Final = re.compile(r"([0-9]{6,19})\.values")
 
 FILE_BYTES = 32 * 1024 * 1024
-"""A file is sealed at this size. It is the unit in which space comes back."""
+"""A file is sealed at this size. It is the unit in which space comes back, unless that is short."""
 
 READ_FILES_MAX = 64
 """Descriptors that stay open for reading. Opening a file again costs about as much as reading a value."""
@@ -72,7 +72,7 @@ class ValueFiles:
         self._former_pins: WeakSet[Pin] = WeakSet()
         self._newest = max(numbers, default=0)
         self._is_sealed = True
-        self._appended_bytes = self._synced_bytes = 0
+        self.appended_bytes = self._synced_bytes = 0
         self._synced_name = self._newest
         """The newest file whose directory entry needs no sync."""
         self._failure = ""
@@ -157,7 +157,7 @@ class ValueFiles:
                 while written < len(data):
                     written += os.write(self._writers[number], data[written:])
                 self.sizes[number] += written
-                self._appended_bytes += written
+                self.appended_bytes += written
         except OSError as error:
             raise self._fail("written", error) from error
         pointers = []
@@ -184,7 +184,7 @@ class ValueFiles:
 
     @property
     def unsynced_bytes(self) -> int:
-        return self._appended_bytes - self._synced_bytes
+        return self.appended_bytes - self._synced_bytes
 
     def sync(self) -> None:
         """Make all values so far durable. Raises plyvel.Error, and then at every later call too: a second
@@ -192,7 +192,7 @@ class ValueFiles:
         with self._sync_lock:
             self._check_writable()
             with self._lock:
-                writers, newest, appended_bytes = dict(self._writers), self._newest, self._appended_bytes
+                writers, newest, appended_bytes = dict(self._writers), self._newest, self.appended_bytes
                 finished = [number for number in writers if number != newest or self._is_sealed]
             try:
                 if appended_bytes > self._synced_bytes:
@@ -216,10 +216,13 @@ class ValueFiles:
         error: Exception = plyvel.IOError(self._failure)
         return error
 
-    def retire(self, numbers: Collection[int]) -> None:
-        """Note that no current record points to these sealed files."""
-        for number in numbers:
-            del self.sizes[number]
+    def retire(self, cuts: Mapping[int, int]) -> None:
+        """Note that no current record points behind these offsets in sealed files. 0 retires a whole file."""
+        for number, cut in cuts.items():
+            if cut:
+                self.sizes[number] = cut
+            else:
+                del self.sizes[number]
         self._former_pins.add(self.pin)
         self.pin = Pin(set(self.sizes))
 
@@ -228,27 +231,33 @@ class ValueFiles:
         return retired.difference(*(pin.numbers for pin in self._former_pins))
 
     def remove(self, numbers: Collection[int]) -> None:
-        """Delete unpinned files that were retired before the last flush began. Raises OSError."""
+        """Free the parts of unpinned files that were retired before the last flush began. Raises OSError."""
         sync_path(self._slot)  # else a power cut could bring back an older manifest, which needs them
         for number in numbers:
             with self._lock:
                 if number in self._readers:
                     os.close(self._readers.pop(number))
             with suppress(FileNotFoundError):
-                os.unlink(self._path(number))
+                if number not in self.sizes:
+                    os.unlink(self._path(number))
+                elif not self._is_shared(number):
+                    os.truncate(self._path(number), self.sizes[number])
+
+    def _is_shared(self, number: int) -> bool:
+        """Whether a copy of the state may use the same file, which must then not change. Raises OSError."""
+        found = os.lstat(self._path(number))
+        return found.st_nlink > 1 or S_ISLNK(found.st_mode)
 
     def trim(self, ends: Mapping[int, int]) -> None:
         """Cut each file to its size in `ends`, and remove all others. Only for a state that was just opened,
         and so equals the durable one. Raises OSError."""
-        unused = self.sizes.keys() - ends.keys()
-        self.retire(unused)
-        self.remove(unused)
-        for number, size in self.sizes.items():
-            found = os.lstat(self._path(number))
-            is_shared = found.st_nlink > 1 or S_ISLNK(found.st_mode)
-            if ends[number] < size and not is_shared:
-                os.truncate(self._path(number), ends[number])
-                self.sizes[number] = ends[number]
+        cuts = {
+            number: ends.get(number, 0)
+            for number, size in self.sizes.items()
+            if number not in ends or (ends[number] < size and not self._is_shared(number))
+        }
+        self.retire(cuts)
+        self.remove(cuts)
 
     def close(self) -> None:
         """Close all descriptors, without a sync. Idempotent."""

@@ -14,6 +14,11 @@ A member whose disk is much fuller than those of a majority of the voters holds 
 room in a field that limits no write. Once it is short, it publishes that in the same way, and then *steps
 aside* (ADR 0043). The log orders these records, so a majority never steps aside.
 
+Garbage refuses no write (ADR 0039). The store learns how much room is left, and collects accordingly. The
+quota counts only what is in use. On a disk, writes wait for the collection (kvstore.server.room), and no
+shortage begins meanwhile. But no write waits for a member that can step aside. So that one does so all the
+same, once half of its reserve is gone.
+
 Whatever frees space continues: deletes, compactions, and transactions of the coordinator that have begun.
 These and the background work (LevelDB's compactions, the next log segment) need space themselves. The
 *reserve*, an amount of disk space that is kept free, provides it. *Room* is the free space above the reserve.
@@ -31,8 +36,9 @@ from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.server.context import ApiContext
 from kvstore.server.published import change_published
-from kvstore.server.room import Limit, Shortage, reason
+from kvstore.server.room import DISK_BYTES_PER_BYTE, Limit, Shortage, reason
 from kvstore.storage.errors import StateError
+from kvstore.storage.usage import Usage
 
 logger = logging.getLogger(__name__)
 
@@ -70,13 +76,14 @@ class Space(NamedTuple):
     free_bytes: int
     """The free space on its disk."""
     state_bytes: int = 0
+    """The size of its state; 0 for the bytes that the store has in use."""
 
 
 class SpaceLimits(NamedTuple):
     reserve_bytes: int
     """Kept free on the disk."""
     quota_bytes: int = 0
-    """The maximum size of the state; 0: limited only by the disk."""
+    """The maximum size of the state, without garbage; 0: limited only by the disk."""
 
     def is_tight(self, space: Space, *, before: bool) -> bool:
         """Whether the disk is nearly full. `before` is the previous result."""
@@ -112,6 +119,16 @@ class SpaceLimits(NamedTuple):
             return Shortage.QUOTA
         return Shortage.NONE
 
+    def discount_garbage(self, space: Space, usage: Usage, before: Shortage) -> Space:
+        """Return the `space` by which a shortage is judged. What the background work may yet free keeps a
+        shortage from beginning, but ends none: that would flap."""
+        free_bytes, state_bytes = space.free_bytes, usage.in_use_bytes
+        if before is not Shortage.DISK and usage.can_free_space:
+            free_bytes = max(free_bytes, self.reserve_bytes)
+        if before is not Shortage.QUOTA:
+            state_bytes -= usage.pending_bytes
+        return Space(free_bytes, space.state_bytes or state_bytes)
+
 
 class SpaceWatch:
     """Monitors this member's disk space, publishes shortages, and tracks those of the other members."""
@@ -140,6 +157,11 @@ class SpaceWatch:
         self._own = Shortage.NONE
         self._room = Limit(0, 0)
         """The room of this member. 0 bytes means that there is plenty."""
+        self._usage = Usage()
+        self._growth_bytes = math.inf
+        """How much the state may grow before it reaches the quota, or a request may not fit on the disk."""
+        self._is_below_reserve = False
+        self._table_file_bytes = 0
         self._measure_failed = ""
 
     async def run(self) -> None:
@@ -158,13 +180,13 @@ class SpaceWatch:
         """Measure this member's space, and update which members are short of it."""
         context = self._context
         written_bytes = context.store.written_bytes  # what is written from here on may not be measured
+        usage = context.store.usage()  # first: if it says that nothing is left to free, the disk shows that
         try:
             space = await asyncio.to_thread(self._measure)
-            self._own = self._limits.shortage(space, self._own)
-            self._room = Limit(self._limits.room_bytes(space, before=self._room.room_bytes), written_bytes)
-            self._is_tight = self._limits.is_tight(space, before=self._is_tight)
+            if not usage.can_free_space and await self._is_merging(space, usage):
+                usage = usage._replace(can_free_space=True)
+            self._judge(space, usage, written_bytes)
             self._make_way(self._is_tight)
-            self._is_critical = space.free_bytes < self._limits.reserve_bytes * CRITICAL_RESERVES
             self._measure_failed = ""
         except OSError as error:
             if str(error) != self._measure_failed:
@@ -173,7 +195,11 @@ class SpaceWatch:
         published = self._published()
         self._steps_aside = self._can_step_aside(published)
         found = self._found(published)
-        context.store.note_space(is_short=bool(self._own), is_critical=self._is_critical)
+        context.store.note_space(
+            is_short=bool(self._own) or self._is_below_reserve,
+            is_critical=self._is_critical,
+            room_bytes=self._growth_bytes,
+        )
         if bool(found) != bool(context.shortages):
             if found:
                 logger.warning(
@@ -188,6 +214,36 @@ class SpaceWatch:
         if self._step_aside is not None and self._is_time_to_step_aside():
             self._step_aside()
 
+    @property
+    def _request_bytes(self) -> int:
+        """The room that a disk needs so that every member can admit the largest request."""
+        context = self._context
+        return DISK_BYTES_PER_BYTE * context.settings.max_request_bytes * len(context.replica.members)
+
+    async def _is_merging(self, space: Space, usage: Usage) -> bool:
+        """Whether room is lacking while LevelDB writes tables that will replace others."""
+        if space.free_bytes - self._limits.reserve_bytes > self._request_bytes:
+            return False
+        before = self._table_file_bytes
+        self._table_file_bytes = await asyncio.to_thread(self._context.store.table_file_bytes)
+        return self._table_file_bytes not in (before, usage.table_bytes)
+
+    def _judge(self, space: Space, usage: Usage, written_bytes: int) -> None:
+        limits = self._limits
+        self._is_tight = limits.is_tight(space, before=self._is_tight)
+        self._is_below_reserve = space.free_bytes < limits.reserve_bytes
+        self._is_critical = space.free_bytes < limits.reserve_bytes * CRITICAL_RESERVES
+        if self._is_critical and self._steps_aside:
+            usage = usage._replace(can_free_space=False)
+        self._usage = usage
+        self._own = limits.shortage(limits.discount_garbage(space, usage, self._own), self._own)
+        self._context.room.own_bytes = space.free_bytes - limits.reserve_bytes
+        spare_bytes = self._context.room.own_bytes - self._request_bytes
+        quota_bytes = limits.quota_bytes - usage.size_bytes if limits.quota_bytes else math.inf
+        self._growth_bytes = min(spare_bytes, quota_bytes)
+        room_bytes = limits.room_bytes(space, before=self._room.room_bytes)
+        self._room = Limit(room_bytes, written_bytes, is_collecting=usage.can_free_space and spare_bytes <= 0)
+
     def _can_step_aside(self, published: Sequence[PublishRequest]) -> bool:
         if self._step_aside is None or not self._room.room_bytes:
             return False
@@ -199,7 +255,9 @@ class SpaceWatch:
             if each.member_id in voters and each.supports_stepping_aside and not each.shortage
         ]
         rooms = [each.left_bytes(written_bytes) if each.room_bytes else math.inf for each in limits]
-        return self._limits.can_step_aside(self._room.room_bytes, rooms, len(voters))
+        # Members collect at different times, which must not make equal disks look unequal.
+        garbage_bytes = self._usage.garbage_bytes if self._usage.can_free_space and not self._own else 0
+        return self._limits.can_step_aside(self._room.room_bytes + garbage_bytes, rooms, len(voters))
 
     def _is_time_to_step_aside(self) -> bool:
         """Whether this member is short, can step aside, and has said so in the log."""
@@ -217,6 +275,11 @@ class SpaceWatch:
     def _own_room_bytes(self) -> int:
         """The room of this member that limits writes; 0 if it does not."""
         return 0 if self._steps_aside else self._room.room_bytes
+
+    @property
+    def _is_collecting(self) -> bool:
+        """Whether writes should wait for this member's garbage collection."""
+        return bool(self._own_room_bytes) and self._room.is_collecting
 
     @property
     def _room_until_aside_bytes(self) -> int:
@@ -237,7 +300,8 @@ class SpaceWatch:
 
     def _published_room(self, published: PublishRequest) -> Limit:
         written_bytes = self._context.store.published_at.get(published.member_id, 0)
-        return Limit(published.room_bytes or published.room_until_aside_bytes, written_bytes)
+        room_bytes = published.room_bytes or published.room_until_aside_bytes
+        return Limit(room_bytes, written_bytes, published.is_collecting)
 
     def _published(self) -> Sequence[PublishRequest]:
         """Return the published attributes of the other members that are connected."""
@@ -265,6 +329,7 @@ class SpaceWatch:
             shortage=self._own_shortage,
             room_bytes=self._own_room_bytes,
             room_until_aside_bytes=self._room_until_aside_bytes,
+            is_collecting=self._is_collecting,
         )
 
     def _needs_publishing(self) -> bool:
@@ -274,7 +339,7 @@ class SpaceWatch:
             return False
         if own.shortage != self._own_shortage or bool(own.room_bytes) != bool(self._own_room_bytes):
             return True
-        if bool(own.room_until_aside_bytes) != self._steps_aside:
+        if bool(own.room_until_aside_bytes) != self._steps_aside or own.is_collecting != self._is_collecting:
             return True
         if (own.room_until_aside_bytes == NO_ROOM) != (self._room_until_aside_bytes == NO_ROOM):
             return True

@@ -203,7 +203,6 @@ async def report_state_size(node: Node, store: Store) -> None:
         size_bytes = 0
         is_intact = not (store.is_lost or store.damage.values or store.damage.in_tables)
         if is_intact and node.members.keys() - node.status().connected - {node.node_id}:
-            with suppress(OSError):  # a snapshot has just replaced the state
-                size_bytes = await asyncio.to_thread(store.size_bytes)
+            size_bytes = store.usage().in_use_bytes  # a snapshot has no garbage
         node.report_state_bytes(size_bytes)
         await asyncio.sleep(REPORT_INTERVAL_S)

@@ -695,16 +695,15 @@ class Member:
 
     def _space_watch(self, context: ApiContext, node: Node, reserve: DiskReserve) -> SpaceWatch:
         config = self._config
-        quota_bytes = config.quota_backend_bytes
 
         def measure() -> Space:
             reserve.adjust()
-            return Space(reserve.free_bytes(), context.store.size_bytes() if quota_bytes else 0)
+            return Space(reserve.free_bytes())
 
         def make_way(is_tight: bool) -> None:
             node.keep_log(config.log_bytes_max // (TIGHT_LOG_SHARE if is_tight else 1))
 
-        limits = SpaceLimits(config.disk_reserve_bytes, quota_bytes)
+        limits = SpaceLimits(config.disk_reserve_bytes, config.quota_backend_bytes)
         return SpaceWatch(context, limits, measure, make_way, partial(self._step_aside, Cause.FULL_DISK))
 
     def _rooms(self, store: Store) -> dict[str, int]:

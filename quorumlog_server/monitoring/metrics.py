@@ -163,8 +163,8 @@ def _disks(node: Node, store: Store) -> Iterator[Metric]:
     yield gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the state on disk.", size)
     yield gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
-        "Size of the state on disk that is in use. Equal to the total, since LevelDB has no free pages.",
-        size,
+        "Size of the state on disk without its garbage. The quota applies to this.",
+        min(store.usage().in_use_bytes, size),
     )
     yield gauge("etcd_debugging_mvcc_current_revision", "Current revision of the store.", store.revision)
     yield gauge(

@@ -394,7 +394,7 @@ def test_a_store_that_was_flushed_is_closed_without_waiting_for_the_disk(
 
 def test_tables_are_small_on_a_nearly_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """LevelDB compacts many tables at once, and rewrites them all before it removes any."""
-    free = SimpleNamespace(f_bavail=640, f_frsize=MIB)
+    free = SimpleNamespace(f_bavail=640, f_bfree=640, f_blocks=1000, f_frsize=MIB)
     monkeypatch.setattr(os, "statvfs", lambda _: free)
     store = Store(str(tmp_path / "state"), flush_bytes=32 * MIB)
     for free_mib, table_mib in ((640, 10), (0, 1), (1 << 20, 32), (0, 1)):

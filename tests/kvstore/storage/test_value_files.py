@@ -386,7 +386,7 @@ def test_damage_in_the_last_block_does_not_look_like_the_end(store, crash, scan)
         if scan == "sweep":
             sweep_all(again)
         else:
-            list(view.everything() if scan == "view" else collector.live_bytes(again._db, again.damage))
+            list(view.everything() if scan == "view" else collector.live_values(again._db, again.damage))
 
 
 # -- collection
@@ -446,7 +446,7 @@ async def test_a_deleted_record_keeps_its_value_until_it_is_removed(store, monke
 
 def test_a_move_that_waits_for_a_flush_undoes_no_write(store):
     store._db.files.seal()
-    moving = collector.move_values(store._db, {1}, store.damage)
+    moving = collector.move_values(store._db, {1: 0}, store.damage, Mock())
     before_the_switch(store, lambda: next(moving))
     store.flush()
     fill(store, large(9, 1))

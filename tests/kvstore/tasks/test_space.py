@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from random import Random
 
 import pytest
 
@@ -21,12 +22,14 @@ from kvstore.pb.rpc_pb2 import (
     StatusResponse,
     TxnRequest,
 )
-from kvstore.server import answer
+from kvstore.server import answer, room
 from kvstore.server.published import change_published
-from kvstore.server.room import Shortage
+from kvstore.server.room import Limit, Shortage
+from kvstore.storage.usage import Usage
 from raft import NoQuorum
-from tests.support.kvstore.helpers import until
+from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, LocalStatus
+from tests.support.kvstore.value_files import with_value_files
 
 LIMITS = SpaceLimits(reserve_bytes=1000, quota_bytes=5000)
 PLENTY = Space(free_bytes=10_000, state_bytes=10)
@@ -49,6 +52,23 @@ OTHER = 5
 )
 def test_shortages_by_disk_and_quota(space: Space, before: Shortage, found: Shortage) -> None:
     assert LIMITS.shortage(space, before) is found
+
+
+@pytest.mark.parametrize(
+    ("free_bytes", "usage", "before", "found"),
+    [
+        (1000, Usage(9000, garbage_bytes=4001), Shortage.NONE, Shortage.NONE),
+        (1000, Usage(9000, garbage_bytes=4000), Shortage.NONE, Shortage.QUOTA),
+        (1000, Usage(9000, garbage_bytes=4501), Shortage.QUOTA, Shortage.NONE),
+        (1000, Usage(9000, pending_bytes=8000), Shortage.NONE, Shortage.NONE),
+        (1000, Usage(9000, pending_bytes=8000), Shortage.QUOTA, Shortage.QUOTA),
+        (500, Usage(), Shortage.NONE, Shortage.DISK),
+        (500, Usage(can_free_space=True), Shortage.NONE, Shortage.NONE),
+        (500, Usage(can_free_space=True), Shortage.DISK, Shortage.DISK),
+    ],
+)
+def test_garbage_begins_no_shortage(free_bytes, usage, before, found) -> None:
+    assert LIMITS.shortage(LIMITS.discount_garbage(Space(free_bytes), usage, before), before) is found
 
 
 def test_without_a_quota_the_state_may_be_of_any_size() -> None:
@@ -352,3 +372,118 @@ async def test_a_restart_keeps_what_was_published_about_the_disk(trio: Trio, sto
     await trio.publish(3)
     await publish_member(trio.members[3].context, "n3", ("http://moved",))
     assert store.published_members()[3].room_until_aside_bytes
+
+
+def has_garbage(trio: Trio, monkeypatch: pytest.MonkeyPatch, garbage_bytes: int) -> None:
+    usage = Usage(garbage_bytes, garbage_bytes, can_free_space=bool(garbage_bytes))
+    monkeypatch.setattr(trio.members[1].store, "usage", lambda: usage)
+
+
+@pytest.mark.parametrize("is_freed", [True, False])
+async def test_a_write_waits_for_the_collection_on_another_member(trio: Trio, monkeypatch, is_freed) -> None:
+    writer = trio.members[1]
+    trio.connected = {1, 3}  # so that member 3 cannot step aside
+    trio.members[3].space = FULL
+    has_garbage(trio, monkeypatch, 100)
+    await trio.look(3)
+    await trio.publish(3)
+    await trio.look(1)
+    assert not writer.context.shortages
+    monkeypatch.setattr(writer.context, "timeout_s", lambda *_: 600.0)
+    writing = asyncio.create_task(writer.takes_writes())
+    await until(lambda: writer.context.room._waiting)
+    trio.members[3].space = Space(1 << 40) if is_freed else FULL
+    has_garbage(trio, monkeypatch, 0)
+    await trio.look(3)
+    await trio.publish(3)
+    await trio.look(1)
+    assert await writing is is_freed
+
+
+async def test_a_write_that_a_collection_holds_up_for_too_long_may_be_retried(member, monkeypatch) -> None:
+    waiting = member.context.room
+    waiting.update([Limit(1, member.store.written_bytes, is_collecting=True)], is_short=False)
+    await waiting.wait(100, timeout_s=0.01)
+    with pytest.raises(ApiError, match="too many requests"), waiting.taken(100, 1):
+        pass
+    monkeypatch.setattr(room, "WAITING_REQUESTS_MAX", 0)
+    with pytest.raises(ApiError, match="too many requests"):
+        await waiting.wait(100, timeout_s=600)
+
+
+async def test_a_write_waits_for_the_measurement_of_what_others_may_have_taken(member, monkeypatch) -> None:
+    monkeypatch.setattr(room, "MEASUREMENT_WAIT_S", 600)
+    monkeypatch.setattr(member.context, "timeout_s", lambda *_: 600.0)
+    member.space = Space(LIMITS.reserve_bytes + 2000)
+    await member.watch.look()
+    await member.ask("KV/Put", PutRequest(key=b"k", value=bytes(350)))
+    writing = asyncio.create_task(member.ask("KV/Put", PutRequest(key=b"k", value=bytes(350))))
+    await until(lambda: member.context.room._waiting)
+    await member.watch.look()
+    await writing
+
+
+@pytest.mark.parametrize("is_critical", [False, True])
+async def test_a_member_collects_before_it_steps_aside(trio: Trio, monkeypatch, is_critical) -> None:
+    trio.members[3].space = FULL
+    has_garbage(trio, monkeypatch, 100)
+    await trio.look(3)
+    await trio.publish(3)
+    await trio.look(1, 3)
+    assert not trio.aside and await trio.members[1].takes_writes()
+    if is_critical:
+        trio.members[3].space = Space(LIMITS.reserve_bytes // 2 - 1)
+    else:
+        has_garbage(trio, monkeypatch, 0)
+    await trio.look(3)
+    assert trio.aside == [3]
+
+
+async def test_no_shortage_begins_while_a_merge_writes_tables(member: Member, monkeypatch) -> None:
+    member.space = FULL
+    monkeypatch.setattr(member.store, "table_file_bytes", iter([100, 200, 200]).__next__)
+    for is_short in (False, False, True):
+        await member.watch.look()
+        assert bool(member.context.shortages) is is_short
+
+
+async def test_garbage_does_not_make_equal_disks_unequal(trio: Trio, monkeypatch) -> None:
+    for number, member in trio.members.items():
+        member.space = Space(2000 if number == 3 else 5000)
+    await trio.look(1, 2)
+    await trio.publish(1, 2)
+    has_garbage(trio, monkeypatch, 3000)
+    await trio.look(3)
+    assert not trio.members[3].watch._steps_aside
+
+
+@pytest.mark.parametrize("size_bytes", [900, 5000])
+async def test_live_data_can_use_most_of_the_quota_under_updates(member: Member, size_bytes: int) -> None:
+    store, random = with_value_files(member.store), Random(1)
+
+    def put(numbers) -> None:
+        fill(store, *(PutRequest(key=b"%d" % each, value=random.randbytes(size_bytes)) for each in numbers))
+
+    put(range(100))
+    store.flush()
+    quota_bytes = int(store.usage().in_use_bytes / 0.85)
+    watch = SpaceWatch(member.context, SpaceLimits(0, quota_bytes), lambda: Space(1 << 40))
+
+    async def is_short_once_settled() -> bool:
+        await watch.look()
+        while store._sweeper._is_reclaiming or store._sweeper._is_collecting:
+            assert not member.context.shortages
+            await asyncio.sleep(0.005)
+            await watch.look()
+        return bool(member.context.shortages)
+
+    store.start()
+    for _ in range(8):
+        put(random.sample(range(100), 5))
+        fill(store, CompactionRequest(revision=store.revision))
+        await store.wait_swept(store.revision)
+        assert not await is_short_once_settled()
+    assert store.usage().size_bytes < quota_bytes
+    put(range(100, 140))
+    while not member.context.shortages:
+        await watch.look()
