@@ -86,6 +86,7 @@ from kvstore.client.results import (
     OpResult,
     PutResult,
     RangeResult,
+    StorageEstimate,
     TxnResult,
 )
 from kvstore.client.service import Registration
@@ -153,6 +154,7 @@ __all__ = [
     "ServiceInstance",
     "SortOrder",
     "SortTarget",
+    "StorageEstimate",
     "SyncClient",
     "SyncLock",
     "Txn",

@@ -746,6 +746,17 @@ class Client:
         response = await self._write(wire.STORAGE_UPGRADE, storage_pb2.StorageUpgradeRequest(), timeout_s)
         return response.format
 
+    async def storage_estimate(
+        self, endpoint: str, *, timeout_s: float | None = None
+    ) -> results.StorageEstimate:
+        """Return the space that the member at `endpoint`, one of `self.endpoints`, would need after
+        `storage_upgrade`. It reads its whole state for that. Raises RequestRefused (UNIMPLEMENTED) if it
+        runs release 0.6.0 or earlier."""
+        request = storage_pb2.StorageEstimateRequest()
+        found = await self._calls.ask(endpoint, wire.STORAGE_ESTIMATE, request, timeout_s)
+        room_bytes = found.room_bytes if found.HasField("room_bytes") else None
+        return results.StorageEstimate(found.size_bytes, found.upgraded_bytes, found.quota_bytes, room_bytes)
+
     async def move_leader(self, endpoint: str, target_id: int, *, timeout_s: float | None = None) -> None:
         """Transfer leadership to another voter. `endpoint` must be the leader's, and one of
         `self.endpoints`."""

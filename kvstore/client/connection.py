@@ -103,6 +103,9 @@ MEMBER_REPLACE: Final = Method("/quorumlogpb.Cluster/MemberReplace", cluster_pb2
 STORAGE_UPGRADE: Final = Method(
     "/quorumlogpb.Storage/Upgrade", storage_pb2.StorageUpgradeResponse, True, _INTERRUPT
 )
+STORAGE_ESTIMATE: Final = Method(
+    "/quorumlogpb.Storage/Estimate", storage_pb2.StorageEstimateResponse, False, _UNWATCHED
+)
 ACK_SET: Final = Method("/quorumlogpb.Ack/Set", ack_pb2.AckSetResponse, True)
 ACK_SET_LABELS: Final = Method("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsResponse, True)
 ACK_GET: Final = Method("/quorumlogpb.Ack/Get", ack_pb2.AckGetResponse, False, _UNWATCHED)

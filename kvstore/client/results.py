@@ -189,6 +189,20 @@ class HashKVResult:
     """The revision that was hashed; 0 from etcd before 3.6, which does not report it."""
 
 
+@dataclass(frozen=True, slots=True)
+class StorageEstimate:
+    """The space that one member needs for the newest storage format, and the space that it has."""
+
+    size_bytes: int
+    """What its state has in use now."""
+    upgraded_bytes: int
+    """What the state takes once all of it is in the newest format."""
+    quota_bytes: int
+    """0 for no quota."""
+    room_bytes: int | None
+    """The free space on its disk, above the reserve; None if the member does not know it."""
+
+
 MembersMessage: TypeAlias = (
     rpc_pb2.MemberListResponse
     | rpc_pb2.MemberRemoveResponse

@@ -235,6 +235,7 @@ class SyncClient:
     member_replace = _blocking(Client.member_replace)
     sessions_enabled = _blocking(Client.sessions_enabled)
     sessions_enable = _blocking(Client.sessions_enable)
+    storage_estimate = _blocking(Client.storage_estimate)
     storage_upgrade = _blocking(Client.storage_upgrade)
     move_leader = _blocking(Client.move_leader)
     defragment = _blocking(Client.defragment)

@@ -23,17 +23,21 @@ from kvstore.pb import pool as _pool
 from kvstore.pb import rpc_pb2 as kvstore_dot_pb_dot_rpc__pb2
 
 
-DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x18kvstore/pb/storage.proto\x12\x0bquorumlogpb\x1a\x14kvstore/pb/rpc.proto\"\x17\n\x15StorageUpgradeRequest\"V\n\x16StorageUpgradeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06\x66ormat\x18\x02 \x01(\r2_\n\x07Storage\x12T\n\x07Upgrade\x12\".quorumlogpb.StorageUpgradeRequest\x1a#.quorumlogpb.StorageUpgradeResponse\"\x00\x62\x06proto3')
+DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x18kvstore/pb/storage.proto\x12\x0bquorumlogpb\x1a\x14kvstore/pb/rpc.proto\"\x18\n\x16StorageEstimateRequest\"\xb0\x01\n\x17StorageEstimateResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\x12\x16\n\x0eupgraded_bytes\x18\x03 \x01(\x03\x12\x13\n\x0bquota_bytes\x18\x04 \x01(\x03\x12\x17\n\nroom_bytes\x18\x05 \x01(\x03H\x00\x88\x01\x01\x42\r\n\x0b_room_bytes\"\x17\n\x15StorageUpgradeRequest\"V\n\x16StorageUpgradeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06\x66ormat\x18\x02 \x01(\r2\xb8\x01\n\x07Storage\x12T\n\x07Upgrade\x12\".quorumlogpb.StorageUpgradeRequest\x1a#.quorumlogpb.StorageUpgradeResponse\"\x00\x12W\n\x08\x45stimate\x12#.quorumlogpb.StorageEstimateRequest\x1a$.quorumlogpb.StorageEstimateResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _pool.define_types(DESCRIPTOR, 'kvstore.pb.storage_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_STORAGEUPGRADEREQUEST']._serialized_start=63
-  _globals['_STORAGEUPGRADEREQUEST']._serialized_end=86
-  _globals['_STORAGEUPGRADERESPONSE']._serialized_start=88
-  _globals['_STORAGEUPGRADERESPONSE']._serialized_end=174
-  _globals['_STORAGE']._serialized_start=176
-  _globals['_STORAGE']._serialized_end=271
+  _globals['_STORAGEESTIMATEREQUEST']._serialized_start=63
+  _globals['_STORAGEESTIMATEREQUEST']._serialized_end=87
+  _globals['_STORAGEESTIMATERESPONSE']._serialized_start=90
+  _globals['_STORAGEESTIMATERESPONSE']._serialized_end=266
+  _globals['_STORAGEUPGRADEREQUEST']._serialized_start=268
+  _globals['_STORAGEUPGRADEREQUEST']._serialized_end=291
+  _globals['_STORAGEUPGRADERESPONSE']._serialized_start=293
+  _globals['_STORAGEUPGRADERESPONSE']._serialized_end=379
+  _globals['_STORAGE']._serialized_start=382
+  _globals['_STORAGE']._serialized_end=566
 # @@protoc_insertion_point(module_scope)

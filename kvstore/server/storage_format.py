@@ -6,14 +6,21 @@ A new cluster does so by itself (kvstore.tasks.publication). ADR 0040 has the st
 from __future__ import annotations
 
 import logging
+import math
 from functools import partial
 
 from kvstore.commands import CommandKind
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
-from kvstore.pb.storage_pb2 import StorageUpgradeRequest, StorageUpgradeResponse
+from kvstore.pb.storage_pb2 import (
+    StorageEstimateRequest,
+    StorageEstimateResponse,
+    StorageUpgradeRequest,
+    StorageUpgradeResponse,
+)
 from kvstore.server.calls import Call, Method
 from kvstore.server.command_kinds import Member, check_known, started_members
 from kvstore.server.context import ApiContext, logged_if_applied
+from kvstore.storage.footprint import upgraded_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -23,7 +30,27 @@ class StorageService:
         self._context = context
 
     def methods(self) -> list[Method]:
-        return [Method("/quorumlogpb.Storage/Upgrade", StorageUpgradeRequest, self.upgrade)]
+        return [
+            Method("/quorumlogpb.Storage/Upgrade", StorageUpgradeRequest, self.upgrade),
+            Method("/quorumlogpb.Storage/Estimate", StorageEstimateRequest, self.estimate),
+        ]
+
+    async def estimate(self, request: StorageEstimateRequest, call: Call) -> StorageEstimateResponse:
+        """Answer for this member alone. Learners do too, since their quotas also refuse writes."""
+        context, store = self._context, self._context.store
+        context.admit(call, for_learners=True)
+        store.finish_write()
+        needed_bytes = size_bytes = store.usage().in_use_bytes
+        if store.format < FORMAT_WITH_VALUE_FILES:
+            needed_bytes = await store.read(partial(upgraded_bytes, size_bytes=size_bytes))
+        response = StorageEstimateResponse(
+            size_bytes=size_bytes,
+            upgraded_bytes=needed_bytes,
+            quota_bytes=context.settings.quota_backend_bytes,
+        )
+        if math.isfinite(context.room.own_bytes):
+            response.room_bytes = max(int(context.room.own_bytes), 0)
+        return context.with_header(response, store.revision)
 
     async def upgrade(self, request: StorageUpgradeRequest, call: Call) -> StorageUpgradeResponse:
         context, store = self._context, self._context.store

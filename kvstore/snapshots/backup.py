@@ -44,6 +44,7 @@ from kvstore.mvcc.history import Record, event_records, index_records
 from kvstore.mvcc.keys import (
     EVENT,
     EVENT_END,
+    FORMAT,
     FORMAT_WITH_AUTH,
     FORMAT_WITH_LEASES,
     FORMAT_WITH_VALUE_FILES,
@@ -104,6 +105,11 @@ class SnapshotHeader(NamedTuple):
     def version(self) -> int:
         """The version of the file's format."""
         return VERSION if self.state_format >= FORMAT_WITH_VALUE_FILES else OLD_VERSION
+
+    @property
+    def restored_format(self) -> int:
+        """The storage format of a state that is restored from the file."""
+        return FORMAT if self.version == OLD_VERSION else FORMAT_WITH_VALUE_FILES
 
     def check_state_format(self) -> None:
         """Raise SnapshotVersionUnknown unless this release can interpret the records."""

@@ -19,8 +19,6 @@ from struct import Struct
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from kvstore.mvcc.keys import (
-    FORMAT,
-    FORMAT_WITH_VALUE_FILES,
     META_BASE,
     META_FORMAT,
     META_LEASE,
@@ -31,7 +29,7 @@ from kvstore.mvcc.keys import (
 )
 from kvstore.mvcc.leases import Lease, clock_ms
 from kvstore.mvcc.stubs import is_stub
-from kvstore.snapshots.backup import OLD_VERSION, SnapshotSummary, SnapshotUnusable
+from kvstore.snapshots.backup import SnapshotSummary, SnapshotUnusable
 from kvstore.snapshots.formats import Reader, open_reader
 from kvstore.snapshots.progress import OnProgress, no_progress
 from kvstore.storage import leveldb, plyvel, repair, slots
@@ -105,7 +103,7 @@ def _write_state(
     revision = header.revision + bump_revision
     if not header.revision <= revision <= REVISION_MAX:
         raise ValueError(f"the revision would be {revision}; the largest is {REVISION_MAX}")
-    state_format = FORMAT if header.version == OLD_VERSION else FORMAT_WITH_VALUE_FILES
+    state_format = header.restored_format
     os.makedirs(path, mode=0o700, exist_ok=True)
     slot = slots.make_slot(path)
     db = leveldb.open_level_db(

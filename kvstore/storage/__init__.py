@@ -6,7 +6,8 @@ and reclaims the space. repair.py repairs records that release c576c7b may have 
 
 engine.py joins LevelDB and the files of large values (value_files.py), whose garbage collector.py removes.
 backpressure.py slows down writers when all this cannot keep up. scrub.py looks for damage, and damage.py
-lists and replaces damaged values.
+lists and replaces damaged values. usage.py tells garbage from what is in use, and footprint.py computes the
+size of a state before it is written.
 
 Two things are called compaction. A compaction of history is etcd's: it discards old revisions
 (kvstore.mvcc.compaction). A LevelDB compaction merges tables, and is what frees disk space.

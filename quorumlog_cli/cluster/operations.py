@@ -115,7 +115,7 @@ def restore(cluster: Cluster, output: Output, backup: str, size: int | None = No
     from quorumlog_server.backup.report import backup_recovery, reused_revisions
 
     _plan(cluster, size)
-    summary = restore_nodes(cluster, backup)
+    summary = restore_nodes(cluster, backup, lambda warning: _say(output, f"warning: {warning}"))
     cluster.save()
     _say(output, f"restored {backup}: revision {summary.header.revision}")
     if not summary.is_from_etcd:

@@ -10,20 +10,26 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 from kvstore.snapshots.backup import SnapshotSummary, SnapshotUnusable
 from kvstore.storage.errors import StateError
+from kvstore.tasks.space import SpaceLimits
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_server.backup.restore import restore
+from quorumlog_server.backup.space import space_warnings
 from quorumlog_server.ids import member_id
 from raft import InitialMember, StorageError
 
 
-def restore_nodes(cluster: Cluster, backup: str) -> SnapshotSummary:
+def restore_nodes(
+    cluster: Cluster, backup: str, warn: Callable[[str], None] = lambda warning: None
+) -> SnapshotSummary:
     """Give all nodes of a cluster that never ran the content of a backup. Return a summary of it.
+    `warn` is told beforehand if the disk may be too small.
 
     Raises ClusterError, and then has changed nothing."""
     for node in cluster.nodes:
@@ -40,6 +46,8 @@ def restore_nodes(cluster: Cluster, backup: str) -> SnapshotSummary:
     shutil.rmtree(work, ignore_errors=True)  # left by a command that was killed
     try:
         with open(backup, "rb") as file:
+            for warning in space_warnings(file, str(work), SpaceLimits(reserve_bytes=0), copies=len(members)):
+                warn(warning)
             for node, member in zip(cluster.nodes, members, strict=True):
                 built = replace(node, home=work / node.name)
                 summary = restore(file, str(built.data_dir), member, members)

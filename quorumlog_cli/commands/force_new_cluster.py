@@ -116,7 +116,9 @@ def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
         bump = _bump(old_revision, args.bump_revision)
         if not args.yes and not confirms(_warning(stopped, name, recovery.report)):
             return None
-        kept, _ = new_cluster.prepare(stopped, bump)
+        kept, _ = new_cluster.prepare(
+            stopped, bump, lambda text: complain(f"quorumlog {args.command}", f"warning: {text}")
+        )
         new_cluster.finish(data_dir, kept)
         replayed = stopped.member.replayed
     fields = {

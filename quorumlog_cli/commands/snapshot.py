@@ -147,6 +147,7 @@ def _add_restore(commands: Any) -> None:
             "URLS",
             "addresses of this member (default: those in --initial-cluster)",
         ),
+        ("--quota-backend-bytes", "BYTES", "the quota of `serve`, to warn if the state may exceed it"),
         ("--config-file", "PATH", "TOML file of `serve`, for settings that are not given here"),
     ):
         restore.add_argument(flag, metavar=metavar, help=text)
@@ -451,6 +452,7 @@ def run_restore(args: argparse.Namespace) -> Exit:
     with open_backup(args.file) as file:
         try:
             check_is_new(config.data_dir)
+            _warn_of_space(args, config, file)
             with Progress() as progress:
                 summary = restore(
                     file,
@@ -489,6 +491,18 @@ def run_restore(args: argparse.Namespace) -> Exit:
         advice = f"restore all members with --bump-revision {safe_bump(revision, time.time())}"
         _warn(args, [f"{reused_revisions(summary.header)}. To prevent that, {advice}"])
     return status
+
+
+def _warn_of_space(args: argparse.Namespace, config: NewMember, file: BinaryIO) -> None:
+    from kvstore.tasks.space import SpaceLimits
+    from quorumlog_server.backup.space import space_warnings
+
+    limits = SpaceLimits(config.disk_reserve_bytes, config.quota_backend_bytes)
+    with Progress() as progress:
+        warnings = space_warnings(
+            file, config.data_dir, limits, skip_hash_check=args.skip_hash_check, on_progress=progress.bar
+        )
+    _warn(args, warnings)
 
 
 def _settings(args: argparse.Namespace) -> NewMember:

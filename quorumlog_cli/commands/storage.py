@@ -17,7 +17,8 @@ _UPGRADE_HELP = """\
 Switch the cluster to the newest storage format, which has each large value once: on disk, in snapshots for
 members, and in backups. A new cluster has it from the start. One that was upgraded from release 0.5.0 or
 earlier, or restored from a backup in the old format, keeps the old format until you run this command.
-Large values are no longer compressed, so those that compress very well take more space than before.
+Large values are no longer compressed, so those that compress very well take more space than before. So
+each member first computes the new size, and the command is refused if that exceeds a quota or a disk.
 
 This cannot be undone: release 0.5.0 and earlier ones cannot run as members afterwards. It is refused while a
 member runs such a release. It takes effect at once, without a restart, and is safe to repeat. With
@@ -42,13 +43,16 @@ def add_arguments(subparsers: Any) -> None:
         title="commands", dest="storage_command", metavar="COMMAND", required=True
     )
     summary = "switch to the newest storage format, which rules out a downgrade"
-    add_command(commands, "storage upgrade", run_upgrade, summary, _UPGRADE_HELP, _UPGRADE_EXAMPLES)
+    upgrade = add_command(commands, "storage upgrade", run_upgrade, summary, _UPGRADE_HELP, _UPGRADE_EXAMPLES)
+    upgrade.add_argument("--force", action="store_true", help="upgrade without checking the members' space")
 
 
 def run_upgrade(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
         from kvstore.client import RequestRefused
 
+        if not args.force and not await _has_space(args, client):
+            return Exit.REFUSED
         try:
             storage_format = await client.storage_upgrade()
         except RequestRefused as error:
@@ -64,3 +68,18 @@ def run_upgrade(args: argparse.Namespace) -> Exit:
         return Exit.OK
 
     return run(args, action, is_write=True)
+
+
+async def _has_space(args: argparse.Namespace, client: Client) -> bool:
+    from quorumlog_cli.commands.storage_space import check_space
+
+    command, check = f"quorumlog {args.command}", await check_space(client)
+    for warning in check.warnings:
+        complain(command, f"warning: {warning}")
+    if check.shortfalls:
+        complain(
+            command,
+            f"refused, and nothing was changed: {'; '.join(check.shortfalls)}. Raise that limit, or compact "
+            "the history. --force upgrades anyway",
+        )
+    return not check.shortfalls

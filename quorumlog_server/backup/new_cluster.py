@@ -21,12 +21,15 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Callable
 from typing import Final
 
 from kvstore.server.ack_status import undismissed_recovery
 from kvstore.snapshots.backup import SnapshotSummary
+from kvstore.tasks.space import SpaceLimits
 from quorumlog_server.backup.report import Survivor
 from quorumlog_server.backup.restore import LOST_AND_FOUND, NEW_NAMES, build, give_to_owner, move_in
+from quorumlog_server.backup.space import space_warnings
 from quorumlog_server.backup.stopped_member import Stopped
 from quorumlog_server.files.interrupted import IDENTITY, KEPT_PREFIX, NEW
 from quorumlog_server.files.restored_note import read_recovery
@@ -68,8 +71,11 @@ def survivor_of(stopped: Stopped) -> Survivor:
     )
 
 
-def prepare(stopped: Stopped, bump_revision: int) -> tuple[str, SnapshotSummary]:
+def prepare(
+    stopped: Stopped, bump_revision: int, warn: Callable[[str], None] = lambda warning: None
+) -> tuple[str, SnapshotSummary]:
     """Build the new member. Return the directory in which it waits for `finish`, and a summary of its state.
+    `warn` is told beforehand if the disk may be too small.
 
     Raises StorageError, StateError and OSError; then nothing has changed.
     """
@@ -91,6 +97,8 @@ def prepare(stopped: Stopped, bump_revision: int) -> tuple[str, SnapshotSummary]
         stopped.member.save(file)
         size_bytes = file.tell()
         file.seek(0)
+        for warning in space_warnings(file, new, SpaceLimits(reserve_bytes=0)):
+            warn(warning)
         node_id = member_id(own.peer_urls, NO_TOKEN)
         summary = build(file, size_bytes, node_id, {node_id: own}, new, bump_revision, survivor_of(stopped))
     kept = os.path.join(directory.path, f"{KEPT_PREFIX}{directory.identity.cluster_id:x}")

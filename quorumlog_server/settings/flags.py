@@ -317,7 +317,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "quota-backend-bytes",
             "0",
-            "refuse new writes when the state takes this much disk space; 0 for no limit but the disk itself",
+            "refuse new writes when the state has this many bytes in use; 0 for no limit but the disk itself",
             "BYTES",
         ),
         Option(
@@ -533,6 +533,8 @@ class NewMember(NamedTuple):
     node_id: NodeId
     members: Mapping[NodeId, InitialMember]
     warnings: tuple[str, ...] = ()
+    disk_reserve_bytes: int = 0
+    quota_backend_bytes: int = 0
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -678,7 +680,9 @@ class Check:
         if self._faults:
             return None
         node_id = next(i for i, member in members.items() if member.name == name)
-        return NewMember(name, data_dir_of(values), node_id, members)
+        lenient = Check(values, [])  # a restore only warns by these limits, so their errors are for `serve`
+        limits = lenient._disk_reserve(), lenient._quota()
+        return NewMember(name, data_dir_of(values), node_id, members, (), *limits)
 
     def _addresses(self) -> Addresses:
         restrictions = parse_restrictions(self._values, self._faults)
