@@ -1,4 +1,4 @@
-"""The name of kvstore.validation in release c576c7b, for programs that import it."""
+"""The name of kvstore.validation in release 0.1.0, for programs that import it."""
 
 from kvstore.validation import (
     check_delete_range,

@@ -44,12 +44,12 @@ Applying: TypeAlias = Generator[float | None, None, T]
 _SINGLE_WRITES = (CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN, CommandKind.OVERLAPPING_TXN)
 
 
-class LargeCommand(NamedTuple):
+class SlicedCommand(NamedTuple):
     """A validated command that may yield, and has not started yet."""
 
     work: Callable[[Overlay], Applying[object]]
-    may_be_large: bool
-    """Whether it needs an empty overlay, because it may delete a range or reads the whole state."""
+    needs_empty_overlay: bool
+    """True if it may delete a range or reads the whole state."""
 
 
 class StoreView(Protocol):
@@ -73,7 +73,7 @@ class Interpreter:
         self,
         store: StoreView,
         *,
-        finish: Callable[[Overlay, LargeCommand], Applying[object]],
+        finish: Callable[[Overlay, SlicedCommand], Applying[object]],
         with_values: Callable[[Callable[[], Any]], Applying[Any]],
         unknown_kind: Callable[[int], Exception],
     ) -> None:
@@ -84,31 +84,32 @@ class Interpreter:
         self._with_values = with_values
         self._unknown_kind = unknown_kind
 
-    def apply(self, state: Overlay, command: Command) -> object:
+    def apply(self, overlay: Overlay, command: Command) -> object:
         """Apply one command and return its result, or the remaining work if that may take long."""
         data = command.data
         kind = data[0] if data else 0
-        if kind <= CommandKind.TXN and (result := txn.compiled_write(state, command)) is not None:
+        # Kinds up to TXN are the single writes: PUT, DELETE_RANGE and TXN.
+        if kind <= CommandKind.TXN and (result := txn.compiled_write(overlay, command)) is not None:
             return result
         if kind == CommandKind.WRITES:
-            return txn.compiled_writes(state, command) or LargeCommand(
-                lambda state: self._apply_writes(state, command), may_be_large=False
+            return txn.compiled_writes(overlay, command) or SlicedCommand(
+                lambda overlay: self._apply_writes(overlay, command), needs_empty_overlay=False
             )
         if kind == CommandKind.SESSION:
-            return self._apply_in_sessions(state, command)
+            return self._apply_in_sessions(overlay, command)
         if kind == CommandKind.PUTS:
-            return self._apply_puts(state, data)
+            return self._apply_puts(overlay, data)
         if kind == CommandKind.TXNS:
             try:
-                return txn.txns(state, data)
+                return txn.txns(overlay, data)
             except DecodeError:
                 return INVALID_COMMAND.error()
-        result = self._apply_request(state, kind, data[KIND_BYTES:])
-        if not isinstance(result, LargeCommand):
-            state.end_command()
+        result = self._apply_request(overlay, kind, data[KIND_BYTES:])
+        if not isinstance(result, SlicedCommand):
+            overlay.end_command()
         return result
 
-    def _apply_request(self, state: Overlay, kind: int, body: bytes) -> object:
+    def _apply_request(self, overlay: Overlay, kind: int, body: bytes) -> object:
         """Like `apply`, for a command that the compiled fast path has not handled. An invalid command
         returns an error instead of raising it."""
         try:
@@ -116,52 +117,54 @@ class Interpreter:
                 put_request = PutRequest.FromString(body)
                 if not put_request.key:
                     raise KEY_NOT_PROVIDED.error()
-                answer = txn.put(state, put_request)
-                return state.base_revision + 1 if answer is None else answer
+                answer = txn.put(overlay, put_request)
+                return overlay.base_revision + 1 if answer is None else answer
             if kind == CommandKind.TXN:
                 txn_request = TxnRequest.FromString(body)
                 is_short = len(txn_request.success) <= txn.PUTS_AT_ONCE
-                if is_short and (outcome := txn.plain_txn(state, txn_request)):
+                if is_short and (outcome := txn.plain_txn(overlay, txn_request)):
                     return outcome.response()
                 # Validate again: an empty key in the state could never be removed. The number of ops is not
                 # checked, because that limit is a per-member setting.
                 check_txn(txn_request, OPS_UNLIMITED)
-                return LargeCommand(lambda state: txn.txn(state, txn_request), txn.deletes_range(txn_request))
+                return SlicedCommand(
+                    lambda overlay: txn.txn(overlay, txn_request), txn.deletes_range(txn_request)
+                )
             if kind == CommandKind.OVERLAPPING_TXN:
                 txn_request = TxnRequest.FromString(body)
                 check_txn_ops(txn_request, OPS_UNLIMITED)
-                return LargeCommand(lambda state: txn.txn(state, txn_request), may_be_large=True)
+                return SlicedCommand(lambda overlay: txn.txn(overlay, txn_request), needs_empty_overlay=True)
             if kind == CommandKind.DELETE_RANGE:
                 delete_request = DeleteRangeRequest.FromString(body)
                 check_delete_range(delete_request)
-                return LargeCommand(
-                    lambda state: delete(state, delete_request), bool(delete_request.range_end)
+                return SlicedCommand(
+                    lambda overlay: delete(overlay, delete_request), bool(delete_request.range_end)
                 )
             if kind == CommandKind.PUBLISH:
                 published = PublishRequest.FromString(body)
-                return LargeCommand(
-                    lambda state: self._publish(state, published, body),
-                    may_be_large=bool(published.comparison and self._store.on_comparison),
+                return SlicedCommand(
+                    lambda overlay: self._publish(overlay, published, body),
+                    needs_empty_overlay=bool(published.comparison and self._store.on_comparison),
                 )
             if kind == CommandKind.LEASE:
                 lease_command = LeaseCommand.FromString(body)
                 if leases.is_quick(lease_command):
-                    return run_at_once(leases.apply(state, lease_command, self._store.lease_counts))
-                return LargeCommand(
-                    lambda state: leases.apply(state, lease_command, self._store.lease_counts),
-                    may_be_large=leases.deletes_many(state, lease_command),
+                    return run_at_once(leases.apply(overlay, lease_command, self._store.lease_counts))
+                return SlicedCommand(
+                    lambda overlay: leases.apply(overlay, lease_command, self._store.lease_counts),
+                    needs_empty_overlay=leases.deletes_many(overlay, lease_command),
                 )
             if kind == CommandKind.COMPACT:
-                return self._compact(state, CompactionRequest.FromString(body).revision)
+                return self._compact(overlay, CompactionRequest.FromString(body).revision)
             if kind == CommandKind.AUTH:
-                return self._change_auth(state, AuthCommand.FromString(body))
+                return self._change_auth(overlay, AuthCommand.FromString(body))
             if kind == CommandKind.ALARM:
-                changed = alarms.apply(state, AlarmRequest.FromString(body))
-                self._store.alarms = alarms.alarms_in(state)
+                changed = alarms.apply(overlay, AlarmRequest.FromString(body))
+                self._store.alarms = alarms.alarms_in(overlay)
                 return changed
             if kind == CommandKind.FORMAT:
-                self._store.raise_format(state)
-                return state.base_revision
+                self._store.raise_format(overlay)
+                return overlay.base_revision
             if FIRST_KINDS_MAX < kind <= KINDS_MAX:
                 raise self._unknown_kind(kind)
             return INVALID_COMMAND.error()
@@ -171,10 +174,10 @@ class Interpreter:
         except DecodeError:
             return INVALID_COMMAND.error()
 
-    def _apply_puts(self, state: Overlay, data: bytes) -> object:
+    def _apply_puts(self, overlay: Overlay, data: bytes) -> object:
         """Apply a batch of puts with consecutive revisions, and return the revision of the first."""
-        first = state.base_revision + 1
-        if txn.compiled is not None and txn.compiled.puts(state, data):
+        first = overlay.base_revision + 1
+        if txn.compiled is not None and txn.compiled.puts(overlay, data):
             return first
         try:
             puts = [PutRequest.FromString(put) for put in PutsRequest.FromString(data[KIND_BYTES:]).puts]
@@ -183,11 +186,11 @@ class Interpreter:
         if not puts or not all(map(is_plain_put, puts)):
             return INVALID_COMMAND.error()
         for put in puts:
-            txn.put(state, put)
-            state.end_command()
+            txn.put(overlay, put)
+            overlay.end_command()
         return first
 
-    def _apply_writes(self, state: Overlay, command: Command) -> Applying[object]:
+    def _apply_writes(self, overlay: Overlay, command: Command) -> Applying[object]:
         """Apply a WRITES command that the compiled code has not taken, and return each write's result."""
         try:
             writes = WritesRequest.FromString(command.data[KIND_BYTES:]).commands
@@ -198,16 +201,16 @@ class Interpreter:
             result = None
             if data and data[0] <= CommandKind.TXN:
                 write = command._replace(data=data)
-                result = yield from self._with_values(partial(self.apply, state, write))
-            if isinstance(result, LargeCommand) and not result.may_be_large:
-                result = yield from self._finish(state, result)
-            if result is None or isinstance(result, LargeCommand):
+                result = yield from self._with_values(partial(self.apply, overlay, write))
+            if isinstance(result, SlicedCommand) and not result.needs_empty_overlay:
+                result = yield from self._finish(overlay, result)
+            if result is None or isinstance(result, SlicedCommand):
                 result = INVALID_COMMAND.error()
             results.append(result if command.is_awaited else None)
             yield None
         return results
 
-    def _apply_in_sessions(self, state: Overlay, command: Command) -> object:
+    def _apply_in_sessions(self, overlay: Overlay, command: Command) -> object:
         """Apply those writes of a command that their sessions have not seen yet."""
         try:
             wrapped = SessionCommand.FromString(command.data[KIND_BYTES:])
@@ -219,44 +222,44 @@ class Interpreter:
         if not is_single and (not tags or len(tags) != len(batch)):
             return INVALID_COMMAND.error()
         if is_single:
-            return self._apply_once(state, Command(command.index, command.term, data), tags[0])
+            return self._apply_once(overlay, Command(command.index, command.term, data), tags[0])
         if self._store.sessions.are_new(tags, command.index):
-            return self._apply_new_batch(state, command, data, tags)
+            return self._apply_new_batch(overlay, command, data, tags)
 
-        def apply_separately(state: Overlay) -> Applying[object]:
+        def apply_separately(overlay: Overlay) -> Applying[object]:
             results = []
             for request, tag in zip(batch, tags, strict=True):
                 if self._store.sessions.are_new([tag], command.index):
                     one = txn.encode_batch(CommandKind(data[0]), [request])
                     results += yield from self._with_values(
-                        partial(self._apply_new_batch, state, command, one, [tag])
+                        partial(self._apply_new_batch, overlay, command, one, [tag])
                     )
                 else:
                     results.append(self._store.sessions.stored_response(tag))
             return results
 
-        return LargeCommand(apply_separately, may_be_large=False)
+        return SlicedCommand(apply_separately, needs_empty_overlay=False)
 
-    def _apply_once(self, state: Overlay, command: Command, tag: bytes) -> object:
+    def _apply_once(self, overlay: Overlay, command: Command, tag: bytes) -> object:
         sessions = self._store.sessions
         if not sessions.are_new([tag], command.index):
             return sessions.stored_response(tag)
-        result = self.apply(state, command)
-        if not isinstance(result, LargeCommand):
-            return sessions.record(state, tag, result)
+        result = self.apply(overlay, command)
+        if not isinstance(result, SlicedCommand):
+            return sessions.record(overlay, tag, result)
 
-        def work(state: Overlay) -> Applying[object]:
+        def work(overlay: Overlay) -> Applying[object]:
             try:
-                return sessions.record(state, tag, (yield from result.work(state)))
+                return sessions.record(overlay, tag, (yield from result.work(overlay)))
             except ApiError as error:
-                return sessions.record(state, tag, error)
+                return sessions.record(overlay, tag, error)
 
-        return LargeCommand(work, result.may_be_large)
+        return SlicedCommand(work, result.needs_empty_overlay)
 
     def _apply_new_batch(
-        self, state: Overlay, command: Command, data: bytes, tags: Sequence[bytes]
+        self, overlay: Overlay, command: Command, data: bytes, tags: Sequence[bytes]
     ) -> list[object]:
-        result = self.apply(state, Command(command.index, command.term, data))
+        result = self.apply(overlay, Command(command.index, command.term, data))
         results = (
             count(result)
             if isinstance(result, int)
@@ -265,28 +268,28 @@ class Interpreter:
             else repeat(result)
         )
         return [
-            self._store.sessions.record(state, tag, each) for tag, each in zip(tags, results, strict=False)
+            self._store.sessions.record(overlay, tag, each) for tag, each in zip(tags, results, strict=False)
         ]
 
-    def _compact(self, state: Overlay, revision: int) -> int:
-        if revision <= state.compact_revision:
+    def _compact(self, overlay: Overlay, revision: int) -> int:
+        if revision <= overlay.compact_revision:
             raise COMPACTED.error()
-        if revision > state.base_revision:
+        if revision > overlay.base_revision:
             raise FUTURE_REVISION.error()
-        state.compact_revision = revision
-        return state.base_revision
+        overlay.compact_revision = revision
+        return overlay.base_revision
 
-    def _change_auth(self, state: Overlay, command: AuthCommand) -> int:
-        record = auth_commands.apply(state.get(META_AUTH), command)
-        state.set(META_AUTH, record)
+    def _change_auth(self, overlay: Overlay, command: AuthCommand) -> int:
+        record = auth_commands.apply(overlay.get(META_AUTH), command)
+        overlay.set(META_AUTH, record)
         self._store.auth = Auth(record, previous=self._store.auth)
-        return state.base_revision
+        return overlay.base_revision
 
-    def _publish(self, state: Overlay, request: PublishRequest, body: bytes) -> Sliced[int]:
+    def _publish(self, overlay: Overlay, request: PublishRequest, body: bytes) -> Sliced[int]:
         if request.comparison and self._store.on_comparison is not None:
             self._store.on_comparison(request.comparison)
         yield from ()
-        state.set(member_meta(request.member_id), body)
-        state.has_published = True
+        overlay.set(member_meta(request.member_id), body)
+        overlay.has_published = True
         self._store.published_at[request.member_id] = self._store.written_bytes
-        return state.base_revision
+        return overlay.base_revision

@@ -143,7 +143,7 @@ class Replica(Protocol):
 
     @property
     def command_kinds(self) -> Sequence[int]:
-        """The kinds of commands that the log may hold besides those of release c576c7b."""
+        """The kinds of commands that the log may hold besides those of release 0.1.0."""
         ...
 
     @property
@@ -214,7 +214,7 @@ class Replica(Protocol):
 
     async def allow_command_kind(self, kind: int, *, timeout_s: float) -> None:
         """Permanently allow commands of this kind in the log. Has no effect while the leader runs release
-        c576c7b."""
+        0.1.0."""
         ...
 
     async def set_ack_policy(

@@ -352,7 +352,7 @@ class Connection:
         finally:
             self.calls.pop(watched, None)
         if REQUIRE_LEADER[0] in metadata:
-            self.note_answer(response)
+            self.record_response(response)
         trailers = _texts(await call.trailing_metadata())
         self.is_slow = _SLOW_TRAILER in trailers
         return response, trailers
@@ -498,7 +498,7 @@ class Connection:
         self.is_suspect = True
         self.on_call()
 
-    def note_answer(self, response: Any) -> None:
+    def record_response(self, response: Any) -> None:
         self.answers += 1
         self.is_suspect = False
         self.member_id = response.header.member_id

@@ -110,18 +110,18 @@ class Lock:
         self._is_used = True
         self._has_seen_others = False
         try:
-            await self._take_in_time()
+            await self._acquire_in_time()
         except BaseException:
             self._is_used = False
             raise
         self._is_taken = True
         return self
 
-    async def _take_in_time(self) -> None:
+    async def _acquire_in_time(self) -> None:
         waiting = asyncio.timeout(self._timeout_s)
         try:
             async with waiting:
-                await self._take()
+                await self._acquire_key()
         except TimeoutError:
             if not waiting.expired():
                 raise
@@ -130,7 +130,7 @@ class Lock:
                 raise LockTimeout(self._prefix[:-1], limit) from None
             raise Unavailable(f"no answer within {limit}", code="DEADLINE_EXCEEDED") from None
 
-    async def _take(self) -> None:
+    async def _acquire_key(self) -> None:
         async with AsyncExitStack() as stack:
             if self._lease_file is not None:
                 await self._revoke_previous(stack.enter_context(self._lease_file))

@@ -29,7 +29,7 @@ class RenewalStreams:
         try:
             async with asyncio.timeout(deadline.left_s):
                 response = await self._streams[connection].renew()
-            connection.note_answer(response)
+            connection.record_response(response)
             return response
         except TimeoutError:
             message, code = f"no answer within {deadline.limit_s:g} s", "DEADLINE_EXCEEDED"

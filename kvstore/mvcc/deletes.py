@@ -368,7 +368,7 @@ def write_deferred_slice(
                         event = event_of_index(version.record)
                         size_bytes = len(event) + len(view.head(event) or b"")
                         removed += (version.record, len(version.record)), (event, size_bytes)
-                        if view.get(EVENT + at) is not None:  # written ahead by a release up to c5f6273
+                        if view.get(EVENT + at) is not None:  # written ahead by a release up to 0.2.0
                             removed += (prefix + at, len(prefix)), (EVENT + at, len(prefix))
                     else:
                         tombstone = tombstone_event(index_key(prefix))
@@ -476,7 +476,7 @@ def remove_deleted_slice(
                 start = record + b"\x00"
                 rest = deleted._replace(start=start) if start < deleted.stop else None
                 break
-    _note_removed(batch, deleted, rest)
+    _write_removal(batch, deleted, rest)
     return rest, removed
 
 
@@ -510,11 +510,11 @@ def _remove_leased_slice(
                 following = record + b"\x00"
                 rest = deleted._replace(start=following) if following < deleted.stop else None
                 break
-    _note_removed(batch, deleted, rest)
+    _write_removal(batch, deleted, rest)
     return rest, removed
 
 
-def _note_removed(batch: Any, deleted: RangeTombstone, rest: RangeTombstone | None) -> None:
+def _write_removal(batch: Any, deleted: RangeTombstone, rest: RangeTombstone | None) -> None:
     """Write a batch that removes records, with what is left of their range tombstone."""
     if rest is not None:
         batch.put(*rest.meta())

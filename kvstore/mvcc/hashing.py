@@ -138,7 +138,7 @@ def _hash_events(view: SnapshotView, revision: int, found: int) -> Sliced[int]:
 
 
 def _is_superseded(view: SnapshotView, record: bytes, event: bytes) -> bool:
-    """Tell whether the compaction will remove this event, which is at or below the compact revision."""
+    """Return whether the compaction will remove this event, which is at or below the compact revision."""
     flags, _ = unpack_event_head(event)
     if flags == EVENT_TOMBSTONE:
         return True

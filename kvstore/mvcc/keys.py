@@ -228,7 +228,7 @@ def leased_meta(lease_id: int, key: bytes = b"") -> bytes:
 
 
 def is_own(record: bytes) -> bool:
-    """Tell whether a record is about this cluster or one of its members, and therefore not part of a
+    """Return whether a record is about this cluster or one of its members, and therefore not part of a
     backup."""
     is_named = record in (META_FORMAT, META_POSITION, META_BASE, META_ALARMS)
     return is_named or record.startswith((META_MEMBER, META_SESSIONS))

@@ -153,7 +153,7 @@ class PageCache:
         )
         return max(earlier, default=None)
 
-    def note_count(self, revision: int, span: Span, count: int) -> None:
+    def record_count(self, revision: int, span: Span, count: int) -> None:
         if _has_short_bounds(span):
             _remember(self._counts, (revision, span), count, COUNTS_MAX)
 

@@ -124,7 +124,7 @@ def is_deleted(tombstones: Sequence[RangeTombstone], record: bytes, stored: byte
 def is_deleted_since(
     unwritten: Sequence[RangeTombstone], record: bytes, main: int, revision: int, stored: Callable[[], bytes]
 ) -> bool:
-    """Tell whether an unwritten key tombstone follows the newest version of a key at or below `revision`.
+    """Return whether an unwritten key tombstone follows the newest version of a key at or below `revision`.
 
     That version is of the revision `main`, and `stored` returns its header and value. `record`: the key, as a
     `c` record.

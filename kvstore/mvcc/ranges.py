@@ -146,7 +146,9 @@ def range_over(
     if more:
         del items[limit:]
         if fetch and not sorts and not span.overlaps(hidden):
-            pages.note_count(revision or view.revision, Span(items[-1][0] + b"\x00", span.end), count - limit)
+            pages.record_count(
+                revision or view.revision, Span(items[-1][0] + b"\x00", span.end), count - limit
+            )
     if late_values:
         items = yield from _with_values(view, items, share)
     elif request.keys_only and by_value:
@@ -264,7 +266,7 @@ def _total(view: View, parts: list[_Part], revision: int, pages: PageCache) -> S
                 first, count = nearest
                 if first < span.key:
                     count -= yield from _count(view, Span(first, span.key), revision)
-            pages.note_count(as_of, span, count)
+            pages.record_count(as_of, span, count)
         total += count
     return total
 

@@ -185,7 +185,7 @@ def _write_state(path: str, facts: StateFacts, groups: Iterator[list[Record]]) -
                 batch, size_bytes = [], 0
         leveldb.bulk_load(db, batch, facts.format)
         leveldb.sync_level_db(db)
-        repair.note_repaired(slot)
+        repair.record_repaired(slot)
     slots.activate(slot)
 
 

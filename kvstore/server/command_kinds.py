@@ -2,12 +2,12 @@
 
 If a member ignored a command that the others apply, its state would differ from theirs permanently. So the
 configuration, which each member has in its log, lists the kinds of commands that the log may hold besides
-those of the first release, c576c7b:
+those of the first release, 0.1.0:
 
     published    At startup each member publishes which kinds it knows (PublishRequest).
     allowed      The first request that needs a kind adds it to that list, if all members that have ever
                  run have published it.
-    unknown      Release c576c7b ignores commands that it does not know, but it cannot read such a
+    unknown      Release 0.1.0 ignores commands that it does not know, but it cannot read such a
                  configuration: it gets no further entries, and refuses to start on a log that has it. Later
                  releases stop at a command that they do not know (kvstore.storage.errors.CommandUnknown).
 
@@ -82,7 +82,7 @@ async def allow(member: Member, kind: CommandKind, timeout_s: Callable[[], float
     await check_known(member, kind, timeout_s())
     await replica.allow_command_kind(kind, timeout_s=timeout_s())
     await replica.read_barrier(timeout_s=timeout_s())
-    if kind not in replica.command_kinds:  # a member that runs release c576c7b has just become the leader
+    if kind not in replica.command_kinds:  # a member that runs release 0.1.0 has just become the leader
         raise TIMEOUT.error()
 
 

@@ -363,7 +363,7 @@ class ApiContext:
         return from_raft(error, leader_known=bool(self.replica.leader))
 
     write_error = api_error
-    """The name in release c5f6273."""
+    """Its name in release 0.2.0, which programs of that release use."""
 
     async def read_barrier(self, call: Call) -> None:
         """Wait until the state here includes everything committed before this call: then reads are

@@ -413,6 +413,6 @@ def _health(gate: Gate) -> Any:
 
 
 GrpcDoor = GrpcServer
-"""The name in release c576c7b."""
+"""The name in release 0.1.0."""
 GrpcDoorSettings = GrpcServerSettings
-"""The name in release c576c7b."""
+"""The name in release 0.1.0."""

@@ -21,7 +21,7 @@
               SHA-256 of everything before it                                                  32
 
 Numbers are big endian, and CRC-32 is zlib's. There is one trailer. Only a backup from etcd's Snapshot RPC has
-the footer, which etcd's clients check; release 7a785aa and earlier ones refuse it. Keys and values are those
+the footer, which etcd's clients check; release 0.3.0 and earlier ones refuse it. Keys and values are those
 of kvstore/mvcc/keys.py, without the records that belong to one cluster or member (`is_own`). Version 2
 has each large value once (shared_values.py); release 0.5.0 and earlier ones refuse it.
 

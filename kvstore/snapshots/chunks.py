@@ -62,7 +62,7 @@ def start_of(position: bytes) -> tuple[bytes, bytes]:
 
 
 def is_after(key: bytes, digest: bytes) -> bool:
-    """Tell whether `key` is the one with this digest."""
+    """Return whether `key` is the one with this digest."""
     return len(key) > KEY_IN_POSITION_BYTES_MAX and sha256(key).digest() == digest
 
 
@@ -118,7 +118,7 @@ class ChunkDecoder:
         if not _HEAD.size < size <= SNAPSHOT_CHUNK_BYTES_MAX:
             raise ValueError(f"a chunk of {size} bytes")
         form, position_bytes = _HEAD.unpack_from(data)
-        self._take_format(form & ~_PART)
+        self._check_format(form & ~_PART)
         at = _HEAD.size + position_bytes
         if at >= size:
             raise ValueError("a chunk without a record")
@@ -129,7 +129,7 @@ class ChunkDecoder:
             raise ValueError("the rest of a record is missing")
         return position, _records(data, at)
 
-    def _take_format(self, found: int) -> None:
+    def _check_format(self, found: int) -> None:
         known = (*FORMATS_READ, FORMAT_WITH_VALUE_FILES)
         if found not in known:
             raise ValueError(f"its records have format {found}, and this program knows {max(known)}")

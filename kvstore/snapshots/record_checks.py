@@ -110,7 +110,7 @@ class RecordChecks:
                 self._revision_max = revision
         self.count += len(records)
 
-    def take_shared(self, records: Sequence[tuple[bytes, bytes]]) -> None:
+    def check_shared(self, records: Sequence[tuple[bytes, bytes]]) -> None:
         """Check latest versions that came with their events, in any order. Raises ValueError."""
         for key, value in records:
             _latest_revision(key, value)

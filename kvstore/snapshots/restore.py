@@ -149,7 +149,7 @@ def _check(slot: str, summary: SnapshotSummary, base: Base, on_progress: OnProgr
                 records += not is_own(key)
                 on_progress("checking", records / (summary.records or 1))
         if summary.is_from_etcd:
-            repair.note_repaired(slot)
+            repair.record_repaired(slot)
         elif records == summary.records:
             database.repair_state()
     except plyvel.Error as error:

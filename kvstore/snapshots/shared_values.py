@@ -54,7 +54,7 @@ class _Superseded:
         self._slots = bytearray(FILTER_SLOTS)
         self._previous = b""
 
-    def note_index_record(self, name: bytes) -> None:
+    def record_index_entry(self, name: bytes) -> None:
         previous, self._previous = self._previous, name
         if previous[:-REVISION_BYTES] == name[:-REVISION_BYTES]:
             self._slots[hash(previous[-REVISION_BYTES:]) % FILTER_SLOTS] = True
@@ -91,7 +91,7 @@ def share_values(
     for record in scan(view.keeping_stubs(is_left_out)):
         if record is None or (len(record[1]) < SHARED_BYTES_MIN and record[1] < STUB_MIN):
             if record is not None and record[0][:1] == INDEX:
-                superseded.note_index_record(record[0])
+                superseded.record_index_entry(record[0])
             yield record
             continue
         name, value = record

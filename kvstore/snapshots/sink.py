@@ -131,7 +131,7 @@ class StateSink:
             state_format = self._chunks.state_format
             shared = unshare_values(records) if state_format == FORMAT_WITH_VALUE_FILES else []
             checks.take(records)
-            checks.take_shared(shared)
+            checks.check_shared(shared)
             leveldb.bulk_load(self._level_db, shared + records, state_format)
 
     def finish(self) -> None:
@@ -149,7 +149,7 @@ class StateSink:
             self._compare(database)
             self._count(database.level_db)
             if self._checks.agree_on_keys:
-                repair.note_repaired(self.slot)
+                repair.record_repaired(self.slot)
             else:
                 database.repair_state(self._is_cancelled.is_set)
             slots.sync_slot(self.slot)

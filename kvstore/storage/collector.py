@@ -136,7 +136,7 @@ class Collector:
         self._is_requested = self._is_thorough = self._engine.has_value_files
 
     def note_swept(self, size_bytes: int) -> None:
-        """Note that values of this size have become garbage."""
+        """Record that values of this size have become garbage."""
         self._new_bytes += size_bytes
         self.garbage_bytes += size_bytes
 

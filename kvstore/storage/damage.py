@@ -139,7 +139,7 @@ class Damage:
             self.wake_repair()
 
     def postpone(self, value: ValueId) -> None:
-        """Note that no copy of `value` was found, and move it to the end."""
+        """Record that no copy of `value` was found, and move it to the end."""
         if value in self.values:
             self.values[value] = True
             self.values.move_to_end(value)

@@ -160,7 +160,7 @@ class Database:
             self.sync()
         if changed:
             logger.warning("repaired %d records that were wrong or missing in %s", changed, self.slot)
-        repair.note_repaired(self.slot)
+        repair.record_repaired(self.slot)
 
     def size_bytes(self) -> int:
         """Return the size of the state on disk."""
@@ -189,7 +189,7 @@ def open_state(path: str, should_stop: Callable[[], bool] = never) -> Database:
             # LevelDB's lock is held by now, so these are leftovers and belong to no other process.
             slots.remove_others(path, (slot,))
             if is_repaired:
-                repair.note_repaired(slot)
+                repair.record_repaired(slot)
             else:
                 logger.info("checking the state in %s for damage left by release 0.1.0", slot)
                 database.repair_state(should_stop)
@@ -217,7 +217,7 @@ def _create_state(path: str) -> Database:
     slot = slots.make_slot(path)
     database = Database(leveldb.open_level_db(slot, create=True), slot)
     try:
-        repair.note_repaired(slot)
+        repair.record_repaired(slot)
         slots.sync_slot(slot)
         slots.activate(slot)
         sync_path(os.path.dirname(os.path.abspath(path)))

@@ -70,7 +70,7 @@ class DeletionBacklog:
         return bool(self._full)
 
     def add(self, record: bytes, size_bytes: int) -> None:
-        """Note that `record` was deleted."""
+        """Record that `record` was deleted."""
         family = record[:1]
         removed = self._open.get(family)
         if removed is None:

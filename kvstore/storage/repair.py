@@ -1,6 +1,6 @@
 r"""Restores deletions that a state has lost, before anything reads it.
 
-This serves only upgrades from release c576c7b. That release read through LevelDB snapshots
+This serves only upgrades from release 0.1.0. That release read through LevelDB snapshots
 (`kvstore.mvcc.view` explains why that is unsafe), and let two large deletes of one txn share a record. So in
 a state that it has written, deleted records may have reappeared, or may reappear in a later LevelDB
 compaction:
@@ -19,7 +19,7 @@ value cannot be recovered: then the state is corrupt.
 
 The pass takes a while for a large state and may be interrupted at any point: the next start restarts it. A
 marker file in LevelDB's directory records that it is done, with the name of the manifest, which changes each
-time the database is opened. So the pass runs again if c576c7b has opened the state in between.
+time the database is opened. So the pass runs again if 0.1.0 has opened the state in between.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def is_repaired(slot: str) -> bool:
         return False
 
 
-def note_repaired(slot: str) -> None:
+def record_repaired(slot: str) -> None:
     """Record that the LevelDB in `slot`, which must be open, needs no repair. Raises OSError."""
     with open(os.path.join(slot, REPAIRED_NAME), "wb") as file:
         file.write(_read(slot, LEVEL_DB_CURRENT))

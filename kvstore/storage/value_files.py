@@ -217,7 +217,8 @@ class ValueFiles:
         return error
 
     def retire(self, cuts: Mapping[int, int]) -> None:
-        """Note that no current record points behind these offsets in sealed files. 0 retires a whole file."""
+        """Record that no current record points behind these offsets in sealed files. 0 retires a whole
+        file."""
         for number, cut in cuts.items():
             if cut:
                 self.sizes[number] = cut

@@ -10,7 +10,7 @@
     alarmed   The members that may be wrong have a CORRUPT alarm, and refuse writes (kvstore.server.alarms).
               It lasts while the next comparison runs, and comparisons are repeated until it ends.
 
-A member that runs release c576c7b keeps these records, but hashes nothing.
+A member that runs release 0.1.0 keeps these records, but hashes nothing.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Raft itself, as a pure state machine: no event loop, clock, randomness, files, logging or wire format.
+"""Raft itself, as a pure state machine: no I/O and no clock. Randomness is passed in.
 
 raft.py             elections, replication and commit, in the order of the paper's Figure 2. Read this first
 leader.py           the rules for leaders; progress.py has what a leader knows of each follower

@@ -33,10 +33,10 @@ def check_invariants(core: Raft, before: HardState) -> None:
             f"the log is [{log.first_index}, {last}]: commit index {commit}, applying {applying},"
             f" applied {applied}"
         )
-    if applying > log.stable_index or not log.stable_index < log.in_progress <= last + 1:
+    if applying > log.stable_index or not log.stable_index < log.next_write_index <= last + 1:
         raise InvariantViolation(
             f"the log is durable through {log.stable_index}: applying {applying}, handed to the writer"
-            f" below {log.in_progress}, last {last}"
+            f" below {log.next_write_index}, last {last}"
         )
     # Term and commit index never fall, and in a term the vote is given once.
     if (

@@ -128,7 +128,7 @@ class Leadership:
         self.recent_commits = deque([log.commit_index], maxlen=config.election_timeout_ticks)
         """The commit index at each tick of the last election timeout."""
         self.noop_index: LogIndex = log.last_index + 1
-        """Index of the empty entry that begins this term. Once it is committed, everything
+        """Index of the no-op entry that begins this term. Once it is committed, everything
         before it is, and reads may begin (known bug 36)."""
         # Figure 2, State on leaders: nextIndex[] and matchIndex[], reinitialized after each election.
         self.progress: dict[NodeId, Progress] = {
@@ -180,6 +180,7 @@ class Leadership:
 
     def append_commands(self, payloads: Sequence[bytes], *, is_eager: bool) -> LogIndex:
         """Figure 2, Leaders 2: append commands to the own log, all or none. Return the index of the first.
+        Their callers are answered once they are applied (raft/runtime/applier.py).
 
         `is_eager`: a caller waits at another member, so send the commit index without delay. Raises
         Transferring, AcksMissing and Overloaded.
@@ -380,7 +381,7 @@ class Leadership:
         index = self.membership.quorum_index(
             {member: 0 if p.recovering_run else p.match_index for member, p in self.progress.items()}
         )
-        is_of_this_term = index >= self.noop_index
+        is_of_this_term = index >= self.noop_index  # the first entry of this term
         commit_index = self._log.commit_index
         return index if index > commit_index and is_of_this_term else commit_index
 

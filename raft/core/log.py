@@ -2,8 +2,8 @@
 
     |---------------- LogReader ----------------|
                            |------------ recent -----------|
-    first_index        applied  stable_index  in_progress  last_index
-                                              ^ handed to the log writer up to here
+    first_index        applied  stable_index  next_write_index  last_index
+                                              ^ not yet handed to the log writer from here
 
 `recent` has at least everything after `stable_index`, and hides whatever the reader still has there: when a
 new leader replaces the log's end, the old one stays readable on disk until the replacement is written. An
@@ -19,7 +19,7 @@ not here any more. Entries are handed out from first_index on all the same, and 
 `state_restored`.
 
 Invariants: applied <= applying <= commit_index <= last_index; applying <= stable_index;
-stable_index < in_progress <= last_index + 1; terms never fall from one entry to the next.
+stable_index < next_write_index <= last_index + 1; terms never fall from one entry to the next.
 """
 
 from __future__ import annotations
@@ -66,9 +66,9 @@ class RaftLog:
         "applying_bytes",
         "applying_index",
         "commit_index",
-        "in_progress",
         "last_index",
         "last_term",
+        "next_write_index",
         "stable_index",
     )
 
@@ -93,7 +93,7 @@ class RaftLog:
         self._recent_bytes_max = recent_bytes_max
         self._restoring: LogPosition | None = None
         """Last position of the snapshot that is being installed."""
-        self.in_progress: LogIndex = reader.last_index + 1
+        self.next_write_index: LogIndex = reader.last_index + 1
         """First index not yet handed to the log writer."""
         self.applied_index: LogIndex = applied_index
         self.applying_index: LogIndex = max(applied_index, reader.first_index - 1)
@@ -192,7 +192,7 @@ class RaftLog:
         self._recent.extend(entries)
         self._recent_bytes += size
         self.last_index, self.last_term = entries[-1].index, entries[-1].term
-        self.in_progress = min(self.in_progress, first)
+        self.next_write_index = min(self.next_write_index, first)
 
     def _drop_from(self, first: LogIndex) -> None:
         """Forget the entries from `first` on, which others are about to replace."""
@@ -202,7 +202,7 @@ class RaftLog:
         del self._recent[keep:]
         self.stable_index = min(self.stable_index, first - 1)
 
-    def first_conflict(self, entries: Sequence[Entry]) -> LogIndex:
+    def first_to_append(self, entries: Sequence[Entry]) -> LogIndex:
         """Return the index of the first of `entries` that is missing or different here; 0 if there is none.
 
         Only this decides about truncation: a late, shorter append must not erase entries that were
@@ -240,7 +240,7 @@ class RaftLog:
             low = (low + last + 1) // 2
         return ()
 
-    def first_mismatch(self, last: LogIndex, checksums: Sequence[int]) -> LogIndex:
+    def first_checksum_mismatch(self, last: LogIndex, checksums: Sequence[int]) -> LogIndex:
         """Return the first index at which this log differs from one with these `checksums` up to `last`; 0 if
         no difference is known."""
         index = max(last - len(checksums) + 1, self.first_index)
@@ -288,8 +288,8 @@ class RaftLog:
         them the position of the last entry that is not durable; (0, 0) if all are."""
         if self.stable_index == self.last_index:
             return (), _NO_POSITION
-        taken = self._recent[self.in_progress - self._recent_index :]
-        self.in_progress = self.last_index + 1
+        taken = self._recent[self.next_write_index - self._recent_index :]
+        self.next_write_index = self.last_index + 1
         return taken, self.last_position
 
     def stable_to(self, index: LogIndex, term: Term) -> bool:
@@ -299,7 +299,7 @@ class RaftLog:
         """
         if index <= self.stable_index or not self.matches(index, term):
             return False
-        if index >= self.in_progress:
+        if index >= self.next_write_index:
             raise InvariantViolation(f"index {index} is durable but was never handed over")
         self.stable_index = index
         if self._recent_bytes > self._recent_bytes_max:
@@ -343,7 +343,7 @@ class RaftLog:
         self._recent, self._recent_index, self._recent_bytes = [], index + 1, 0
         self.last_index = self.stable_index = index
         self.last_term = term
-        self.in_progress = index + 1
+        self.next_write_index = index + 1
         self.commit_index = self.applying_index = index
 
     def restored(self, index: LogIndex) -> None:

@@ -10,14 +10,15 @@ log, or read a clock. Its *driver*, the asyncio runtime or a simulator, gives it
 
 The first half of this file follows Figure 2 of the paper (Ongaro and Ousterhout, 2014), and leader.py
 continues with the rules for leaders. Each rule is cited where it is implemented, as in "Figure 2,
-AppendEntries 2". What we add to a rule comes before it, as a guard. The second half has the extensions.
+AppendEntries 2". What we add to a rule comes before it, as a guard. The second half has the extensions, and
+at its end `ready`, which collects the effects.
 
     follower -> pre_candidate -> candidate -> leader
         ^------------ any role, at a higher term or by a leader's message ------------'
 
 What is durable before what (dissertation 10.2.1)
 -------------------------------------------------
-  * Votes and replies to appends wait in `_replies` until the log writer has synced all that they promise.
+  * Votes and replies to appends wait in `_after_sync` until the log writer has synced all that they promise.
     Replies to pre-votes and heartbeats promise nothing, and leave at once.
   * A candidate counts its own vote, and a leader its own entries, only when `append_done` says so.
   * A request for votes waits too, until the term, the vote and the log that it names are durable. Otherwise
@@ -192,8 +193,8 @@ class Raft:
         self.recovery = Recovery(self, is_recovering=is_recovering)
         # Output
         self.next_ready = Ready()
-        self._replies: list[Message] = []
-        """Messages that leave when everything before them is durable."""
+        self._after_sync: list[Message] = []
+        """Messages that leave only when the term, the vote and the log are durable."""
         self._last_soft_state = SoftState(self.role, self.leader, self.term)
         self._last_hard_state = HardState(self.term, self.voted_for, self.log.commit_index)
 
@@ -230,8 +231,9 @@ class Raft:
     def step(self, message: Message) -> None:
         """Handle a message. What fits neither term nor role is dropped.
 
-        Terms are compared here, so the handler of a role gets only messages of this term. The exceptions are
-        pre-votes and their grants, which carry the next one.
+        Terms are compared here, so the handler of a role gets only messages of this term. A higher term is
+        adopted, except from pre-votes and their grants, from disruptive candidates, and from replies to
+        forwarded requests.
         """
         if message.to != self.node_id or message.sender == self.node_id:
             return  # an acknowledgement in our own name would count as our own disk's
@@ -274,7 +276,8 @@ class Raft:
                 self._reply_vote(message, granted=False)
             case AppendEntries() | Heartbeat():
                 # Figure 2, AppendEntries 1: reply if term < currentTerm, so that the sender steps down.
-                # Otherwise we would ignore its appends, and it our pre-votes, forever (etcd #8501).
+                # Any reply serves as "false", since only its term matters. Without one, we would ignore its
+                # appends, and it our pre-votes, forever (etcd #8501).
                 self.send(HeartbeatReply(own_id, sender, self.term, recovering=self.recovery.run))
             case PreVote():
                 self.send(PreVoteReply(own_id, sender, self.term, granted=False))
@@ -284,7 +287,7 @@ class Raft:
                 pass
 
     def _step_follower(self, message: Message) -> None:
-        """Figure 2, Followers 1: respond to the leader."""
+        """Figure 2, Followers 1: respond to the leader. Every role answers candidates, in `step`."""
         match message:
             case AppendEntries() | Heartbeat():
                 self._heard_from_leader(message)
@@ -378,7 +381,7 @@ class Raft:
     def _request_votes(self, *, forced: bool = False) -> None:
         last = self.log.last_position
         for peer in self._other_voters():
-            self._replies.append(
+            self._after_sync.append(
                 RequestVote(
                     self.node_id, peer, self.term, last_index=last.index, last_term=last.term, forced=forced
                 )
@@ -415,7 +418,7 @@ class Raft:
         return self.voted_for == NO_NODE and self.leader != NO_NODE
 
     def _reply_vote(self, request: RequestVote, *, granted: bool) -> None:
-        self._replies.append(RequestVoteReply(self.node_id, request.sender, self.term, granted=granted))
+        self._after_sync.append(RequestVoteReply(self.node_id, request.sender, self.term, granted=granted))
 
     def _count_votes(self) -> None:
         membership = self._membership
@@ -506,9 +509,9 @@ class Raft:
         if not log.matches(message.prev_index, message.prev_term):
             self._reject_append(message, min(message.prev_index, log.last_index))
             return
-        # Figure 2, AppendEntries 3: delete a conflicting entry, and all that follow it.
+        # Figure 2, AppendEntries 3: delete a conflicting entry, and all that follow it (`log.append`).
         # Figure 2, AppendEntries 4: append the entries that are not in the log yet.
-        if first_new := log.first_conflict(message.entries):
+        if first_new := log.first_to_append(message.entries):
             try:
                 self._append(message.entries[first_new - message.prev_index - 1 :])
             except ValueError:
@@ -531,7 +534,7 @@ class Raft:
             conflict = prev_index
         elif message.entries:
             conflict = log.first_difference(message.entries, commit_index)
-        conflict = conflict or log.first_mismatch(prev_index, message.checksums)
+        conflict = conflict or log.first_checksum_mismatch(prev_index, message.checksums)
         if conflict:
             raise LogsDiverged(conflict, self.node_id, message.sender)
         if prev_index == commit_index:
@@ -549,7 +552,7 @@ class Raft:
         """
         if not self.log.matches(probe.prev_index, probe.prev_term):
             return 0
-        mismatch = self.log.first_mismatch(probe.prev_index, probe.checksums)
+        mismatch = self.log.first_checksum_mismatch(probe.prev_index, probe.checksums)
         if 0 < mismatch <= self.log.commit_index:
             raise LogsDiverged(mismatch, self.node_id, probe.sender)
         return mismatch
@@ -573,7 +576,7 @@ class Raft:
 
     def acknowledge(self, match_index: LogIndex) -> None:
         """Tell the leader that our log matches its own through `match_index`, once that is durable."""
-        self._replies.append(
+        self._after_sync.append(
             AppendEntriesReply(
                 sender=self.node_id,
                 to=self.leader,
@@ -588,7 +591,7 @@ class Raft:
         """Tell the leader that `message` does not fit our log, and where to probe next. `equal_index` is the
         last index at which the two logs may still agree."""
         hint = self.log.find_conflict_by_term(equal_index, message.prev_term)
-        self._replies.append(
+        self._after_sync.append(
             AppendEntriesReply(
                 sender=self.node_id,
                 to=message.sender,
@@ -650,7 +653,8 @@ class Raft:
             self.reconfiguration.advance(leadership)
 
     def _take_apply(self) -> StorageApply | None:
-        """Figure 2, All Servers 1: if commitIndex > lastApplied, apply the entries in between."""
+        """Figure 2, All Servers 1: if commitIndex > lastApplied, apply the entries in between, once they are
+        durable here. `applying_index` is lastApplied: it includes what the state machine has been handed."""
         log = self.log
         if log.applying_index < log.commit_index and self._may_apply():
             return StorageApply(log.take_committed(self.config.apply_bytes_max))
@@ -792,7 +796,7 @@ class Raft:
         """Whether this member lost durable data, and has not got all of it back."""
         return self.recovery.run > 0
 
-    def leader_unreachable(self, node_id: NodeId) -> None:
+    def report_connection_refused(self, node_id: NodeId) -> None:
         """The driver reports that the port of `node_id` refuses connections. If that is the leader, campaign
         soon (election_timer.py).
 
@@ -805,7 +809,7 @@ class Raft:
         self.become_follower(self.term, NO_NODE)
         self.election_timer.suspect_leader()
 
-    def report_unreachable(self, node_id: NodeId) -> None:
+    def report_messages_lost(self, node_id: NodeId) -> None:
         """The driver reports that the transport has lost messages to `node_id`."""
         if self.leadership is not None:
             self.leadership.unreachable(node_id)
@@ -843,7 +847,7 @@ class Raft:
     def withdraw_promises(self) -> None:
         """Drop the votes and acknowledgements that no Ready has taken yet."""
         promises = (RequestVoteReply, AppendEntriesReply)
-        self._replies = [reply for reply in self._replies if not isinstance(reply, promises)]
+        self._after_sync = [reply for reply in self._after_sync if not isinstance(reply, promises)]
 
     # --- Linearizable reads (dissertation 6.4; reads.py) ----------------------------------------------------
 
@@ -1021,8 +1025,8 @@ class Raft:
             self._update_committed_membership()
         return bool(
             ready.messages
-            or self._replies
-            or log.in_progress <= log.last_index
+            or self._after_sync
+            or log.next_write_index <= log.last_index
             or (log.applying_index < log.commit_index and self._may_apply())
             or ready.reads
             or ready.dropped
@@ -1061,16 +1065,20 @@ class Raft:
         return ready
 
     def _take_append(self) -> StorageAppend | None:
+        """Figure 2, State: term, vote and log go to stable storage before the messages that depend on
+        them."""
         log = self.log
         ends_recovery = self.recovery.run > 0 and self.recovery.may_end()
         vote_changed = self._last_hard_state[:2] != (self.term, self.voted_for)
         snapshot, self._snapshot = self._snapshot, None
-        writes = log.in_progress <= log.last_index or vote_changed or snapshot is not None or ends_recovery
-        if not (writes or self._replies):
+        writes = (
+            log.next_write_index <= log.last_index or vote_changed or snapshot is not None or ends_recovery
+        )
+        if not (writes or self._after_sync):
             # A commit index alone is not worth a write: it rides along with the next one.
             return None
         entries, last = log.take_unstable()
-        replies, self._replies = self._replies, []
+        replies, self._after_sync = self._after_sync, []
         if writes:
             self._last_hard_state = HardState(self.term, self.voted_for, self.log.commit_index)
         if ends_recovery:

@@ -93,7 +93,7 @@ class Comparison(StateCheck):
         self._failed = components.fail
         self._period_ticks = config.election_timeout_ticks
         self._lifetime_ticks = REPORT_LIFETIME_PERIODS * self._period_ticks
-        self._results = applier.waiting = HeldResults(replica, proposals)
+        self._results = applier.callers = HeldResults(replica, proposals)
         period_s = self._period_ticks * config.tick_interval_s
         self._digests = DigestRounds(replica, applier, asyncio.get_running_loop().time, period_s)
         self._electorate = Electorate(

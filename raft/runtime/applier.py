@@ -34,8 +34,8 @@ class StateMachineError(RaftError):
     applied = "unknown"
 
 
-class Waiting(Protocol):
-    """Where results go: raft.runtime.proposals.Proposals."""
+class Callers(Protocol):
+    """Where results go: the table of proposals."""
 
     def applied(self, sequence: int, result: object, command: Command) -> None: ...
 
@@ -64,7 +64,7 @@ class Applier:
         *,
         queued_index: LogIndex,
         run_id: int,
-        waiting: Waiting,
+        callers: Callers,
         clock: Callable[[], float],
         budget_s: float,
         flush_bytes: int,
@@ -86,7 +86,7 @@ class Applier:
         """Apply nothing after this index, for as long as it is set. Only with a `version`."""
         self._machine = machine
         self._run_id = run_id
-        self.waiting = waiting
+        self.callers = callers
         self._clock = clock
         self._budget_s = budget_s
         self._flush_bytes = flush_bytes
@@ -96,7 +96,7 @@ class Applier:
         self._failed = failed
         self._stats = stats
         self._queue: deque[Sequence[Entry]] = deque()
-        self.is_busy = False
+        self.has_entries = False
         """Whether entries wait to be applied, or are being applied."""
         self._slice: _Slice | None = None
         """The slice in progress, if the machine yielded in the middle of it."""
@@ -111,7 +111,7 @@ class Applier:
         self._flushing = False
         self._throttled_until_s = 0.0
         """Backpressure: the state machine asked for a delay until this time, because its disk is behind."""
-        self.is_waiting = False
+        self.is_suspended = False
         """Nothing is applied, because the state is lost or about to be replaced."""
         self.flushed_index: LogIndex = machine.applied_index
         """The index up to which the state is certainly durable: as found at startup, or as flushed since."""
@@ -119,13 +119,13 @@ class Applier:
     @property
     def has_work(self) -> bool:
         """Whether `run` would do something."""
-        is_halted = self.is_waiting or self.needed_version or self._begun_index == self.stop_index
-        return self.is_busy and not is_halted and self._clock() >= self._throttled_until_s
+        is_halted = self.is_suspended or self.needed_version or self._begun_index == self.stop_index
+        return self.has_entries and not is_halted and self._clock() >= self._throttled_until_s
 
     @property
     def is_idle(self) -> bool:
         """Whether the state machine has nothing to do, here or in another thread."""
-        return not self._flushing and (not self.is_busy or self.is_waiting or self.needed_version > 0)
+        return not self._flushing and (not self.has_entries or self.is_suspended or self.needed_version > 0)
 
     def prefetch(self, entries: Sequence[Entry]) -> None:
         """Show the machine entries that will probably be committed soon. Raises StateMachineError."""
@@ -148,14 +148,14 @@ class Applier:
         self._queued_bytes += size
         for start, end in cuts:
             self._queue.append(entries[start:end])
-        self.is_busy = True
+        self.has_entries = True
 
     def run(self) -> LogIndex:
         """Apply slices until the time budget is used up, at least one. Return the last index applied, or 0 if
         no slice was finished. Raises StateMachineError."""
         applied_index: LogIndex = 0
         now_s = self._clock()
-        if self.is_waiting or now_s < self._throttled_until_s:
+        if self.is_suspended or now_s < self._throttled_until_s:
             return applied_index
         end_s = now_s + self._budget_s
         while self._slice is not None or self._queue:
@@ -168,7 +168,7 @@ class Applier:
                 self._slice = None
             if self._clock() >= end_s or self._throttled_until_s > now_s:
                 break
-        self.is_busy = self._slice is not None or bool(self._queue)
+        self.has_entries = self._slice is not None or bool(self._queue)
         return applied_index
 
     def _cut_next_slice(self, own_version: int) -> bool:
@@ -188,7 +188,7 @@ class Applier:
 
     def flush(self) -> None:
         """Begin a flush, unless one is in progress or the state is about to be replaced. Raises RaftError."""
-        if not self._flushing and not self.is_waiting:
+        if not self._flushing and not self.is_suspended:
             self._finish_write()
             self._flushing = True
             self._flushed_bytes = self._queued_bytes
@@ -203,10 +203,10 @@ class Applier:
         self._begun_index = index
         for start, end in _slices(queued)[0]:
             self._queue.append(queued[start:end])
-        self.is_busy = self._slice is not None or bool(queued)
+        self.has_entries = self._slice is not None or bool(queued)
         self.flushed_index = index
         self.needed_version = 0
-        self.is_waiting = False
+        self.is_suspended = False
 
     def flush_now(self, done: Callable[[], None]) -> None:
         """Do the final flush, after any that is in progress, and then call `done`."""
@@ -309,8 +309,8 @@ class Applier:
             self.flush()
         for sequence, result, command in zip(sequences, results, commands, strict=True):
             if sequence:
-                self.waiting.applied(sequence, result, command)
-        self.waiting.applied_term(entries[-1].term)
+                self.callers.applied(sequence, result, command)
+        self.callers.applied_term(entries[-1].term)
         self._stats.entries_applied += len(entries)
         self._stats.apply_slices += 1
         return True

@@ -189,7 +189,7 @@ class Components:
             machine,
             queued_index=core.log.applying_index,
             run_id=core.run_id,
-            waiting=self.proposals,
+            callers=self.proposals,
             clock=self._loop.time,
             budget_s=config.turn_budget_s,
             flush_bytes=config.log_bytes_max // FLUSHES_PER_LOG if can_snapshot(machine) else NEVER_BYTES,

@@ -53,6 +53,7 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._config = config
         self._fatal = fatal
+        self._turn_due, self._stopped = False, False
         self._core = parts.core
         self._log = parts.log
         self._transport = parts.transport
@@ -78,7 +79,6 @@ class Driver:
         self._refused: list[NodeId] = []
         self._unsent: list[Message] = []
         self._ticks_due, self._are_ticks_overdue = 0, False
-        self._turn_due, self._stopped = False, False
         self._next_high_water_s = 0.0
 
     # --- A turn ---------------------------------------------------------------------------------------------
@@ -93,16 +93,16 @@ class Driver:
                 self._feed_reports(outgoing)
             if self._messages or self._ticks_due or self._refused:
                 self._feed_messages()
-            self._feed_calls(is_writable=is_after_write or not self.writer.is_busy)
-            # Step 2: take one Ready.
+            self._feed_calls(takes_proposals=is_after_write or not self.writer.is_busy)
+            # Step 2: take one Ready, and queue its work for steps 4 to 7. Nothing is sent yet.
             if self._has_ready():
                 self._carry_out(self._core.ready(), outgoing)
             # Step 3: send its messages, while the log is being written.
             if outgoing:
                 self._transport.send(outgoing)
             self._write_sampler.update()
-            # Step 5: apply what is committed.
-            if self.applier.is_busy and (applied_index := self.applier.run()):
+            # Step 5, second half: apply the queued entries.
+            if self.applier.has_entries and (applied_index := self.applier.run()):
                 self._core.apply_done(applied_index)
                 self._write_sampler.update()
                 self._on_applied(applied_index)
@@ -115,7 +115,7 @@ class Driver:
             self.fail(error)
             return
         self.stats.turns += 1
-        if self._messages or (self.applier.is_busy and self.applier.has_work) or self._has_ready():
+        if self._messages or (self.applier.has_entries and self.applier.has_work) or self._has_ready():
             self.wake()
 
     def _has_ready(self) -> bool:
@@ -134,7 +134,7 @@ class Driver:
             self._on_durable(append, outgoing)
         unreachable, self._unreachable = self._unreachable, []
         for node_id in unreachable:
-            self._core.report_unreachable(node_id)
+            self._core.report_messages_lost(node_id)
         unsent, self._unsent = self._unsent, []
         for message in unsent:
             if isinstance(message, Propose):
@@ -154,7 +154,7 @@ class Driver:
         if self._refused and not self._messages:
             # Only after that peer's last messages, which would make it seem alive again.
             for node_id in self._refused:
-                self._core.leader_unreachable(node_id)
+                self._core.report_connection_refused(node_id)
             self._refused.clear()
         if self._ticks_due and (not self._messages or self._are_ticks_overdue):
             self._tick()
@@ -177,17 +177,17 @@ class Driver:
         self.components.stall_detector.tick(self._ticks_due, self.writer.job)
         self._ticks_due, self._are_ticks_overdue = 0, False
 
-    def _feed_calls(self, *, is_writable: bool) -> None:
+    def _feed_calls(self, *, takes_proposals: bool) -> None:
         """Give the core the proposals and reads of this node's callers.
 
         Proposals accumulate while the log is being written: they could not be written any earlier, and many
         small appends cost every member more than one large one. The turn after a write always takes them,
         so that a follower whose disk is never idle forwards them too.
         """
-        if is_writable:
+        if takes_proposals:
             for plugin in self._plugins.active:
                 plugin.feed()
-        has_own = is_writable and bool(self.proposals.fresh)
+        has_own = takes_proposals and bool(self.proposals.fresh)
         if self._rounds.present or (has_own and self.proposals.max_batch_delay_s and self._core.leadership):
             self._share_round(has_own=has_own)
         elif has_own:
@@ -225,7 +225,7 @@ class Driver:
             self._write(ready.append, outgoing)
         if core.leadership is not None:
             self._deferred.on_ready(ready)
-        # Step 5: queue the committed entries.
+        # Step 5, first half: queue the committed entries.
         if ready.apply is not None:
             if self.group.changes.waiting:
                 self.group.changes.committed(ready.apply.entries)
@@ -245,8 +245,9 @@ class Driver:
         if append.entries and self._core.leadership is not None:
             self._deferred.appended()
             self._write_sampler.appended(append.entries[-1].index)
-        if self.writer.submit(append):
-            self._on_durable(append, outgoing)  # there was nothing to write, and nothing to wait for
+        is_done_already = self.writer.submit(append)  # if there is nothing to write, or to wait for
+        if is_done_already:
+            self._on_durable(append, outgoing)
         elif append.snapshot is not None and self.snapshots is not None:
             self.snapshots.append_held_back()
         self.applier.prefetch(append.entries)
@@ -296,7 +297,8 @@ class Driver:
     # --- Time -----------------------------------------------------------------------------------------------
 
     def _on_ticks(self, count: int, now_s: float) -> None:
-        # If the previous ticks are still pending, a steady stream of messages has starved them.
+        # If the previous ticks are still pending, a steady stream of messages has starved them. They are
+        # dropped, and these go before the remaining messages.
         self._are_ticks_overdue = self._ticks_due > 0
         self._ticks_due = count
         try:
@@ -307,7 +309,7 @@ class Driver:
                 if self._has_ready():
                     self.wake()
             if not self._stopped:
-                self._expire(now_s)  # after the turn, so that a result which arrived in time counts
+                self._after_tick(now_s)  # after the turn, so that a result which arrived in time counts
         except Exception as error:
             self.fail(error)
 
@@ -321,11 +323,11 @@ class Driver:
         if self.snapshots is not None:
             self.snapshots.tick()
 
-    def _expire(self, now_s: float) -> None:
+    def _after_tick(self, now_s: float) -> None:
         """Fail the calls whose deadline has passed, and do the periodic bookkeeping."""
         self._quiet_time.committed(self._core.commit_index)
         for plugin in self._plugins.all:
-            plugin.expire(now_s)
+            plugin.after_tick(now_s)
         self.proposals.expire(now_s)
         self.reads.expire(now_s)
         if now_s >= self._next_high_water_s:

@@ -5,8 +5,8 @@
     await node.read_barrier(timeout_s=5.0)      # and then read the state machine
     await node.stop()
 
-This file has every method that a user calls, and the shutdown. parts.py opens the node's components, and
-driver.py runs them.
+This file has every method that a user calls, and the shutdown. parts.py opens the disk, the network and the
+core, components.py builds the queues around them, and driver.py runs them.
 
 A fatal error (the log cannot be written, an invariant is broken, the state machine raised) stops the node: it
 sends and applies nothing more, and fails every pending call with an error that says whether it was applied.

@@ -1,4 +1,4 @@
-"""Opens the components of a node: first the data directory with its lock and identity, then the log, the
+"""Opens the parts of a node: first the data directory with its lock and identity, then the log, the
 core, and last the network, since a member must load its term, vote and log before it answers its peers.
 
 They are closed in reverse order, at shutdown or when the start fails halfway.
@@ -70,7 +70,7 @@ class Closing:
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The components of a node. All are open, but the transport is not listening yet."""
+    """The parts of a node. All are open, but the transport is not listening yet."""
 
     closing: Closing
     directory: DataDirectory

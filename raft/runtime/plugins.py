@@ -3,9 +3,9 @@
 The driver calls the core, and then shows its plugins what has happened. A plugin that is not *active* costs a
 write nothing. It gets only the rare events, by which it can find out that it is needed:
 
-    on_tick, expire, on_restored, fail_all    always
-    on_message                                for its own `message_types`
-    on_ready                                  if the leader or the membership has changed
+    on_tick, after_tick, on_restored, fail_all    always
+    on_message                                    for its own `message_types`
+    on_ready                                      if the leader or the membership has changed
 
 The plugins are the ack policy and leader-only acknowledgements (raft.semisync), and the comparison of states
 (state_check.py).
@@ -24,13 +24,14 @@ class Plugin:
     message_types: tuple[type[Message], ...] = ()
     """The messages that are meant for this plugin alone."""
     is_active = True
-    """Whether it gets all events. Change it with `Plugins.set_active`."""
+    """Whether it gets the frequent events too. Change it with `Plugins.set_active`."""
 
     def on_append_done(self) -> None:
         """Called after the core has learned that an append is durable."""
 
     def on_message(self, message: Message) -> None:
-        """Called after the core has handled `message`."""
+        """Called after the core has handled `message`, if it is meant for the core. Not called for another
+        plugin's `message_types`, nor for proposals that wait for a shared round."""
 
     def on_tick(self) -> None:
         """Called after each tick of the core."""
@@ -50,13 +51,13 @@ class Plugin:
         """Called when the state machine has reached `index`."""
 
     def end_turn(self) -> None:
-        """Called last in each turn."""
+        """Called in each turn, after its entries were applied."""
 
     def on_restored(self, index: LogIndex) -> None:
         """Called when a snapshot at `index` has replaced the state."""
 
-    def expire(self, now_s: float) -> None:
-        """Fail the calls whose deadline has passed. Called after the turn of each tick."""
+    def after_tick(self, now_s: float) -> None:
+        """Called after the turn of each tick, for deadlines and other periodic work."""
 
     def fail_all(self, fault: BaseException | None) -> None:
         """Fail all pending calls, because the node has stopped. `fault` is the fatal error, if any."""

@@ -287,7 +287,7 @@ class LeaderAcks(Plugin):
         else:
             write.future.set_exception(OutcomeUnknown("the leader changed before its disk had the write"))
 
-    def expire(self, now_s: float) -> None:
+    def after_tick(self, now_s: float) -> None:
         """Fail the writes whose deadline has passed."""
         for future in self._deadlines.pop_due(now_s):
             if future.done():

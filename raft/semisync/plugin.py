@@ -24,6 +24,9 @@ from raft.storage.compaction import SegmentSpan
 
 
 class SemiSync(Plugin):
+    """Feeds the tracker and the waiting writes. Those belong to the table of proposals, which fails them when
+    the node stops."""
+
     message_types = ACK_MESSAGES
 
     def __init__(self, config: NodeConfig, core: Raft, tracker: AckTracker, plugins: Plugins) -> None:
@@ -88,7 +91,7 @@ class SemiSync(Plugin):
     def on_restored(self, index: LogIndex) -> None:
         self.waits.applied_here(index)
 
-    def expire(self, now_s: float) -> None:
+    def after_tick(self, now_s: float) -> None:
         if self.waits.is_on:
             self._monitor.observe(self.tracker.view, now_s)
         else:

@@ -231,11 +231,11 @@ class Member(Node):
 
     def on_suspect(self) -> None:
         """The leader's port refuses a connection, whether or not the leader is down."""
-        self.core.leader_unreachable(self.core.leader)
+        self.core.report_connection_refused(self.core.leader)
 
     def on_disconnect(self, peer: NodeId) -> None:
         """The connection to `peer` breaks, and with it a snapshot that is on its way."""
-        self.core.report_unreachable(peer)
+        self.core.report_messages_lost(peer)
         self.core.snapshot_finished(peer)
 
     # Clients and operators

@@ -143,10 +143,10 @@ class VoteRequestBeforeSync(Raft):
     """Asks for votes before its term, its own vote and its log are durable."""
 
     def _request_votes(self, *, forced: bool = False) -> None:
-        held = len(self._replies)
+        held = len(self._after_sync)
         super()._request_votes(forced=forced)
-        self.next_ready.messages += self._replies[held:]
-        del self._replies[held:]
+        self.next_ready.messages += self._after_sync[held:]
+        del self._after_sync[held:]
 
 
 class TakesOverWhileRecovering(Raft):

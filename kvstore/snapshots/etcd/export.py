@@ -98,21 +98,21 @@ class _Events:
         return schema.pack_revision(main, sub), kv.SerializeToString()
 
     def reach(self, revision: int) -> None:
-        """Note that `revision` is the next one with an event."""
+        """Record that `revision` is the next one with an event."""
         if revision > self._revision + 1:
             self.compact_revision = revision - 1
         self._revision = max(self._revision, revision)
 
 
 def _checked_records(reader: SnapshotReader, on_progress: OnProgress) -> Iterator[Record]:
-    """etcd derives the keys from the events. So the two must agree, which a backup by release c576c7b may
+    """etcd derives the keys from the events. So the two must agree, which a backup by release 0.1.0 may
     not (kvstore.storage.repair)."""
     checks = RecordChecks()
     try:
         for shared, records in reader.split_chunks():
             on_progress("converting", reader.fraction_read)
             checks.take(records)
-            checks.take_shared(shared)
+            checks.check_shared(shared)
             yield from records
         checks.end_backup(reader.header.revision, reader.header.compact_revision)
     except ValueError as error:

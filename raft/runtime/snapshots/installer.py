@@ -115,13 +115,13 @@ class Installer:
 
     def lose_state(self) -> None:
         """Apply nothing more until a snapshot is installed."""
-        self.is_lost = self._applier.is_waiting = True
+        self.is_lost = self._applier.is_suspended = True
         # Whatever index it claims, none of it can be used. So no part of the log may be dropped.
         self._applier.flushed_index = 0
 
     def keep_state(self) -> None:
         """Stop waiting for a snapshot, and apply the log to the state that is there."""
-        self.is_lost = self._applier.is_waiting = False
+        self.is_lost = self._applier.is_suspended = False
         self._wake()
 
     @property
@@ -192,7 +192,7 @@ class Installer:
             # committed would pass for the one that the state ends with.
             return
         self.phase = Phase.SWITCHING
-        self._applier.is_waiting = True
+        self._applier.is_suspended = True
         sink, notes, replaces_log = self._sink, self._notes, self._replaces_log
         terms = self._terms
         assert sink is not None

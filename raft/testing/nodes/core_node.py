@@ -243,12 +243,12 @@ class CoreNode(SimNode):
 
     def unreachable(self, node_id: NodeId) -> None:
         if self.up and not self.paused:
-            self.core.report_unreachable(node_id)
+            self.core.report_messages_lost(node_id)
             self.turn()
 
     def refused(self, node_id: NodeId) -> None:
         if self.up and not self.paused:
-            self.core.leader_unreachable(node_id)
+            self.core.report_connection_refused(node_id)
             self.turn()
 
     def _wake(self) -> None:

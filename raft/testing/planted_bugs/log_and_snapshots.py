@@ -68,7 +68,7 @@ class OlderSnapshotRollsBack(Raft):
         log._recent, log._recent_index = [], meta.index + 1
         log.last_index, log.last_term = meta.index, meta.term
         log.stable_index = meta.index
-        log.in_progress = meta.index + 1
+        log.next_write_index = meta.index + 1
         log.commit_index = log.applying_index = meta.index
         self._snapshot = meta
         return True

@@ -100,7 +100,7 @@ def test_repeated_entries_are_compared_too():
 def test_large_entries_are_compared_by_fewer_checksums():
     log = pair(log_of((1, b"a")), log_of(*[(1, bytes(600_000))] * 9), commit=0)[2].core.log
     assert 1 <= len(log.checksums(9)) < 9 and len(log.checksums(1)) == 1 and log.checksums(0) == ()
-    assert log.first_mismatch(9, log.checksums(9)) == 0
+    assert log.first_checksum_mismatch(9, log.checksums(9)) == 0
 
 
 def test_an_older_copy_whose_entries_were_replaced_later_catches_up():
@@ -117,6 +117,6 @@ def test_an_older_copy_whose_entries_were_replaced_later_catches_up():
     group.tick(3, only=[1])
     assert group[3].disk.list == group[1].disk.list and len(entries) == len(group[1].disk.list)
     disk_rolled_back(group[3], entries, hard_state)
-    group[1].core.report_unreachable(3)
+    group[1].core.report_messages_lost(3)
     group.tick(5, only=[1])
     assert group[3].disk.list == group[1].disk.list

@@ -185,8 +185,8 @@ def test_an_unreachable_leader_is_doubted_only_if_that_is_safe(pre_vote: int, ch
     they hear a leader, so a wrong guess would depose it."""
     node = member(pre_vote=pre_vote, check_quorum=check_quorum)
     node.core.step(heartbeat(2, 1, 1))
-    node.core.leader_unreachable(3)
+    node.core.report_connection_refused(3)
     assert node.core.leader == 2
-    node.core.leader_unreachable(2)
+    node.core.report_connection_refused(2)
     assert node.core.role is Role.FOLLOWER
     assert node.core.leader == (0 if pre_vote and check_quorum else 2)

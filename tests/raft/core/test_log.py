@@ -75,7 +75,7 @@ def test_a_conflict_drops_all_later_entries_durable_or_not(stable_count: int, co
         log.append([Entry(i, 1, EntryKind.COMMAND, b"") for i in range(stable_count + 1, 6)])
         log.take_unstable()
     new = [Entry(conflict, 2, EntryKind.COMMAND, b"")]
-    assert log.first_conflict(new) == conflict
+    assert log.first_to_append(new) == conflict
     log.append(new)
     assert [log.term(i) for i in range(1, log.last_index + 1)] == [1] * (conflict - 1) + [2]
     assert log.take_unstable()[0] == new
@@ -156,7 +156,7 @@ class LogModel(RuleBasedStateMachine):
     @rule(count=st.integers(1, 4), size=st.integers(0, 9))
     def append(self, count: int, size: int) -> None:
         entries = [self.entry(self.last + 1 + i, size) for i in range(count)]
-        assert self.log.first_conflict(entries) == self.last + 1
+        assert self.log.first_to_append(entries) == self.last + 1
         self.log.append(entries)
         self.model += entries
 
@@ -166,7 +166,7 @@ class LogModel(RuleBasedStateMachine):
         self.term += 1
         first = data.draw(st.integers(self.commit + 1, self.last))
         entries = [self.entry(first + i, 1) for i in range(count)]
-        assert self.log.first_conflict(entries) == first
+        assert self.log.first_to_append(entries) == first
         self.log.append(entries)
         self.model[first - 4 :] = entries
         # As in the core, a change of term is written, so the end of the log is reported again.
@@ -175,7 +175,7 @@ class LogModel(RuleBasedStateMachine):
     @rule()
     def hand_over(self) -> None:
         entries, last = self.log.take_unstable()
-        assert self.log.in_progress > self.log.last_index
+        assert self.log.next_write_index > self.log.last_index
         self.writes.append((self.term, list(entries), last))
 
     @precondition(lambda self: self.writes)
@@ -233,7 +233,7 @@ class LogModel(RuleBasedStateMachine):
         assert log.applied_index == self.applied <= log.applying_index <= log.commit_index == self.commit
         assert log.commit_index <= log.last_index
         assert log.applying_index <= log.stable_index
-        assert log.stable_index + 1 <= log.in_progress <= log.last_index + 1
+        assert log.stable_index + 1 <= log.next_write_index <= log.last_index + 1
 
     @invariant()
     def what_is_called_stable_is_on_the_disk(self) -> None:

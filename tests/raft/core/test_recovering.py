@@ -410,7 +410,7 @@ def test_it_recovers_each_time_that_the_same_image_of_its_memory_is_restored():
         group[1].core.propose([b"a"])
         group.run()
         group.nodes[3] = deepcopy(image)
-        group[1].core.report_unreachable(3)
+        group[1].core.report_messages_lost(3)
         group.tick(5, only=[1])
         assert not group[3].core.is_recovering and group[3].disk.list == group[1].disk.list
 
@@ -447,7 +447,7 @@ def test_a_leader_notices_that_a_member_has_less_than_it_acknowledged():
     victim = group[3]
     victim.recovering = False
     victim.restart()
-    group[1].core.report_unreachable(3)
+    group[1].core.report_messages_lost(3)
     victim.core.step(RecoveryGoal(1, 3, 1, 0, victim.core.last_index))
     assert not victim.core.is_recovering, "it has everything that it acknowledged"
     group.tick(3)

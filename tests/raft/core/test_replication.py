@@ -217,7 +217,7 @@ def test_a_large_probe_is_not_repeated_while_it_may_be_on_its_way(size: int, rep
     node.core.step(AppendEntriesReply(2, 1, 1, rejected=False, match_index=1))
     node.core.propose([bytes(size)])
     node.core.ready()
-    node.core.report_unreachable(2)
+    node.core.report_messages_lost(2)
     (probe,) = [each for each in node.core.ready().messages if each.to == 2]
     assert probe.entries[-1].index == 2
     node.core.step(HeartbeatReply(2, 1, 1))

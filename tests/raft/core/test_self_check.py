@@ -47,11 +47,11 @@ def _report_unapplied(core: Raft) -> None:
 
 
 def _hand_over_nothing(core: Raft) -> None:
-    core.log.in_progress = core.last_index + 2
+    core.log.next_write_index = core.last_index + 2
 
 
 def _hand_over_twice(core: Raft) -> None:
-    core.log.in_progress = core.log.stable_index
+    core.log.next_write_index = core.log.stable_index
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,7 @@ def test_a_follower_whose_next_entry_is_gone_is_sent_a_snapshot_once() -> None:
     node.core.propose([b"x"])
     node.core.step(HeartbeatReply(2, 1, 2))
     node.core.step(refusal(2, 20, 3))
-    node.core.report_unreachable(2)
+    node.core.report_messages_lost(2)
     sent = []
     while node.core.has_ready():
         ready = node.take_ready()

@@ -73,7 +73,7 @@ def parts() -> tuple[Applier, Pausing, Waiting]:
         machine,
         queued_index=0,
         run_id=RUN_ID,
-        waiting=waiting,
+        callers=waiting,
         clock=lambda: next(times),
         budget_s=0.0,  # one slice a turn
         flush_bytes=1 << 40,
@@ -104,7 +104,7 @@ def test_a_restored_state_gets_only_the_entries_behind_it(
     parts: tuple[Applier, Pausing, Waiting],
 ) -> None:
     applier, _, waiting = parts
-    applier.is_waiting = True
+    applier.is_suspended = True
     applier.submit([entry(index, b"\x00") for index in range(1, 6)])
     applier.submit([entry(index, b"\x00") for index in range(6, 9)])
     assert not applier.has_work and applier.run() == 0
@@ -122,7 +122,7 @@ def test_a_restored_state_may_be_beyond_all_submitted_entries(
     parts: tuple[Applier, Pausing, Waiting],
 ) -> None:
     applier, _, waiting = parts
-    applier.is_waiting = True
+    applier.is_suspended = True
     applier.submit([entry(1, b"\x00")])
     applier.restored(20)
     assert not applier.has_work
@@ -235,4 +235,4 @@ def test_only_commands_are_prefetched_and_nothing_is_applied(parts):
     applier, machine, _ = parts
     applier.prefetch([entry(1, b"\x00a"), Entry(2, 1, EntryKind.NOOP, b""), entry(3, b"\x00b")])
     assert machine.prefetched == [b"\x00a", b"\x00b"]
-    assert not applier.is_busy
+    assert not applier.has_entries

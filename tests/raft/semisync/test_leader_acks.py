@@ -236,7 +236,7 @@ async def test_deadline_and_end() -> None:
     t.acks.feed()
     gone.cancel()
     t.now_s = 5.5
-    t.acks.expire(t.now_s)
+    t.acks.after_tick(t.now_s)
     assert isinstance(early.exception(), OutcomeUnknown) and not late.done()
     fresh = t.submit()
     t.acks.fail_all()
@@ -284,7 +284,7 @@ async def test_a_write_that_the_log_was_never_given_is_certainly_not_applied() -
     t = Table()
     future = t.submit(due_s=5.2)
     t.now_s = 5.5
-    t.acks.expire(t.now_s)
+    t.acks.after_tick(t.now_s)
     error = future.exception()
     assert isinstance(error, LeaderAckRefused) and error.applied == "no"
     t.acks.feed()
@@ -305,7 +305,7 @@ async def test_a_stop_waits_only_for_callers_that_still_wait() -> None:
     [future] = t.append()
     assert t.acks.has_waiting
     t.now_s = 200.0
-    t.acks.expire(t.now_s)
+    t.acks.after_tick(t.now_s)
     assert isinstance(future.exception(), OutcomeUnknown)
     assert not t.acks.has_waiting and t.acks.count == 1
     t = Table()

@@ -77,7 +77,7 @@ STEPS = (
     Step("high-water", "raft.storage.high_water", "HighWater.write"),
     Step("vote", "raft.storage.log_store", "LogStore.write", _has_votes),
     Step("send", "raft.transport.grpc_transport", "GrpcTransport.send", _has_appends),
-    Step("apply", "kvstore.store", "Store._commit"),
+    Step("apply", "kvstore.store", "Store._make_visible"),
     Step("flush", "kvstore.store", "Store.flush"),
     Step("truncate", "raft.storage.log_store", "LogStore.compact", _drops),
     Step("remove-segments", "raft.storage.log_store", "remove_segments"),

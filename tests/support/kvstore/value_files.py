@@ -13,7 +13,7 @@ def with_value_files(store: Store) -> Store:
     """Raise the format without a command, so that the log stays that of a store in the other layout."""
     state = store._overlay()
     store.raise_format(state)
-    store._commit(state, store.applied_index, store._applied_term)
+    store._make_visible(state, store.applied_index, store._applied_term)
     return store
 
 

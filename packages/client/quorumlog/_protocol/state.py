@@ -52,7 +52,7 @@ class Run(NamedTuple):
     parent: str = ""
     """The workflow that waits for it."""
     function: str = ""
-    """The name of its function; "" if release 7a785aa has written this last."""
+    """The name of its function; "" if release 0.3.0 has written this last."""
     is_flagged: bool = False
     """Whether the coordinator has found that it would wait forever (`coordinator.workflows.watchdog`)."""
     is_unread: bool = False

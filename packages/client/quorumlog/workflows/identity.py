@@ -62,7 +62,7 @@ def is_same_step(recorded: Entry, asked: Entry) -> bool:
         return False
     if recorded.type == "post":
         return _name_or_path(recorded) == _name_or_path(asked)
-    if asked.origin and not recorded.origin:  # release 7a785aa recorded only the short name
+    if asked.origin and not recorded.origin:  # release 0.3.0 recorded only the short name
         return recorded.name == asked.name.rpartition(".")[2]
     return recorded.name == asked.name and _is_same_function(recorded.origin, asked.origin)
 

@@ -1,4 +1,4 @@
-"""Converts what a workflow stored before it had a journal, under release 7a785aa, into entries.
+"""Converts what a workflow stored before it had a journal, under release 0.3.0, into entries.
 
 That release stored only outcomes, in order. It stored a sleep when it began, and never its end. So a sleep
 counts as having ended just before the first outcome that came after its deadline or later in its own branch.

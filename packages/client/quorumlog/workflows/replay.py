@@ -326,9 +326,7 @@ class Replay:
             return
         recorded = self._closures.get(scope.id)
         self._closing[scope.id], scope.cause = scope, int(recorded.data) if recorded else cause
-        if (
-            self.position < self._offset
-        ):  # release 7a785aa recorded no closures, and later entries may need it
+        if self.position < self._offset:  # release 0.3.0 recorded no closures, and later entries may need it
             self._close(scope)
         else:
             self._to_close.append(scope)

@@ -359,7 +359,7 @@ class Run:
         return found.data[1:-1]
 
     def _received_before_conversion(self, name: str, *, is_timed: bool) -> str:
-        """Release 7a785aa took no step to return an event a second time. Return such an event, or ""."""
+        """Release 0.3.0 took no step to return an event a second time. Return such an event, or ""."""
         replay = self._execution.replay
         if name not in replay.legacy.events:
             return ""

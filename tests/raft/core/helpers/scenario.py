@@ -297,10 +297,10 @@ class Scenario:
         self._say(f"read {self._live(words[0]).core.read_index()} of node {words[0]}")
 
     def do_unreachable(self, words: list[str]) -> None:
-        self._live(words[0]).core.report_unreachable(int(words[1]))
+        self._live(words[0]).core.report_messages_lost(int(words[1]))
 
     def do_refused(self, words: list[str]) -> None:
-        self._live(words[0]).core.leader_unreachable(int(words[1]))
+        self._live(words[0]).core.report_connection_refused(int(words[1]))
 
     def do_stalled(self, words: list[str]) -> None:
         self._live(words[0]).core.log_stalled("over" not in words)
