@@ -86,6 +86,10 @@ class Relay:
     async def hold(self, splice: Splice, data: bytes, *, is_outward: bool) -> None:
         """A hook for subclasses: `data` is forwarded when this returns. Outward means to the target."""
 
+    async def filter(self, splice: Splice, data: bytes, *, is_outward: bool) -> bytes:
+        """A hook for subclasses that follows `hold`: return what to forward in place of `data`."""
+        return data
+
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # Not a coroutine: its task must be known before it starts.
         if self._is_over:
@@ -127,6 +131,6 @@ class Relay:
         with contextlib.suppress(ConnectionError):
             while data := await reader.read(65536):
                 await self.hold(splice, data, is_outward=is_outward)
-                writer.write(data)
+                writer.write(await self.filter(splice, data, is_outward=is_outward))
                 await writer.drain()
         writer.close()

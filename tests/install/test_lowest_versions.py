@@ -28,6 +28,7 @@ TESTS = {
     "cryptography": "tests/cli/test_configure.py",
     "grpcio": "tests/ngrpc/test_relay.py",
     "h11": "tests/library/test_http.py",
+    "hpack": "tests/cli/test_cluster_connections.py",
     "httptools": "tests/ngrpc/test_http_server.py",
     "orjson": "tests/coordinator/api/test_bodies.py",
     "plyvel": "tests/kvstore/snapshots/test_switch_crashes.py",
