@@ -67,7 +67,7 @@ def request_text(request: Request) -> str:
     if isinstance(request, Renew | Revoke | LeaseEnd):
         verb = {Renew: "renew", Revoke: "revoke", LeaseEnd: "the end of"}[type(request)]
         return f"{verb} the lease {request.lease}"
-    keys = _keys_text(request.key, request.range_end)
+    keys = keys_text(request.key, request.range_end)
     if isinstance(request, Watch):
         return f"watch {keys} from revision {request.start_revision}"
     if isinstance(request, Delete):
@@ -130,14 +130,15 @@ def _compare_text(compare: Compare) -> str:
     expected = compare.expected
     told = data_text(expected) if isinstance(expected, bytes) else str(expected)
     verb = "is" if compare.operator == "=" else compare.operator
-    return f"{compare.target} of {_keys_text(compare.key, compare.range_end)} {verb} {told}"
+    return f"{compare.target} of {keys_text(compare.key, compare.range_end)} {verb} {told}"
 
 
 def _ops_text(ops: tuple[Put | Delete | Range, ...]) -> str:
     return "; ".join(map(request_text, ops)) or "nothing"
 
 
-def _keys_text(key: bytes, range_end: bytes) -> str:
+def keys_text(key: bytes, range_end: bytes) -> str:
+    """Return a key or a range of keys, in words."""
     if not range_end:
         return data_text(key)
     if range_end == b"\0":
