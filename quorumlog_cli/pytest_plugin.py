@@ -1,4 +1,4 @@
-"""The pytest plugin: the fixture `quorumlog_cluster`, and the report of a failed test.
+"""The pytest plugin: the fixture `quorumlog_cluster`, the marker `quorumlog_everywhere`, and their reports.
 
 pytest loads it in every environment that has the server, so it imports the rest only when a test needs it.
 """
@@ -6,19 +6,56 @@ pytest loads it in every environment that has the server, so it imports the rest
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Generator, Iterator
-from typing import TYPE_CHECKING, Any
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
 if TYPE_CHECKING:
     from quorumlog_cli.testing import LocalCluster
+    from quorumlog_cli.testing.search.cases import Case
+    from quorumlog_cli.testing.search.pytest_runs import PytestRuns
+
+_RUNS: Final[pytest.StashKey[PytestRuns]] = pytest.StashKey()
+"""Of a test whose faults are being searched."""
+_REFUSAL: Final = pytest.StashKey[str]()
+"""Why they cannot be."""
+_CASE: Final[pytest.StashKey[Case]] = pytest.StashKey()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    group = parser.getgroup("quorumlog")
+    group.addoption(
+        "--quorumlog-strict",
+        action="store_true",
+        help="fail a test if a fault never happened, or if assert_linearizable has allowed a stale read",
+    )
+    group.addoption(
+        "--quorumlog-case",
+        metavar="CASE",
+        help="run only this case of tests marked quorumlog_everywhere, such as txn:balance:1:lost-response",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "quorumlog_cluster(size, zones, ack_policy, flags): configures the fixture of that name"
     )
+    config.addinivalue_line(
+        "markers",
+        "quorumlog_everywhere(budget_s, timeout_s, raises, share_nodes): runs the test again with each "
+        "fault at each of its requests to quorumlog_cluster",
+    )
+    if text := config.getoption("quorumlog_case"):
+        from quorumlog_cli.testing.search.cases import Case
+
+        try:
+            config.stash[_CASE] = Case.parse(text)
+        except ValueError as error:
+            raise pytest.UsageError(f"--quorumlog-case: {error}") from None
 
 
 @pytest.fixture
@@ -29,6 +66,16 @@ def quorumlog_cluster(
 
     The marker `quorumlog_cluster` takes the arguments of `quorumlog_cli.testing.LocalCluster`.
     """
+    start = partial(_new_cluster, request, tmp_path_factory)
+    runs = request.node.stash.get(_RUNS, None)
+    with nullcontext(runs.cluster(start)) if runs else start() as cluster:
+        yield cluster
+
+
+@contextmanager
+def _new_cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[LocalCluster]:
     from quorumlog_cli.cluster import disk, shadowing
 
     shadowing.check_client_is_importable()
@@ -43,11 +90,95 @@ def quorumlog_cluster(
         disk.remove_data(node.direct for node in cluster.nodes)
 
 
-@pytest.hookimpl(hookwrapper=True)  # the older kind of wrapper, which pytest 7 has too
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+@pytest.hookimpl(tryfirst=True)  # before other plugins that repeat tests
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
+    """Search for faults, if the test has the marker."""
+    marker = item.get_closest_marker("quorumlog_everywhere")
+    if marker is None or item.config.getoption("setuponly", False):
+        return None
+    if "quorumlog_cluster" not in getattr(item, "fixturenames", ()):
+        item.stash[_REFUSAL] = "the test must use the fixture quorumlog_cluster"
+        return None
+    try:
+        from quorumlog_cli.testing.search.pytest_runs import PytestRuns
+        from quorumlog_cli.testing.search.search import Options
+
+        runs = item.stash[_RUNS] = PytestRuns(item, Options(*marker.args, **marker.kwargs))
+    except Exception as error:  # here it would end the whole session, so the test's setup reports it
+        item.stash[_REFUSAL] = str(error)
+        return None
+    item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
+    try:
+        reports = runs.search(item.config.stash.get(_CASE, None), nextitem)
+    finally:
+        del item.stash[_RUNS]
+    for report in reports:
+        item.ihook.pytest_runtest_logreport(report=report)
+    item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
+    return True
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Let the option decide what becomes of a `ClusterWarning`, unless a filter names its class.
+
+    So a project whose warnings are all errors does not fail for these without having asked for it.
+    """
+    named: list[Any] = [
+        each for each in warnings.filters if getattr(each[2], "__module__", "").startswith("quorumlog_cli.")
+    ]
+    action: Any = "error" if item.config.getoption("quorumlog_strict") else "default"
+    warnings.filterwarnings(action, "quorumlog: ", UserWarning)
+    for action, message, category, _, line in reversed(named):
+        warnings.filterwarnings(action, getattr(message, "pattern", ""), category, lineno=line)
+
+
+@pytest.hookimpl(specname="pytest_runtest_setup", trylast=True)
+def pytest_refuse_wrong_marker(item: pytest.Item) -> None:
+    if refusal := item.stash.get(_REFUSAL, ""):
+        pytest.fail(f"quorumlog_everywhere: {refusal}", pytrace=False)
+
+
+# The older kind of wrapper, which pytest 7 has too.
+@pytest.hookimpl(specname="pytest_runtest_call", hookwrapper=True)
+def pytest_inject_faults(item: pytest.Item) -> Generator[None, Any, None]:
+    runs = item.stash.get(_RUNS, None)
+    with runs.calling() if runs else nullcontext():
+        yield
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Called after a test function that has passed."""
+    __tracebackhide__ = True
+    for cluster in _clusters(item):
+        cluster._warn_of_missed_faults()
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
     """Add the faults and logs of each cluster among the fixtures of a failed test."""
     report = (yield).get_result()
-    if report.failed and (testing := sys.modules.get("quorumlog_cli.testing")):
-        fixtures = getattr(item, "funcargs", None) or {}
-        for cluster in {value for value in fixtures.values() if isinstance(value, testing.LocalCluster)}:
+    if runs := item.stash.get(_RUNS, None):
+        runs.note(call)
+    for cluster in _clusters(item) if call.excinfo or report.failed else ():
+        cluster._losses.clear()  # the test may have ended before their requests
+        if report.failed:
             report.sections.append(("quorumlog cluster", cluster.report()))
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Say of each search how many cases ran, and which were left out."""
+    reports = [report for group in terminalreporter.stats.values() for report in group]
+    if searches := [report for report in reports if getattr(report, "quorumlog_search", None)]:
+        terminalreporter.section("quorumlog fault search")
+        for report in sorted(searches, key=lambda report: report.nodeid):
+            terminalreporter.line(report.nodeid)
+            for line in report.quorumlog_search:
+                terminalreporter.line(f"  {line}")
+
+
+def _clusters(item: pytest.Item) -> set[LocalCluster]:
+    """Return the clusters among the fixtures of a test."""
+    kind = getattr(sys.modules.get("quorumlog_cli.testing"), "LocalCluster", ())
+    return {value for value in (getattr(item, "funcargs", None) or {}).values() if isinstance(value, kind)}

@@ -4,13 +4,27 @@ cluster       `LocalCluster`, which the fixture `quorumlog_cluster` provides
 control       its requests to the nodes: setup, leadership, log compaction
 peer_links    faults between the nodes
 client_links  faults between the application and a node
-responses     finds the response to a request in the bytes of a connection
+exchanges     a request on its way through such a link
+connections   finds requests and responses in the bytes of a connection
+requests      the operation and the keys of a request, alike for gRPC and JSON
 recorder      records the calls of the cluster's clients
 verdict       checks them for linearizability
+warnings      for a test that passes without having checked what it seems to
+search        runs a test with each fault at each of its requests
 """
 
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.testing.cluster import LocalCluster, LocalNode
 from quorumlog_cli.testing.verdict import Inconclusive, NotLinearizable
+from quorumlog_cli.testing.warnings import ClusterWarning, FaultNotInjected, StaleRead
 
-__all__ = ["ClusterError", "Inconclusive", "LocalCluster", "LocalNode", "NotLinearizable"]
+__all__ = [
+    "ClusterError",
+    "ClusterWarning",
+    "FaultNotInjected",
+    "Inconclusive",
+    "LocalCluster",
+    "LocalNode",
+    "NotLinearizable",
+    "StaleRead",
+]

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Literal, TypeAlias
-from weakref import WeakKeyDictionary
 
 from quorumlog_cli.cluster.relay import Relay, Splice
-from quorumlog_cli.testing.responses import Loss, ResponseMatcher
+from quorumlog_cli.testing.exchanges import Conversation, Exchange, Interceptor, Loss
 
 Mode: TypeAlias = Literal["forward", "refuse", "hang"]
 
@@ -16,15 +15,18 @@ Mode: TypeAlias = Literal["forward", "refuse", "hang"]
 class ClientLink(Relay):
     """The proxy in front of one port of a node. All methods run on the cluster's event loop."""
 
-    def __init__(self, port: int, target_port: int, on_loss: Callable[[], None]) -> None:
+    def __init__(
+        self, port: int, target_port: int, on_loss: Callable[[], None], interceptor: Callable[[], Interceptor]
+    ) -> None:
         super().__init__(target_port)
         self.port = port
         self._on_loss = on_loss
+        self._interceptor = interceptor
         self._mode: Mode = "forward"
         self._is_node_up = False
         self._changed = asyncio.Condition()
         self._losses: list[Loss] = []
-        self._matchers: WeakKeyDictionary[Splice, ResponseMatcher] = WeakKeyDictionary()
+        self._conversations: dict[Splice, Conversation] = {}
         self._silenced: set[Splice] = set()
         """The connections that have lost a response, and stay open until the link heals."""
 
@@ -51,20 +53,49 @@ class ClientLink(Relay):
 
     async def hold(self, splice: Splice, data: bytes, *, is_outward: bool) -> None:
         await self._wait_for(lambda: self._mode != "hang")
+
+    async def filter(self, splice: Splice, data: bytes, *, is_outward: bool) -> bytes:
+        if splice not in self._conversations:
+            self._conversations = {
+                old: each for old, each in self._conversations.items() if old in self.splices
+            }
+            self._conversations[splice] = Conversation(splice)
+        conversation = self._conversations[splice]
         if self._mode == "refuse" or splice.is_torn:
-            _reset(splice)
+            conversation.reset()
         self._losses = [loss for loss in self._losses if loss.repeats or not loss.happened.is_set()]
-        matcher = self._matchers.setdefault(splice, ResponseMatcher())
         if is_outward:
-            matcher.request(data, self._losses)
-        elif loss := next((loss for loss in matcher.response(data) if loss in self._losses), None):
+            return await self._requests(conversation, data)
+        for sent in conversation.connection.from_server(data):
+            await self._before_response(Exchange(conversation, sent))
+        return data
+
+    async def _requests(self, conversation: Conversation, data: bytes) -> bytes:
+        """Return the bytes from a client that are not held."""
+        pieces = conversation.connection.from_client(data)
+        for piece in pieces:
+            for sent in piece.completed:
+                conversation.losses[sent] = [loss for loss in self._losses if loss.matches(sent)]
+                await self._interceptor().before_request(Exchange(conversation, sent))
+        # Nothing is awaited from here on, so a release cannot overtake the headers of its request.
+        forwarded = bytearray()
+        for piece in pieces:
+            held = None if piece.stream is None else conversation.held.get(piece.stream)
+            (forwarded if held is None else held).extend(piece.data)
+        return bytes(forwarded)
+
+    async def _before_response(self, exchange: Exchange) -> None:
+        await self._interceptor().before_response(exchange)
+        matching = exchange.conversation.losses.get(exchange.sent, ())
+        if loss := next((loss for loss in matching if loss in self._losses), None):
             if not loss.happened.is_set():
                 self._on_loss()
             loss.happened.set()
             if loss.hangs:
+                splice = exchange.conversation.splice
                 self._silenced.add(splice)
                 await self._wait_for(lambda: splice not in self._silenced)
-            _reset(splice)
+            exchange.conversation.reset()
 
     async def _wait_for(self, condition: Callable[[], bool]) -> None:
         async with self._changed:
@@ -78,8 +109,3 @@ class ClientLink(Relay):
             elif self._server is None:
                 await self.listen()
             self._changed.notify_all()
-
-
-def _reset(splice: Splice) -> None:
-    splice.tear()
-    raise ConnectionResetError

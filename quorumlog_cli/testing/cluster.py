@@ -13,13 +13,15 @@ import asyncio
 import os
 import signal
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+import warnings
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from pathlib import Path
+from traceback import FrameSummary, extract_stack
 from typing import Any, Final, Self, TypeVar
 
 from kvstore.client import Client, SyncClient
@@ -33,9 +35,11 @@ from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.testing import control, verdict
 from quorumlog_cli.testing.client_links import ClientLink
 from quorumlog_cli.testing.control import TIMEOUT_S
+from quorumlog_cli.testing.exchanges import Interceptor, Loss
 from quorumlog_cli.testing.peer_links import PeerLinks
 from quorumlog_cli.testing.recorder import Recorder
-from quorumlog_cli.testing.responses import Loss
+from quorumlog_cli.testing.requests import OPERATIONS
+from quorumlog_cli.testing.warnings import FaultNotInjected, StaleRead
 
 T = TypeVar("T")
 
@@ -126,6 +130,9 @@ class LocalCluster:
         self.nodes: tuple[LocalNode, ...] = ()
         self._client_links: dict[LocalNode, list[ClientLink]] = {}
         self._peer_links = PeerLinks()
+        self._interceptor = Interceptor()
+        self._losses: list[tuple[Loss, FrameSummary]] = []
+        """Those of which nobody has checked yet that they happened, and where they were ordered."""
         self._recorder = Recorder()
         self._clients: list[SyncClient] = []
         self._events: list[str] = []
@@ -156,6 +163,8 @@ class LocalCluster:
         try:
             if error is not None:
                 error.add_note(self.report())
+            else:
+                self._warn_of_missed_faults()
         finally:
             self._close()
 
@@ -195,7 +204,8 @@ class LocalCluster:
             on_loss = partial(self._note, f"a response of {node} was lost")
             ports = node.direct.client_port, node.direct.coordinator_port
             self._client_links[node] = [
-                ClientLink(port + _PROXY_PORT_OFFSET, port, on_loss) for port in ports
+                ClientLink(port + _PROXY_PORT_OFFSET, port, on_loss, lambda: self._interceptor)
+                for port in ports
             ]
             for link in self._client_links[node]:
                 self._resources.push_async_exit(link)
@@ -228,6 +238,17 @@ class LocalCluster:
         finally:
             self._loop.call_soon_threadsafe(self._closing.set)
             self._thread.join()
+
+    def _reset(self) -> None:
+        """Prepare for another run of a test: no clients, faults, keys, leases or recorded calls."""
+        while self._clients:
+            self._clients.pop().close()
+        self._interceptor = Interceptor()
+        self._change_client_links(self.nodes, lambda link: link.set_mode("refuse"))
+        self._end_faults()
+        self._recorder = Recorder(self._run(control.empty_store(self._members())))
+        self._losses.clear()
+        self._events.clear()
 
     # Addresses and clients
 
@@ -367,17 +388,30 @@ class LocalCluster:
         self._change_client_links(nodes, lambda link: link.set_mode("hang"))
 
     def lose_response(
-        self, *nodes: LocalNode, containing: str | bytes = b"", hang: bool = False, repeat: bool = False
+        self,
+        *nodes: LocalNode,
+        operation: str | None = None,
+        key: str | bytes | None = None,
+        containing: str | bytes = b"",
+        hang: bool = False,
+        repeat: bool = False,
     ) -> threading.Event:
         """Let these nodes, or any, execute the next request, but drop its response and close the connection.
 
-        `containing` selects a request by part of its content, such as a key or an HTTP path. With `hang`, the
-        connection goes silent instead. With `repeat`, this happens to each such request until `heal`.
-        Return an event that is set once a response has been lost.
+        `operation`, such as "put" or "txn", and `key` select a request, whether it is gRPC or JSON.
+        `containing` selects by part of its bytes, such as an HTTP path. With `hang`, the connection goes
+        silent instead. With `repeat`, this happens to each such request until `heal`.
+
+        Return an event that is set once a response has been lost. If none is, the test ends with the warning
+        FaultNotInjected.
         """
-        loss = Loss(to_bytes("containing", containing), hang, repeat)
+        if operation is not None and operation not in OPERATIONS:
+            raise ValueError(f"operation must be one of {', '.join(OPERATIONS)}, not {operation!r}")
+        key = None if key is None else to_bytes("key", key)
+        loss = Loss(to_bytes("containing", containing), operation, key, hang, repeat)
         self._begin(f"lose {'every' if repeat else 'the next'} response of", *nodes)
         self._change_client_links(nodes, lambda link: link.lose(loss))
+        self._losses.append((loss, extract_stack(limit=2)[0]))
         return loss.happened
 
     def _change_client_links(
@@ -395,34 +429,78 @@ class LocalCluster:
     def heal(self) -> None:
         """Remove all network faults. Nodes that are stopped or paused stay so."""
         self._change_client_links(self.nodes, ClientLink.heal)
+        self._heal_peer_links()
+
+    def _heal_peer_links(self) -> None:
         self._inject("heal", faults.heal)
 
     def recover(self) -> None:
         """Heal the network, resume or restart the nodes that need it, and wait until all have caught up."""
+        self._end_faults()
+        self._run(self._processes.wait_serving(range(self._size), TIMEOUT_S))
+
+    def _end_faults(self) -> None:
         self.heal()
         for node in self.nodes:
             if node.state == "paused":
                 self.resume(node)
             elif node.state == "stopped":
                 self.restart(node)
-        self._run(self._processes.wait_serving(range(self._size), TIMEOUT_S))
+
+    @contextmanager
+    def without_faults(self) -> Iterator[None]:
+        """Keep the search for faults away from a test's setup or checks: `with cluster.without_faults():`.
+
+        Entering waits until a fault that the search has injected is over. Within the block, it leaves the
+        requests of all clients alone. Outside a search, this does nothing.
+        """
+        self._checked()
+        interceptor = self._interceptor
+
+        async def enter() -> None:
+            await interceptor.wait_for_fault()
+            interceptor.exemptions += 1
+
+        async def leave() -> None:
+            interceptor.exemptions -= 1
+
+        self._run(enter())
+        try:
+            yield
+        finally:
+            self._run(leave())
 
     def assert_linearizable(self, **options: Any) -> None:
         """Check the reads and writes of all recorded clients so far. This needs a leader.
 
         Watches and the responses to lease calls are not checked. So this does not detect a missed event, a
-        lease that expires early, or a key that outlives its lease: assert those in the test.
+        lease that expires early, or a key that outlives its lease: assert those in the test. A serializable
+        read may be stale. If one was, this warns with StaleRead.
 
         Raises NotLinearizable, or Inconclusive if there is no verdict. Both are AssertionErrors.
         """
         __tracebackhide__ = True
         try:
             client = Client(self.leader().direct.endpoint, **{"timeout_s": TIMEOUT_S, **options})
-            self._run(verdict.check(self._recorder, client))
+            stale_reads = self._run(verdict.check(self._recorder, client))
         except ClusterError as error:
             raise verdict.Inconclusive(str(error)) from None
         except (verdict.Inconclusive, verdict.NotLinearizable) as error:
             raise error.with_traceback(None) from None
+        if stale_reads:
+            warnings.warn(StaleRead(stale_reads), stacklevel=2)
+
+    def _warn_of_missed_faults(self) -> None:
+        """Warn of each call of `lose_response` that has had no effect."""
+        __tracebackhide__ = True
+        losses, self._losses = self._losses, []
+        for loss, caller in losses:
+            if not loss.happened.is_set():
+                text = "lose_response lost no response, because no request matched"
+                if loss.pattern:
+                    text += ". `containing` finds no keys in JSON and no methods in gRPC: "
+                    text += "use `key` and `operation`"
+                FaultNotInjected(text).warn_at(caller.filename, caller.lineno or 0)
 
     def report(self) -> str:
         """Return the faults in order, and the end of each node's log."""

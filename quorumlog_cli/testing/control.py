@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from kvstore.client import Client, ClientError, Compare, Put, RequestRefused, Txn
+from kvstore.client import Client, ClientError, Compare, Put, RequestRefused, Txn, prefix_range
 from quorumlog_cli.cluster import faults, probe
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.temporary import clean_environment, wait_until
@@ -74,6 +74,30 @@ async def confirmed_leader(nodes: Sequence[Node], timeout_s: float) -> Node:
     if not done:
         raise ClusterError(f"there is no leader after {timeout_s:g} s: can a majority reach each other?")
     return done.pop().result()
+
+
+async def wait_until_caught_up(nodes: Sequence[Node]) -> None:
+    """Wait until each running node has served a linearizable read."""
+    deadline = time.monotonic() + TIMEOUT_S
+    running = [node for node in nodes if node.state == "running"]
+    answers = await asyncio.gather(*(probe.ask_node(node, deadline, linearizable=True) for node in running))
+    for node, answer in zip(running, answers, strict=True):
+        if isinstance(answer, probe.NotServing):
+            raise ClusterError(f"{node.name} does not serve: {answer.reason}")
+
+
+async def empty_store(nodes: Sequence[Node]) -> int:
+    """Remove all leases and keys from all nodes, and return the revision after that."""
+    try:
+        async with Client([node.endpoint for node in nodes], timeout_s=TIMEOUT_S) as client:
+            for lease_id in await client.lease_list():
+                with suppress(RequestRefused):  # it has just expired
+                    await client.lease_revoke(lease_id)
+            revision = (await client.delete(*prefix_range(""))).header.revision
+    except ClientError as error:
+        raise ClusterError(f"cannot empty the store: {error}") from error
+    await wait_until_caught_up(nodes)
+    return revision
 
 
 async def move_leader(nodes: Sequence[Node], target: Node, options: dict[str, Any]) -> None:

@@ -26,7 +26,11 @@ SPARING_DELETE: Final = "a delete whose range includes the coordinator's records
 class Recorder:
     """The history of all clients of one cluster. It is thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, start_revision: int = 0) -> None:
+        """`start_revision`: the changes up to this revision were made before the recording."""
+        self.start_revision = start_revision
+        self.historical_reads: set[int] = set()
+        """The ids of the reads that asked for a past revision."""
         self._lock = threading.Lock()
         self._operations: list[Operation] = []
         self.omissions: set[str] = set()
@@ -60,6 +64,8 @@ class Recorder:
             self.omissions.add(SPARING_DELETE)
         if leader_ack_from(trailers) is None:  # otherwise the write may still be lost
             is_historical = isinstance(operation.request, Range) and message.revision > 0
+            if is_historical:
+                self.historical_reads.add(operation.id)
             revision = message.revision if is_historical else response.header.revision
             result = result_from(response, operation.request)
             self._end(operation, outcome="ok", revision=revision, result=result)

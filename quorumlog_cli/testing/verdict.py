@@ -18,6 +18,7 @@ from typing import Final, TypeAlias
 from kvstore.checking.describe import operation_text
 from kvstore.checking.history import Effects, Kv, Operation, Put, Txn, apply, is_in_range, kvs_of, update
 from kvstore.checking.revision_checker import Undecided, Violation, check_revisions, missing_revisions
+from kvstore.checking.stale_reads import stale_reads
 from kvstore.client import Client, ClientError, HistoryCompacted, WatchEvent
 from kvstore.key_ranges import RESERVED_PREFIX
 from quorumlog_cli.history.messages import kv_from
@@ -41,8 +42,11 @@ class Inconclusive(AssertionError):
         return f"cannot judge whether the history is linearizable: {super().__str__()}"
 
 
-async def check(recorder: Recorder, client: Client) -> None:
-    """Raises NotLinearizable and Inconclusive. `client` is unopened, and may read all keys."""
+async def check(recorder: Recorder, client: Client) -> str:
+    """Return a text about the stale reads, which are allowed; "" if there are none.
+
+    Raises NotLinearizable and Inconclusive. `client` is unopened, and may read all keys.
+    """
     final = Recorder()
     final.attach(client)
     try:
@@ -59,7 +63,9 @@ async def check(recorder: Recorder, client: Client) -> None:
         raise Inconclusive(f"the checker does not support {', or '.join(sorted(recorder.omissions))}")
     if not any(call.outcome == "ok" for call in calls):
         raise Inconclusive("no call succeeded. Only those of `client()` and `async_client()` are recorded")
-    await asyncio.to_thread(judge, calls, final_reads, changes, live_leases)
+    await asyncio.to_thread(judge, calls, final_reads, changes, live_leases, recorder.start_revision)
+    current = [call for call in calls if call.id not in recorder.historical_reads]
+    return await asyncio.to_thread(describe_stale_reads, current, changes or {})
 
 
 async def _changes(client: Client, revisions: Sequence[int]) -> Changes | None:
@@ -85,6 +91,7 @@ def judge(
     final_reads: Sequence[Operation],
     changes: Changes | None,
     live_leases: Collection[int],
+    start_revision: int = 0,
 ) -> None:
     """Raises NotLinearizable and Inconclusive. `changes` is None if the store has compacted them."""
     is_compacted, changes = changes is None, changes or {}
@@ -94,7 +101,7 @@ def judge(
     records: dict[int, dict[bytes, bytes | None]] = {}
     for revision, events in changes.items():
         effects = _effects(events)
-        if revision in lease_ends or not any(key in used for key in effects):
+        if revision <= start_revision or revision in lease_ends or not any(key in used for key in effects):
             external[revision] = effects
         else:
             records[revision] = {key: kv.value if kv else None for key, kv in effects.items()}
@@ -113,6 +120,16 @@ def judge(
             f"although it was refused:\n{text}"
         )
     raise NotLinearizable(f"the history is not linearizable:\n{text}")
+
+
+def describe_stale_reads(calls: Sequence[Operation], changes: Changes) -> str:
+    """Return a text about the serializable reads that missed a change; "" if there are none."""
+    others = {revision: _effects(events) for revision, events in changes.items()}
+    if not (reads := stale_reads(_with_results(calls, changes), others)):
+        return ""
+    lines = [f"    {operation_text(read, calls[0].call_ns)}" for read in reads[:VIOLATIONS_SHOWN]]
+    count = "a serializable read was" if len(reads) == 1 else f"{len(reads)} serializable reads were"
+    return "\n".join([f"{count} stale, which assert_linearizable allows:", *lines])
 
 
 class _UsedKeys:

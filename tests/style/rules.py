@@ -211,7 +211,7 @@ def no_import_of_tests(source: Source) -> Iterator[str]:
     if source.layer not in LAYERS or not source.is_python:
         return
     for line, module, _ in _imports(source):
-        is_plugin = (source.path, module) == ("quorumlog_cli/pytest_plugin.py", "pytest")
+        is_plugin = module == "pytest" and source.path.rpartition("/")[2].startswith("pytest_")
         if module.split(".")[0] in {"tests", "bench", "pytest", "hypothesis"} and not is_plugin:
             yield f"{source.path}:{line}: the program imports {module}"
 

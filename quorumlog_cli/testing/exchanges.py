@@ -1,0 +1,111 @@
+"""A request on its way through a client link, and what can be done to it: lose it, or delay it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from typing import Final, NoReturn
+from weakref import WeakKeyDictionary
+
+from quorumlog_cli.cluster.relay import Splice
+from quorumlog_cli.testing.connections import Connection, Sent
+from quorumlog_cli.testing.requests import Request
+
+LATE_RESPONSE_S_MAX: Final = 2.0
+"""How long a request whose client has left may take. One for a lock can wait forever."""
+
+
+@dataclass(frozen=True, eq=False)
+class Loss:
+    """An order to drop the first response, or each, to a request that meets all its conditions."""
+
+    pattern: bytes = b""
+    operation: str | None = None
+    key: bytes | None = None
+    hangs: bool = False
+    repeats: bool = False
+    happened: threading.Event = field(default_factory=threading.Event)
+
+    def matches(self, sent: Sent) -> bool:
+        request = sent.request
+        if request.is_probe and (request.is_grpc or not (self.pattern or self.repeats)):
+            return False  # it must not use up the loss
+        return (
+            self.pattern in sent.content
+            and self.operation in (None, request.operation)
+            and (self.key is None or any(keys.includes(self.key) for keys in request.keys))
+        )
+
+
+class Conversation:
+    """What a link knows about one connection."""
+
+    def __init__(self, splice: Splice) -> None:
+        self.splice = splice
+        self.connection = Connection()
+        self.losses: WeakKeyDictionary[Sent, list[Loss]] = WeakKeyDictionary()
+        """Those that were ordered before a request was sent, and match it."""
+        self.held: dict[int, bytearray] = {}
+        """By stream: what the client has sent since a request was held."""
+
+    def reset(self) -> NoReturn:
+        self.splice.tear()
+        raise ConnectionResetError
+
+
+@dataclass(frozen=True)
+class Exchange:
+    """A request that the node does not have yet, or whose response the client does not have yet."""
+
+    conversation: Conversation
+    sent: Sent
+
+    @property
+    def request(self) -> Request:
+        return self.sent.request
+
+    def hold(self) -> None:
+        """Keep back this request, and what follows it in its stream."""
+        self.conversation.held.setdefault(self.sent.stream, bytearray())
+
+    def release(self) -> bool:
+        """Forward what was held. Return False, and drop it, if the client no longer waits for a response."""
+        conversation = self.conversation
+        data = conversation.held.pop(self.sent.stream, b"")
+        if conversation.splice.far.is_closing() or not conversation.connection.is_open(self.sent.stream):
+            return False
+        conversation.splice.far.write(data)
+        return True
+
+    async def deliver(self) -> None:
+        """Like `release`, but the node gets the request even if the client has given up, as from a queue."""
+        if self.release():
+            return
+        data, connection = self.sent.alone(), Connection()
+        connection.from_client(data)
+        with suppress(OSError):  # the node is down, or takes too long
+            async with asyncio.timeout(LATE_RESPONSE_S_MAX):
+                address = self.conversation.splice.far.get_extra_info("peername")
+                reader, writer = await asyncio.open_connection(*address)
+                with closing(writer):
+                    writer.write(data)
+                    while (data := await reader.read(1 << 16)) and not connection.from_server(data):
+                        pass
+
+
+class Interceptor:
+    """Sees the traffic of all client links of a cluster, on its event loop. This one changes nothing."""
+
+    exemptions = 0
+    """How many blocks of `LocalCluster.without_faults` are open."""
+
+    async def wait_for_fault(self) -> None:
+        """Return once a fault that it has injected is over."""
+
+    async def before_request(self, exchange: Exchange) -> None:
+        """The request is forwarded when this returns, unless it is held or its connection is reset."""
+
+    async def before_response(self, exchange: Exchange) -> None:
+        """The response is forwarded when this returns, unless its connection is reset."""

@@ -1,0 +1,159 @@
+"""What a client asks of a node: the operation, its keys and its leases, alike for gRPC and JSON."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+from google.protobuf import json_format
+from google.protobuf.message import DecodeError, Message
+
+from kvstore.checking.describe import keys_text, shown
+from kvstore.checking.history import is_in_range
+from kvstore.pb import election_pb2, lock_pb2, rpc_pb2
+
+OTHER: Final = "other"
+"""The operation of every request that `OPERATIONS` does not list, such as those to the coordinator."""
+KEYS_SHOWN: Final = 3
+
+
+class Operation(NamedTuple):
+    request_type: type[Message]
+    grpc_method: str
+    json_route: str
+
+
+OPERATIONS: Final = {
+    "range": Operation(rpc_pb2.RangeRequest, "Range", "kv/range"),
+    "put": Operation(rpc_pb2.PutRequest, "Put", "kv/put"),
+    "delete_range": Operation(rpc_pb2.DeleteRangeRequest, "DeleteRange", "kv/deleterange"),
+    "txn": Operation(rpc_pb2.TxnRequest, "Txn", "kv/txn"),
+    "compact": Operation(rpc_pb2.CompactionRequest, "Compact", "kv/compaction"),
+    "watch": Operation(rpc_pb2.WatchRequest, "Watch", "watch"),
+    "lease_grant": Operation(rpc_pb2.LeaseGrantRequest, "LeaseGrant", "lease/grant"),
+    "lease_keep_alive": Operation(rpc_pb2.LeaseKeepAliveRequest, "LeaseKeepAlive", "lease/keepalive"),
+    "lease_revoke": Operation(rpc_pb2.LeaseRevokeRequest, "LeaseRevoke", "lease/revoke"),
+    "lease_time_to_live": Operation(rpc_pb2.LeaseTimeToLiveRequest, "LeaseTimeToLive", "lease/timetolive"),
+    "lease_leases": Operation(rpc_pb2.LeaseLeasesRequest, "LeaseLeases", "lease/leases"),
+    "lock": Operation(lock_pb2.LockRequest, "Lock", "lock/lock"),
+    "unlock": Operation(lock_pb2.UnlockRequest, "Unlock", "lock/unlock"),
+    "campaign": Operation(election_pb2.CampaignRequest, "Campaign", "election/campaign"),
+    "proclaim": Operation(election_pb2.ProclaimRequest, "Proclaim", "election/proclaim"),
+    "leader": Operation(election_pb2.LeaderRequest, "Leader", "election/leader"),
+    "observe": Operation(election_pb2.LeaderRequest, "Observe", "election/observe"),
+    "resign": Operation(election_pb2.ResignRequest, "Resign", "election/resign"),
+}
+
+_BY_GRPC_METHOD: Final = {each.grpc_method: name for name, each in OPERATIONS.items()} | {
+    "RangeStream": "range"
+}
+_BY_JSON_PATH: Final = {
+    f"/{version}/{prefix}{each.json_route}": name
+    for name, each in OPERATIONS.items()
+    for version in ("v3", "v3beta")
+    for prefix in (("", "kv/") if name.startswith("lease_") else ("",))
+}
+
+
+class Keys(NamedTuple):
+    """A key, or a range of keys as in etcd."""
+
+    key: bytes
+    range_end: bytes = b""
+
+    def includes(self, key: bytes) -> bool:
+        return is_in_range(key, *self) if self.range_end else key == self.key
+
+    def overlaps(self, other: Keys) -> bool:
+        return self.includes(other.key) or other.includes(self.key)
+
+
+@dataclass(frozen=True)
+class Request:
+    """An HTTP/1.1 request, or one message of a gRPC call."""
+
+    method: str
+    """That of HTTP/1.1, or "" for gRPC."""
+    path: str
+    body: bytes
+
+    @property
+    def is_grpc(self) -> bool:
+        return not self.method
+
+    @property
+    def operation(self) -> str:
+        if self.is_grpc:  # the service does not matter: a write in a session is still a put
+            return _BY_GRPC_METHOD.get(self.path.rpartition("/")[2], OTHER)
+        return _BY_JSON_PATH.get(self.path, OTHER)
+
+    @property
+    def is_probe(self) -> bool:
+        """Whether clients send such a request on their own, to check a node or to open a session."""
+        if self.is_grpc:
+            return not self.body and self.operation == OTHER
+        return (self.method, self.path) == ("GET", "/v1/ready")
+
+    @cached_property
+    def message(self) -> Any:
+        """The request as protobuf. It is empty if the body is invalid, and None for `OTHER`."""
+        if self.operation == OTHER:
+            return None
+        request_type = OPERATIONS[self.operation].request_type
+        with suppress(DecodeError, json_format.ParseError, ValueError, TypeError, RecursionError):
+            if self.is_grpc:
+                return request_type.FromString(self.body)
+            first, _ = json.JSONDecoder().raw_decode(self.body.decode("utf-8-sig").lstrip())
+            return json_format.ParseDict(first, request_type(), ignore_unknown_fields=True)
+        return request_type()
+
+    @property
+    def keys(self) -> list[Keys]:
+        """What it reads, compares, writes or watches, and the name of a lock or an election."""
+        return _keys_of(self._parts)
+
+    @property
+    def written_keys(self) -> list[Keys]:
+        """What it puts or deletes. For a txn, that is in either branch."""
+        writes = rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest
+        return _keys_of([part for part in self._parts if isinstance(part, writes)])
+
+    @property
+    def leases(self) -> set[int]:
+        """The ids of the leases that it names."""
+        return {getattr(part, name, 0) for part in self._parts for name in ("ID", "lease")} - {0}
+
+    @cached_property
+    def _parts(self) -> list[Message]:
+        return [] if self.message is None else list(_nested(self.message))
+
+    def __str__(self) -> str:
+        """Return the operation and its keys, but no values."""
+        if self.operation == OTHER:
+            return shown(f"{self.method} {self.path}".strip())
+        keys = [keys_text(*each) for each in self.keys]
+        more = ["..."] if len(keys) > KEYS_SHOWN else []
+        return f"{self.operation} {', '.join([*keys[:KEYS_SHOWN], *more])}".strip()
+
+
+def _nested(message: Message) -> Iterator[Message]:
+    """Yield a message, and all messages within it."""
+    yield message
+    for field, value in message.ListFields():
+        if field.message_type is not None:
+            for each in [value] if isinstance(value, Message) else value:
+                yield from _nested(each)
+
+
+def _keys_of(parts: list[Message]) -> list[Keys]:
+    found = (
+        Keys(key, getattr(part, "range_end", b""))
+        for part in parts
+        for name in ("name", "key")
+        if (key := getattr(part, name, b""))
+    )
+    return list(dict.fromkeys(found))

@@ -1,0 +1,97 @@
+"""The fault "late request": a request is held until the leases of its client have expired.
+
+Which leases are the client's? Those that were named on its gRPC connection. Other connections do not tell one
+client from another, so there, and if none was named, all leases count.
+
+They expire one after the other, because their renewals are held too. The lease of the oldest key comes first.
+That is the holder of a lock, so the next in line keeps its own lease long enough to take over.
+
+Once one has expired, the request arrives at the worst moment: just after another write to one of its keys.
+If there is none, it arrives `GRACE_S` after the last expiry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+
+from kvstore.client import Client, ClientError, LeaseStatus
+from quorumlog_cli.cluster.temporary import wait_until
+from quorumlog_cli.testing.exchanges import Exchange
+from quorumlog_cli.testing.search.cases import GRACE_S
+
+
+async def leases_of_client(store: Client, named: Collection[int]) -> list[LeaseStatus]:
+    """Return the client's leases, in the order in which they are to expire."""
+
+    async def first_revision(lease: LeaseStatus) -> float:
+        found = [await store.get(key) for key in lease.keys[:1]]
+        return min((kv.create_revision for kv in found if kv), default=math.inf)
+
+    try:
+        alive = await store.lease_list()
+        own = [each for each in alive if each in named] or alive
+        leases = [lease for each in own if (lease := await store.lease_status(each, keys=True))]
+        revisions = {lease.id: await first_revision(lease) for lease in leases}
+    except ClientError:  # the test has turned on authentication
+        return []
+    return sorted(leases, key=lambda lease: revisions[lease.id])
+
+
+class LateRequest:
+    def __init__(self, store: Client, exchange: Exchange, leases: Sequence[LeaseStatus]) -> None:
+        self._store = store
+        self._exchange = exchange
+        self._leases = [lease.id for lease in leases]
+        self._expiring = self._leases[0]
+        self._renewals: list[Exchange] = []
+        self._is_held = True
+        exchange.hold()
+
+    async def run(self) -> None:
+        """Return when the request has been delivered. If this is cancelled first, the request is lost."""
+        try:
+            for lease_id in self._leases:
+                self._expiring = lease_id
+                await wait_until(self._has_expired, "the lease has expired", math.inf)
+                self._release_renewals()
+            if self._is_held:
+                await asyncio.sleep(GRACE_S)
+            await self._deliver()
+        finally:
+            self._release_renewals()
+            if self._is_held:
+                self._is_held = False
+                self._exchange.conversation.splice.tear()
+
+    def before_request(self, exchange: Exchange) -> None:
+        request = exchange.request
+        if self._is_held and request.operation == "lease_keep_alive" and self._expiring in request.leases:
+            exchange.hold()
+            self._renewals.append(exchange)
+
+    async def before_response(self, exchange: Exchange) -> None:
+        own, other = self._exchange.request.written_keys, exchange.request.written_keys
+        is_overtaken = self._is_held and any(a.overlaps(b) for a in own for b in other)
+        if is_overtaken and not await self._exists(self._leases[0]):
+            await self._deliver()
+
+    async def _has_expired(self) -> bool:
+        return not self._is_held or not await self._exists(self._expiring)
+
+    async def _exists(self, lease_id: int) -> bool:
+        with suppress(ClientError):
+            return await self._store.lease_status(lease_id) is not None
+        return True
+
+    async def _deliver(self) -> None:
+        if self._is_held:
+            self._is_held = False
+            self._release_renewals()
+            await self._exchange.deliver()
+
+    def _release_renewals(self) -> None:
+        while self._renewals:
+            self._renewals.pop().release()

@@ -1,0 +1,206 @@
+"""Repeats a test within pytest, with new function-scoped fixtures each time, and reports it once.
+
+pytest has no public interface for that. Like pytest-rerunfailures, this uses its `runtestprotocol`.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, TypeAlias, cast
+
+import pytest
+from _pytest.runner import runtestprotocol
+
+from kvstore.checking.describe import shown
+from quorumlog_cli.testing.cluster import LocalCluster
+from quorumlog_cli.testing.search.cases import Case
+from quorumlog_cli.testing.search.injector import Injector
+from quorumlog_cli.testing.search.nodes import SharedNodes
+from quorumlog_cli.testing.search.search import Options, Run, Search
+from quorumlog_cli.testing.warnings import FaultNotInjected
+
+Reports: TypeAlias = list[pytest.TestReport]
+
+INTERRUPT_INTERVAL_S: Final = 2.0
+"""A test that was interrupted may block again while it unwinds, as in the `with` block of a thread pool."""
+_INTERRUPT: Final = signal.SIGVTALRM
+"""Not SIGALRM, which pytest-timeout uses."""
+
+_HINT: Final = (
+    "If the test's own setup or check met the fault, put it in a fixture or in "
+    "`with quorumlog_cluster.without_faults():`. If the application may raise this error, catch it, or name "
+    "it in the marker's `raises`."
+)
+_NOT_REPEATABLE: Final = (
+    "The test passed at first, but fails without a fault when it is repeated. Keep its state in "
+    "function-scoped fixtures. If it depends on revision numbers, pass share_nodes=False to the marker."
+)
+
+
+@dataclass
+class _Progress:
+    """What is known of the run in progress."""
+
+    case: Case | None = None
+    injector: Injector | None = None
+    error: BaseException | None = None
+    has_timed_out: bool = False
+
+
+class PytestRuns:
+    """The runs of one test. The plugin calls `cluster`, `calling` and `note` during each."""
+
+    def __init__(self, item: pytest.Item, options: Options) -> None:
+        self._item = item
+        self._options = options
+        self._nodes = SharedNodes()
+        self._is_first = True
+        self._now = _Progress()
+
+    def search(self, only: Case | None, nextitem: pytest.Item | None) -> Reports:
+        """Make all runs, and return the reports that stand for them."""
+        began_s = time.monotonic()
+        search = Search(self._options, self._run)
+        with closing(self._nodes):
+            run = search.everywhere() if only is None else search.only(only)
+        reports, lines = run.report, search.summary(names_cases=self._item.config.getoption("verbose") > 0)
+        if search.allows(run):
+            reports[1] = self._report("call", lambda: None)
+        if run.error is None or search.allows(run):
+            if shortfall := search.shortfall():
+                reports[1] = self._warned(shortfall) or reports[1]
+        elif run.injected_at is not None or search.fails_without_fault:
+            lines[:0] = self._explain(run, search.fails_without_fault)
+        else:
+            lines = []
+        main = next((report for report in reports if not report.passed), None) or reports[1]
+        main.duration = time.monotonic() - began_s
+        vars(main)["quorumlog_search"] = lines  # xdist sends along the attributes of a report
+        if not (teardown := self._tear_down_wider_fixtures(nextitem)).passed:
+            reports[-1] = teardown
+        return reports
+
+    def cluster(self, start: Callable[[], AbstractContextManager[LocalCluster]]) -> LocalCluster:
+        """Return the cluster for this run."""
+        cluster = self._nodes.take(start)
+        cluster._interceptor = self._now.injector = Injector(cluster, self._nodes.store, self._now.case)
+        return cluster
+
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        """Surrounds the test function."""
+        injector = self._now.injector
+        if injector is None:
+            pytest.fail(
+                "quorumlog_everywhere needs the plugin's own fixture quorumlog_cluster", pytrace=False
+            )
+        injector.is_armed = True
+        try:
+            with nullcontext() if self._is_first and self._now.case is None else self._time_limit():
+                yield
+        finally:
+            injector.cluster._run(injector.end())
+
+    def note(self, call: pytest.CallInfo[None]) -> None:
+        """Take the outcome of the setup, the call or the teardown."""
+        if self._now.error is None and call.excinfo is not None:
+            self._now.error = call.excinfo.value
+
+    def _run(self, case: Case | None) -> Run[Reports]:
+        item = self._item
+        self._now = now = _Progress(case)
+        item._report_sections.clear()
+        if not self._is_first and vars(item).pop("_instance", None) is not None:
+            vars(item)["_obj"] = None  # a method gets a new instance of its class
+        # With its parent as the next item, only the test's own fixtures are torn down.
+        reports = runtestprotocol(item, log=False, nextitem=cast(pytest.Item, item.parent))
+        self._is_first = False
+        for report in reports:  # a plugin for soft assertions fails a test without an exception
+            if now.error is None and report.failed and not report.longreprtext.startswith("[XPASS"):
+                now.error = AssertionError(report.longreprtext)
+        injector = now.injector
+        if injector is None:
+            return Run(reports, case, (), None, now.error, 0)
+        if injector.has_lasting_effects or not self._options.share_nodes:
+            self._nodes.close()
+        size = len(injector.cluster.nodes)
+        return Run(reports, case, injector.events, injector.injected_at, now.error, size, now.has_timed_out)
+
+    @contextmanager
+    def _time_limit(self) -> Iterator[None]:
+        """Fail a test that still runs after `timeout_s`. Only the main thread can be interrupted."""
+        if threading.current_thread() is not threading.main_thread():
+            yield
+            return
+        is_over, limit_s = threading.Event(), self._options.timeout_s
+
+        def interrupt(*_: object) -> None:
+            __tracebackhide__ = True
+            if not is_over.is_set():
+                self._now.has_timed_out = True
+                pytest.fail(f"the test did not end within timeout_s={limit_s:g}")
+
+        def watch(main: int) -> None:
+            wait_s = min(limit_s, threading.TIMEOUT_MAX)
+            while not is_over.wait(wait_s):
+                signal.pthread_kill(main, _INTERRUPT)
+                wait_s = INTERRUPT_INTERVAL_S
+
+        previous = signal.signal(_INTERRUPT, interrupt)
+        watcher = threading.Thread(target=watch, args=[threading.get_ident()], daemon=True)
+        watcher.start()
+        try:
+            yield
+        finally:
+            is_over.set()
+            watcher.join()
+            signal.signal(_INTERRUPT, previous)
+
+    def _explain(self, run: Run[Reports], fails_without_fault: bool) -> Sequence[str]:
+        """Add the fault and the trace to the report of a failed case. Return the lines for the summary."""
+        item, error = self._item, run.error
+        is_assertion = isinstance(error, AssertionError | pytest.fail.Exception)
+        what = shown(("" if is_assertion else f"{type(error).__name__}: ") + str(error).partition("\n")[0])
+        if run.case is None or run.injected_at is None or fails_without_fault:
+            lines = details = [f"without a fault: {what}", _NOT_REPEATABLE]
+        else:
+            option = f"--quorumlog-case={run.case}"
+            lines = [f"{run.case.kind} at {run.injected_at.request}: {what}. To run only this case: {option}"]
+            lines += [] if is_assertion else [_HINT]
+            path = os.path.relpath(item.path, item.config.invocation_params.dir)
+            command = shlex.join(["pytest", f"{path}::{item.nodeid.partition('::')[2]}", option])
+            details = [*lines, "", "The requests of the failing run:", *run.trace, "", command]
+        failure: Any = next((report.longrepr for report in run.report if report.failed), None)
+        if hasattr(failure, "addsection"):
+            failure.addsection("quorumlog fault search", "\n".join(details))
+            if failure.reprcrash is not None:
+                failure.reprcrash.message = lines[0]
+        return lines
+
+    def _tear_down_wider_fixtures(self, nextitem: pytest.Item | None) -> pytest.TestReport:
+        """Do what the runs have left out, since none of them knew that it was the last."""
+        item = self._item
+        capture: Any = item.config.pluginmanager.getplugin("capturemanager")
+        with capture.item_capture("teardown", item) if capture else nullcontext():
+            return self._report("teardown", partial(item.session._setupstate.teardown_exact, nextitem))
+
+    def _warned(self, text: str) -> pytest.TestReport | None:
+        """Warn. Return the report of a failure if the warning is one."""
+        path, line, _ = self._item.reportinfo()
+        try:
+            FaultNotInjected(text).warn_at(str(path), (line or 0) + 1)
+        except FaultNotInjected as error:
+            return self._report("call", partial(pytest.fail, str(error), pytrace=False))
+        return None
+
+    def _report(self, when: Any, action: Callable[[], None]) -> pytest.TestReport:
+        call = pytest.CallInfo.from_call(action, when, reraise=(pytest.exit.Exception, KeyboardInterrupt))
+        return pytest.TestReport.from_item_and_call(self._item, call)

@@ -1,0 +1,100 @@
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.ours]
+
+PROGRAMS = Path(__file__).with_name("programs")
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Return a function that runs pytest on a program, as in a user's project, and returns its output."""
+    (tmp_path / "pytest.ini").write_text("[pytest]\nasyncio_default_fixture_loop_scope = function\n")
+
+    def run(program, *arguments):
+        shutil.copy(PROGRAMS / program, tmp_path)
+        command = [sys.executable, "-m", "pytest", "-p", "quorumlog_cli.pytest_plugin", "--basetemp=tmp"]
+        command += ["-q", "-rA", "--tb=short", program, *arguments]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
+
+    return run
+
+
+def outcomes(output):
+    found = re.findall(r"^(PASSED|FAILED|ERROR|XFAIL) \S+::test_(\w+)", output, re.MULTILINE)
+    return {name: outcome for outcome, name in found}
+
+
+def summary(output, test):
+    return re.search(rf"::test_{test}\S*\n((?:  .*\n)+)", output.rpartition("= quorumlog fault search =")[2])[
+        1
+    ]
+
+
+@pytest.mark.parametrize(
+    ("program", "fault"),
+    [
+        ("wallet.py", 'lost response at txn "balance"'),
+        ("counter.py", 'late request at txn "counter"'),
+        ("jobs.py", 'lost response at delete_range "jobs/1"'),
+    ],
+)
+def test_a_bug_is_found_and_its_case_can_be_run_alone(run, program, fault):
+    output = run(program, "-k", "faulty")
+    found = re.search(rf"^  {fault}.*: assert .* only this case: (\S+)$", output, re.MULTILINE)
+    assert found and "1 failed" in output, output
+    output = run(program, found[1])
+    assert "1 failed, 1 passed" in output and output.count("1 case ran") == 2, output
+
+
+@pytest.mark.parametrize("program", ["wallet.py", "counter.py", "jobs.py"])
+def test_the_corrected_program_passes(run, program):
+    output = run(program, "-k", "corrected", "--quorumlog-strict")
+    assert "1 passed" in output and "cases ran" in output, output
+
+
+def test_a_late_request_arrives_although_its_client_has_given_up(run):
+    output = run("holders.py", "--quorumlog-case=put:1:late-request", "--quorumlog-strict")
+    assert "2 passed" in output, output
+
+
+def test_the_habits_of_other_tests_also_under_xdist(run, tmp_path):
+    output = run("habits.py", "-n", "1")
+    passed = ["store_and_fixtures", "watch", "subprocess", "new_nodes_after_the_coordinator", "may_raise"]
+    assert outcomes(output) == {
+        **dict.fromkeys([*passed, "no_request"], "PASSED"),
+        **dict.fromkeys(["raises", "not_repeatable", "hangs", "awaits_forever"], "FAILED"),
+        **dict.fromkeys(["no_cluster", "wrong_argument"], "ERROR"),
+        "known_bug": "XFAIL",
+    }, output
+    for test, text in [
+        ("store_and_fixtures", "2 cases ran"),
+        ("watch", "4 cases ran"),
+        ("subprocess", "2 cases ran"),
+        ("raises", "without_faults"),
+        ("may_raise", "2 ended early with OutcomeUnknown"),
+        ("not_repeatable", "fails without a fault"),
+        ("hangs", "did not end within timeout_s=10"),
+        ("awaits_forever", "did not end within timeout_s=10"),
+    ]:
+        assert text in summary(output, test), output
+    assert "FaultNotInjected: quorumlog: the search injected no fault" in output
+    assert (tmp_path / "wide is torn down").exists()
+
+
+def test_warnings_fail_no_test_even_where_all_warnings_are_errors(run):
+    output = run("silence.py", "-W", "error")
+    assert "5 passed, 2 warnings" in output, output
+    assert re.search(r"silence.py:\d+: FaultNotInjected: .* use `key` and `operation`", output)
+    assert re.search(r'silence.py:\d+: StaleRead: .*\n.*serializable read "stock"', output)
+
+
+def test_one_option_makes_them_failures(run):
+    output = run("silence.py", "--quorumlog-strict")
+    assert "2 failed, 3 passed in" in output, output
+    assert outcomes(output)["missed"] == outcomes(output)["stale"] == "FAILED"
