@@ -25,8 +25,9 @@ from coordinator.execution.trimming import Trimmer
 from coordinator.index_repair import IndexRepair, estimated_clock
 from coordinator.participants import Participant, Reports, report
 from coordinator.storage import encoding, keys, records
-from coordinator.storage.checked_kv import CheckedKV
+from coordinator.storage.format_record import PACKED, Format, all_executors_can_pack
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write, prefix_end
+from coordinator.storage.packed_kv import PackedKV
 from coordinator.storage.records import Stored
 from coordinator.storage.unfinished import Unfinished
 from coordinator.storage.workflows import LOCKS, SCHEDULES, SERVICES
@@ -104,7 +105,7 @@ class Runtime:
     ) -> None:
         """`cluster` is the id of this cluster: a state with another id comes from a backup. `retention_s`:
         how long finished transactions are kept. `has_space`: returns whether the store may grow."""
-        self._kv = self.kv = CheckedKV(tools.kv)
+        self._kv = self.kv = PackedKV(tools.kv, is_trimmable=tools.delete_range is not None)
         tools = replace(tools, kv=self._kv)
         self._tools = tools
         self.ack_barrier = tools.ack_barrier
@@ -155,7 +156,7 @@ class Runtime:
         """Follow the store's changes and execute transactions for as long as the context is open."""
         unfollow = self._kv.follow(keys.PREFIX, self._receive, keys.SEARCH_INDEXES)
         await self._load()
-        repairing = (self._index_repair.run, self._replace_format, self._watch_workflows)
+        repairing = (self._index_repair.run, self._replace_format, self._start_packing, self._watch_workflows)
         tasks = [
             asyncio.create_task(_supervise(work))
             for work in (self._executor.run, self._reload, self._attention.run, *repairing)
@@ -266,7 +267,8 @@ class Runtime:
         return stored
 
     def _format(self) -> bytes:
-        return encoding.encode({"version": encoding.VERSION, "cluster": self._cluster})
+        is_packed = self._kv.packs or (not self.is_used.is_set() and self._tools.may_pack(False))
+        return Format(self._cluster, is_packed).encode()
 
     async def _write(self, write: Write) -> int | None:
         """Carry out a write. The first one also stores to which cluster this state belongs."""
@@ -295,6 +297,21 @@ class Runtime:
         await self._is_format_lost.wait()
         with suppress(KVUnavailable):
             await self._kv.write(Write({keys.FORMAT: self._format_revision}, {keys.FORMAT: self._format()}))
+
+    async def _start_packing(self) -> None:
+        """Switch to packed transactions, if that is allowed and no executor has an earlier release."""
+        await self.is_used.wait()
+        if self._kv.packs:
+            await asyncio.Event().wait()  # there is no way back
+        registry = self._membership.registry
+        if self._is_foreign or not self._tools.may_pack(True):
+            return
+        with suppress(KVUnavailable):
+            conditions = {keys.FORMAT: self._format_revision, keys.REGISTRY: registry.revision}
+            if await all_executors_can_pack(self._kv, [*registry.executors]) and await self._kv.write(
+                Write(conditions, {keys.FORMAT: Format(self._cluster, is_packed=True).encode()})
+            ):
+                logger.info("finished transactions are packed from now on: release 0.6.0 cannot read them")
 
     # --- following the store --------------------------------------------------------------------------------
 
@@ -394,10 +411,12 @@ class Runtime:
             self._format_revision = item.revision if item.value is not None else 0
             if self._format_revision:
                 self.is_used.set()
-            cluster = self._cluster if item.value is None else encoding.decode(item.value)["cluster"]
+            cluster, is_packed = (self._cluster, False) if item.value is None else Format.decode(item.value)
+            self._kv.packs |= is_packed
             if cluster:  # a damaged record names none
                 self._is_foreign = cluster != self._cluster
-            if self.is_used.is_set() and not self._is_foreign and not (cluster and item.value):
+            is_intact = cluster and item.value and is_packed == self._kv.packs
+            if self.is_used.is_set() and not self._is_foreign and not is_intact:
                 self._is_format_lost.set()
             else:
                 self._is_format_lost.clear()
@@ -410,9 +429,8 @@ class Runtime:
 
     def _report(self) -> bytes:
         """Return the payload of this node's heartbeats: the state of the participants as it sees them."""
-        return encoding.encode(
-            {"participants": report(self._tools.admission.participants()), "format": FORMAT}
-        )
+        participants = report(self._tools.admission.participants())
+        return encoding.encode({"participants": participants, "format": FORMAT, "records": PACKED})
 
     def _receive_heartbeat(self, item: Item | Change) -> None:
         self._membership.receive_heartbeat(item)
@@ -444,7 +462,7 @@ def _may_be_decided(state: bytes | None) -> bool:
     try:
         return state is None or encoding.outcome(state).is_decided
     except Exception:
-        return True  # they read the state again, and learn what is wrong with it
+        return True  # it is packed, or they learn what is wrong when they read it again
 
 
 async def _supervise(work: Callable[[], Awaitable[None]]) -> None:

@@ -17,6 +17,7 @@ from quorumlog._protocol.entries import FORMAT
 
 HEARTBEAT_TIMEOUT_S: Final = 1.0
 """An executor is fenced after this long without a heartbeat, unless the store needs more time."""
+ID_RETENTION_S: Final = 7 * 86_400
 
 
 class Participants(Protocol):
@@ -45,6 +46,11 @@ class Tools:
     """After how long without a heartbeat this node fences another executor."""
     delete_range: DeleteRange | None = None
     """Only for a store that refuses the coordinator's writes while it is full."""
+    id_retention_s: int = ID_RETENTION_S
+    """How long the id and the outcome of a transaction are remembered after it has been removed."""
+    may_pack: Callable[[bool], bool] = lambda _: True
+    """Returns whether the cluster may switch to packed transactions (ADR 0049), which rules out a downgrade.
+    It is told whether the coordinator has any records yet."""
 
     def set_finish_time(self, transaction: Transaction) -> None:
         """Record that a transaction has finished now."""

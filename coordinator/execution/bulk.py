@@ -22,8 +22,8 @@ VALUES_BYTES_MAX: Final = 64 << 10
 is sent alone."""
 
 
-async def write_all(writes: Iterable[Write], kv: KV, epoch: Epoch) -> list[Write]:
-    """Apply each write whose conditions hold. None is applied if this executor has been fenced.
+async def write_all(writes: Iterable[Write], kv: KV, epoch: Epoch | None) -> list[Write]:
+    """Apply each write whose conditions hold. None is applied if the executor of `epoch` has been fenced.
 
     Returns the writes that the store has rejected although it is available, as it does those that are too
     large. They hold up no others.
@@ -32,18 +32,23 @@ async def write_all(writes: Iterable[Write], kv: KV, epoch: Epoch) -> list[Write
     return [write for some in rejected for write in some]
 
 
-async def _write(group: Sequence[Write], kv: KV, epoch: Epoch) -> Sequence[Write]:
+async def try_write(writes: Iterable[Write], kv: KV, epoch: Epoch | None) -> bool | None:
+    """Apply writes together, and return whether their conditions held; None if the store has rejected them
+    although it is available."""
+    fence = Write({REGISTRY: epoch.revision} if epoch else {})
     try:
-        if await kv.write(together([Write({REGISTRY: epoch.revision}), *group])) is not None:
-            return ()
-        rejected: Sequence[Write] = ()
+        return await kv.write(together([fence, *writes])) is not None
     except KVUnavailable as error:
         if error.may_be_applied:
             raise
         await kv.catch_up()  # raises during an outage
-        rejected = group
-    if len(group) == 1:
-        return rejected
+        return None
+
+
+async def _write(group: Sequence[Write], kv: KV, epoch: Epoch | None) -> Sequence[Write]:
+    is_applied = await try_write(group, kv, epoch)
+    if is_applied or len(group) == 1:
+        return group if is_applied is None else ()
     return [each for write in group for each in await _write([write], kv, epoch)]
 
 

@@ -1,7 +1,7 @@
 """Removes finished transactions after a while, so that a busy coordinator does not fill the store.
 
     finished     kept in full for the retention period that the operator has set
-    removed      a tombstone keeps the id and the outcome for seven more days, to answer late retries
+    removed      a tombstone keeps the id and the outcome for a further period, to answer late retries
     forgotten    the tombstone is deleted, and the id can be used again
 
 The primary executor does this. The steady clock (`coordinator.steady_clock`) decides when, so a jump of a
@@ -20,18 +20,18 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 from coordinator.errors import Unreadable
-from coordinator.execution.bulk import write_all
+from coordinator.execution.bulk import try_write, write_all
 from coordinator.execution.calls import Epoch
-from coordinator.storage import encoding, keys, records, workflows
+from coordinator.execution.removals import HELD_BYTES_MAX, remove
+from coordinator.storage import encoding, keys, records, tombstones
 from coordinator.storage.kv import Item, KVUnavailable, Write
-from coordinator.storage.removal import forgetting_write, removal_write
+from coordinator.storage.records import Stored
+from coordinator.storage.removal import forgetting_write
 from coordinator.tools import Tools
 from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)
 
-TOMBSTONE_MS: Final = 7 * 86_400_000
-"""How long a tombstone is kept."""
 SCAN_INTERVAL_S: Final = 5.0
 """The time between two scans. It is shorter if the retention period is."""
 QUICK_MS: Final = 10_000
@@ -39,7 +39,10 @@ QUICK_MS: Final = 10_000
 FULL_SCAN_SHARE: Final = 0.01
 """Full scans take at most this fraction of the time, even if millions of transactions must still be kept."""
 BATCH: Final = 64
-"""How many transactions are removed concurrently, before a short sleep lets other tasks run."""
+"""How many records are read before other tasks get a turn."""
+REMOVAL_BATCH: Final = 16 * tombstones.SEGMENT_IDS_MAX
+"""How many transactions are removed concurrently. A busy coordinator finishes hundreds during one write."""
+SEGMENTS_BATCH: Final = 16
 YIELD_S: Final = 0.005
 
 
@@ -79,7 +82,7 @@ class _Retention:
                 continue
             index = keys.status_prefix(status)
             first, end = index + keys.age(latest), index + keys.age(since) + "~"
-            async for items in self._read(first, end):
+            async for items in self._read(first, end, REMOVAL_BATCH):
                 await self._remove([item for item in items if not latest <= int(item.value) <= future])
             if is_full_scan:
                 async for items in self._read(index, index + keys.age(future)):
@@ -90,19 +93,25 @@ class _Retention:
 
     async def forget(self, until: int) -> None:
         """Delete the tombstones that expire before `until`."""
+        kv, reader = self._tools.kv, tombstones.Reader(self._tools.kv)
         since = self._forgotten_until if self._forgotten_until <= until else 0  # 0 if the clock went back
-        first = keys.timed_key(keys.FORGET, since, "")
-        async for items in self._read(first, keys.timed_key(keys.FORGET, until, "")):
-            if await write_all(map(forgetting_write, items), self._tools.kv, self._epoch):
-                return  # the next scan covers them again
-        self._forgotten_until = until
+        is_complete = True
+        async for items in self._read(*_expiring(keys.FORGET, since, until)):
+            if await write_all([await forgetting_write(kv, item) for item in items], kv, self._epoch):
+                is_complete = False
+                break
+        async for items in self._read(*_expiring(keys.REMOVED, since, until), SEGMENTS_BATCH):
+            await write_all(await reader.bucket_deletions(items, until), kv, self._epoch)
+            is_complete &= bool(await try_write([Write(deletes=[i.key for i in items])], kv, self._epoch))
+        if is_complete:  # otherwise the next scan covers them again
+            self._forgotten_until = until
 
-    async def _read(self, first: str, end: str) -> AsyncIterator[Sequence[Item]]:
+    async def _read(self, first: str, end: str, limit: int = BATCH) -> AsyncIterator[Sequence[Item]]:
         """Yield the entries of an index in batches, with a short sleep after each."""
         loop = asyncio.get_running_loop()
         while True:
             began_s = loop.time()
-            items = await self._tools.kv.range(first, end, limit=BATCH)
+            items = await self._tools.kv.range(first, end, limit=limit)
             self._reading_s += loop.time() - began_s
             if not items:
                 return
@@ -112,31 +121,33 @@ class _Retention:
 
     async def _remove(self, items: Sequence[Item]) -> None:
         """Remove transactions, given their index entries. The next full scan finds those that are left."""
-        kv, removals = self._tools.kv, [await self._removal(item) for item in items]
-        if rejected := await write_all(removals, kv, self._epoch):
-            large = [item for item, write in zip(items, removals, strict=True) if write in rejected]
-            smaller = [await self._removal(item, copies_result=False) for item in large]
-            if left := await write_all(smaller, kv, self._epoch):
-                logger.warning("the store has rejected the removal of %d transactions; will retry", len(left))
+        loop, kv, steady = asyncio.get_running_loop(), self._tools.kv, self._tools.clock.steady
+        due: list[Stored] = []
+        stale, characters = [], 0
+        for number, item in enumerate(items, 1):
+            if number % BATCH == 0:
+                await asyncio.sleep(0)
+            began_s = loop.time()
+            try:
+                stored = await records.read(kv, keys.gid_of(item.key))
+            except (encoding.UnknownVersion, Unreadable):
+                continue  # a newer executor will remove it, or a later scan once it is repaired
+            if stored is None or item.key not in stored.indexes:
+                stale.append(Write({item.key: item.revision}, deletes=[item.key]))
+                continue
+            transaction = stored.transaction
+            finished_ms = transaction.finished_steady_ms or transaction.finished_unix_ms
+            if finished_ms + self._retention_ms > steady.at_least():
+                self._reading_s += loop.time() - began_s
+                continue
+            due.append(stored)
+            characters += len(transaction.custom_data) + sum(len(b.payload) for b in transaction.branches)
+            if characters > HELD_BYTES_MAX:
+                await remove(self._tools, due, self._epoch)
+                due, characters = [], 0
+        await remove(self._tools, due, self._epoch)
+        await write_all(stale, kv, self._epoch)
 
-    async def _removal(self, item: Item, *, copies_result: bool = True) -> Write:
-        """Return the write that removes a transaction, given its index entry; an empty one if it stays."""
-        try:
-            return await self._readable_removal(item, copies_result)
-        except (encoding.UnknownVersion, Unreadable):
-            return Write()  # a newer executor will remove it, or a later scan once it is repaired
 
-    async def _readable_removal(self, item: Item, copies_result: bool) -> Write:
-        loop, steady = asyncio.get_running_loop(), self._tools.clock.steady
-        began_s = loop.time()
-        stored = await records.read(self._tools.kv, keys.gid_of(item.key))
-        if stored is None or item.key not in stored.indexes:
-            return Write({item.key: item.revision}, deletes=[item.key])  # a stale index entry
-        finished_ms = stored.transaction.finished_steady_ms or stored.transaction.finished_unix_ms
-        if finished_ms + self._retention_ms > steady.at_least():
-            self._reading_s += loop.time() - began_s
-            return Write()
-        result: str | None = ""
-        if stored.transaction.model == "workflow":
-            result = await workflows.result(self._tools.kv, stored) if copies_result else None
-        return removal_write(stored, steady.now() + TOMBSTONE_MS, result)
+def _expiring(prefix: str, since_ms: int, until_ms: int) -> tuple[str, str]:
+    return keys.timed_key(prefix, since_ms, ""), keys.timed_key(prefix, until_ms, "")

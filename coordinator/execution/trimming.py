@@ -6,11 +6,12 @@ which must register. So, while the store is full, every node deletes what it can
     a transaction past its retention    is *trimmed*: one delete removes its request, branches and journal.
                                         Its state then reads as a tombstone, and retention replaces it by
                                         one when there is room
-    an expired tombstone                is deleted, and then its index entry
+    an expired segment of tombstones    is deleted
+    an expired tombstone under `state`  is deleted, and then its index entry
 
 These deletes are not fenced. Trimming is safe because a finished transaction never runs again, and its id
-stays taken for another week. The delete of a tombstone could hit a new transaction only if, between the read
-and the delete, another node deleted that tombstone, the store got room, and a client reused the id.
+stays taken. The delete of a tombstone under `state` could hit a new transaction only if, between the read and
+the delete, another node deleted that tombstone, the store got room, and a client reused the id.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from contextlib import suppress
 from typing import Final
 
 from coordinator.errors import Unreadable
-from coordinator.execution.retention import BATCH, SCAN_INTERVAL_S, YIELD_S
-from coordinator.storage import encoding, keys, records
+from coordinator.execution.retention import BATCH, SCAN_INTERVAL_S, SEGMENTS_BATCH, YIELD_S
+from coordinator.storage import encoding, keys, packing, records
 from coordinator.storage.kv import DeleteRange, Item, KVUnavailable, prefix_end
 from coordinator.storage.removal import trimmed_range
 from coordinator.tools import Tools
@@ -93,8 +94,11 @@ class Trimmer:
 
     async def _forget(self) -> int:
         """Delete the expired tombstones. Return their number."""
-        end, count = keys.timed_key(keys.FORGET, self._tools.clock.steady.at_least(), ""), 0
-        async for entries in self._read(keys.FORGET, end):
+        now, count = self._tools.clock.steady.at_least(), 0
+        async for segments in self._read(keys.REMOVED, keys.timed_key(keys.REMOVED, now, ""), SEGMENTS_BATCH):
+            await self._delete([(each.key, each.key + "\0") for each in segments])
+            count += sum(len(packing.unpack(each.value)) for each in segments)
+        async for entries in self._read(keys.FORGET, keys.timed_key(keys.FORGET, now, "")):
             readable = {}
             for entry in entries:
                 with suppress(encoding.UnknownVersion, Unreadable):  # its entry stays, for a later scan
@@ -110,11 +114,11 @@ class Trimmer:
             return None
         return keys.group(gid), prefix_end(keys.group(gid))
 
-    async def _read(self, first: str, end: str) -> AsyncIterator[Sequence[Item]]:
+    async def _read(self, first: str, end: str, limit: int = BATCH) -> AsyncIterator[Sequence[Item]]:
         """Yield the current entries of an index in batches, for as long as the store is full."""
         while self._is_needed():
             await self._kv.catch_up()
-            entries = await self._kv.range(first, end, limit=BATCH)
+            entries = await self._kv.range(first, end, limit=limit)
             if not entries:
                 return
             yield entries

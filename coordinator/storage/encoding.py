@@ -26,6 +26,7 @@ import orjson
 
 from coordinator.steady_clock import Reading
 from coordinator.storage.kv import Item
+from coordinator.storage.packing import MAGIC
 from coordinator.transaction import (
     DEFAULT_OPTIONS,
     STOPPED_REASON,
@@ -270,8 +271,8 @@ def _owner_in(beginning: bytes) -> int:
 
 
 def seems_unfinished(state: bytes) -> bool:
-    """Guess whether a transaction is unfinished, without decoding its state."""
-    return b'"finished":' not in state
+    """Guess whether a transaction is unfinished, without decoding its state, which may be packed."""
+    return not state.startswith(MAGIC) and b'"finished":' not in state
 
 
 def outcome(state: bytes) -> TransactionOutcome:

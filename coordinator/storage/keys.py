@@ -15,13 +15,16 @@
     quorumlog/tx/g/GID/attempt/NUMBER            the rest of its timeline
     quorumlog/tx/g/GID/call/NUMBER               of a long, unfinished transaction: an entry of its call log
     quorumlog/tx/g/GID/head                      of the same: the fields of `state` that seldom change
+    quorumlog/tx/g/GID/packed                    only in etcd, once it has finished: most of the above, packed
     quorumlog/tx/status/STATUS/AGE/GID           index by status: when it is due, or when it finished
     quorumlog/tx/late/AGE/GID                    index of those that finished with a call in flight
     quorumlog/tx/model/MODEL/AGE/GID             index by model
     quorumlog/tx/models                          the epoch in which the index by model is complete
     quorumlog/tx/tag/TAG/AGE/GID                 index by tag
     quorumlog/tx/attention/AGE/GID               index of those that need an operator
-    quorumlog/tx/forget/TIME/GID                 index of tombstones, by when they expire
+    quorumlog/tx/forget/TIME/GID                 index of tombstones under `state`, by when they expire
+    quorumlog/tx/removed/TIME/NUMBER             the other tombstones (`coordinator.storage.tombstones`)
+    quorumlog/tx/ids/BITS                        their index
     quorumlog/tx/topic/NAME                      the subscribers of a topic
 
 GID is the id of a transaction. AGE is its creation time, inverted so that the newest sort first. `AGE/GID` is
@@ -31,7 +34,8 @@ Each step rewrites `state`. The indexes are a function of it, and the same write
 changed. A reader must treat an index as a hint, because the state may have changed since: read it before
 acting.
 
-Every member writes every key, so a transaction has few. A saga of two quick steps makes seven changes.
+Every member writes every key, so a transaction has few. A saga of two quick steps makes eight changes.
+Once it has finished, `state` has all its records (`coordinator.storage.packed_kv`).
 """
 
 from __future__ import annotations
@@ -56,7 +60,8 @@ CLOCK_STEADY: Final = PREFIX + "clock-steady"
 ALERTS: Final = PREFIX + "alerts"
 MARKER: Final = PREFIX + "marker"
 GROUP: Final = PREFIX + "g/"
-STATE_END: Final = "/state"
+STATE: Final = "state"
+STATE_END: Final = "/" + STATE
 STATUS: Final = PREFIX + "status/"
 MODEL: Final = PREFIX + "model/"
 MODELS: Final = PREFIX + "models"
@@ -64,6 +69,8 @@ TAG: Final = PREFIX + "tag/"
 ATTENTION: Final = PREFIX + "attention/"
 LATE: Final = PREFIX + "late/"
 FORGET: Final = PREFIX + "forget/"
+REMOVED: Final = PREFIX + "removed/"
+IDS: Final = PREFIX + "ids/"
 TOPIC: Final = PREFIX + "topic/"
 
 _MS_DIGITS: Final = 13
@@ -133,6 +140,10 @@ def call_key(gid: str, number: int) -> str:
     return f"{group(gid)}call/{number:08}"
 
 
+def packed_key(gid: str) -> str:
+    return group(gid) + "packed"
+
+
 def head_key(gid: str) -> str:
     return group(gid) + "head"
 
@@ -185,8 +196,9 @@ def model_entry(transaction: Transaction) -> str:
 
 PENDING: Final = (*(status_prefix(status) for status in Status if not status.is_final), LATE)
 """The indexes of all pending work. Their values say when it is due, by the coordinator's clock."""
-SEARCH_INDEXES: Final = (*(status_prefix(status) for status in Status if status.is_final), MODEL, TAG, FORGET)
-"""The indexes that only serve searches and removal. Nodes need not follow them."""
+_FINISHED: Final = tuple(status_prefix(status) for status in Status if status.is_final)
+SEARCH_INDEXES: Final = (*_FINISHED, MODEL, TAG, FORGET, REMOVED, IDS)
+"""The indexes that only serve searches and removal, and the tombstones. Nodes need not follow them."""
 
 
 def indexes(transaction: Transaction) -> dict[str, bytes]:

@@ -200,6 +200,21 @@ def _names_its_keys(state: Mapping[str, Any]) -> bool:
     return state["v"] in (V_PLAIN, V_WORKFLOW, V_JOURNAL)
 
 
+def keys_named_by(gid: str, last: Mapping[str, Any], before: Item | None) -> list[str] | None:
+    """Return the keys of a transaction other than its state; None if only a range can find them. `last` is
+    its decoded last state, and `before` the stored one, which names the branches."""
+    if last["model"] == "workflow" or last["attempts"] > ATTEMPTS_IN_STATE:
+        return None
+    if "passes_results" in last.get("options", ()):
+        return None
+    if last["model"] not in TWO_PHASE:
+        return [request_key(gid)]
+    with suppress(LookupError, TypeError, ValueError):  # `before` is unchecked
+        if before is not None:
+            return [request_key(gid), *(branch_key(gid, each) for each in decode(before.value)["branches"])]
+    return None
+
+
 async def timeline(kv: KV, gid: str) -> list[Attempt]:
     """Return the first and the last attempts of a transaction, as this node has them."""
     found = await kv.get(state_key(gid))

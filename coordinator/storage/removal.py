@@ -1,27 +1,32 @@
 """Builds the write that replaces a finished transaction by a tombstone.
 
-The tombstone keeps the id and the outcome under the key `state`, so that a late retry of the request gets the
-original answer. `coordinator.execution.retention` decides when to remove a transaction, and its tombstone.
+The tombstone keeps the id and the outcome, so that a late retry of the request gets the original answer. It
+goes into a segment (`coordinator.storage.tombstones`), or under the key `state` until the cluster has
+switched to packed transactions. `coordinator.execution.retention` decides when to remove a transaction, and
+its tombstone.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
-from coordinator.storage.encoding import WORKFLOW, encode_tombstone
+from coordinator.errors import Unreadable
+from coordinator.storage.encoding import WORKFLOW, UnknownVersion, encode_tombstone
 from coordinator.storage.keys import (
     FORGET,
     branch_key,
     gid_of,
     group,
     indexes,
+    packed_key,
     request_key,
     result_key,
     state_key,
     timed_key,
 )
-from coordinator.storage.kv import Item, Write
+from coordinator.storage.kv import KV, Item, Write
 from coordinator.storage.records import ATTEMPTS_IN_STATE, Stored
 from coordinator.transaction import (
     TWO_PHASE,
@@ -33,7 +38,7 @@ _HAS_RESULT: Final = b"result"
 
 
 def removal_write(stored: Stored, forget_steady_ms: int, result: str | None = "") -> Write:
-    """Return the write that replaces a finished transaction by a tombstone, which expires at
+    """Return the write that replaces a finished transaction by a tombstone under `state`, which expires at
     `forget_steady_ms`. `result` is that of a workflow, as JSON. If it is None, the result stays under its own
     key: with the escapes that it needs in a tombstone, it may be too large for a write."""
     transaction = stored.transaction
@@ -41,14 +46,24 @@ def removal_write(stored: Stored, forget_steady_ms: int, result: str | None = ""
     key = state_key(gid)
     expiry = timed_key(FORGET, forget_steady_ms, gid)
     puts = {key: encode_tombstone(transaction, result or ""), expiry: _HAS_RESULT if result is None else b""}
-    entries = [*{**indexes(transaction), **stored.indexes}]
+    write = deleting_write(stored)
+    write.puts, write.deletes = puts, [each for each in write.deletes if each != key]
     if result is None:
         kept = result_key(gid, WORKFLOW)
-        return Write({key: stored.revision}, puts, entries, [(group(gid), kept), (kept + "\0", key)])
+        write.deleted_ranges = [(group(gid), kept), (kept + "\0", key)]
+    return write
+
+
+def deleting_write(stored: Stored) -> Write:
+    """Return the write that deletes all keys of a finished transaction. Combine it with the write of its
+    tombstone."""
+    gid = stored.transaction.gid
+    key = state_key(gid)
+    deletes = [*{**indexes(stored.transaction), **stored.indexes}, key]
     parts = _other_keys(stored)
     if parts is None:
-        return Write({key: stored.revision}, puts, entries, [(group(gid), key)])
-    return Write({key: stored.revision}, puts, [*entries, *parts])
+        return Write({key: stored.revision}, {}, deletes, [(group(gid), key)])
+    return Write({key: stored.revision}, {}, [*deletes, *parts, packed_key(gid)])
 
 
 def trimmed_range(transaction: Transaction) -> tuple[str, str]:
@@ -57,12 +72,18 @@ def trimmed_range(transaction: Transaction) -> tuple[str, str]:
     return group(gid), result_key(gid, WORKFLOW) if transaction.model == "workflow" else state_key(gid)
 
 
-def forgetting_write(expiry: Item) -> Write:
-    """Return the write that deletes a tombstone, given its entry in the index of tombstones."""
+async def forgetting_write(kv: KV, expiry: Item) -> Write:
+    """Return the write that deletes a tombstone under `state`, given its entry in the index of those."""
     gid = gid_of(expiry.key)
-    result = [result_key(gid, WORKFLOW)] if expiry.value == _HAS_RESULT else []
-    is_unused = {request_key(gid): 0}  # after a repair, another transaction may have the id
-    return Write(is_unused, deletes=[expiry.key, state_key(gid), *result])
+    try:
+        revision = state.revision if (state := await kv.get(state_key(gid))) else 0
+    except Unreadable as error:
+        revision = error.revision
+    with suppress(Unreadable, UnknownVersion):
+        if await kv.get(request_key(gid)) is None:  # after a repair, another transaction may have the id
+            result = [result_key(gid, WORKFLOW)] if expiry.value == _HAS_RESULT else []
+            return Write({state_key(gid): revision}, deletes=[expiry.key, state_key(gid), *result])
+    return Write()
 
 
 def _other_keys(stored: Stored) -> Sequence[str] | None:

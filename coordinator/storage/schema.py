@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from coordinator.cron import MISSED
 from coordinator.models import MODELS
-from coordinator.storage import encoding, keys
+from coordinator.storage import encoding, keys, packing, tombstones
 from coordinator.transaction import CallStatus, Result, Status
 from quorumlog._protocol.entries import FIELDS, REQUIRED_FIELDS
 from quorumlog._protocol.state import Run
@@ -23,6 +23,7 @@ from quorumlog._protocol.state import Run
 UNKNOWN_KEY: Final = "this version knows no such key"
 NOT_JSON: Final = "its value is not JSON"
 WRONG_SHAPE: Final = "its value lacks a field, or has one of the wrong type"
+NOT_PACKED: Final = "its value cannot be unpacked"
 INCOMPLETE: Final = "another record of its transaction is missing, or does not fit to it"
 """The problems that a record can have. They never quote its value."""
 
@@ -213,6 +214,18 @@ class Kind(NamedTuple):
     """A harmless value that is read instead of a damaged one. Without it, a damaged record is left out."""
     is_essential: bool = False
     """Whether its transaction, schedule or topic cannot go on without its true value."""
+    is_intact: Callable[[bytes], bool] | None = None
+    """Checks a binary value. If there is a `shape` too, only packed values are binary."""
+
+
+def _is_packed(value: bytes, name: str = "") -> bool:
+    """Return whether a value can be unpacked, and has the record `name` if that is given. The records were
+    checked before they were packed, and have a checksum."""
+    try:
+        records = packing.unpack(value)
+    except ValueError:
+        return False
+    return not name or name in records
 
 
 def _essential(key: str, shape: Shape | None, stand_in: bytes | None = None) -> Kind:
@@ -222,11 +235,14 @@ def _essential(key: str, shape: Shape | None, stand_in: bytes | None = None) -> 
 _POSITION: Final = r"\d{13}/NAME"
 _KINDS: Final = (
     Kind(f"(?:status/(?:prepared|submitted|aborting)|late)/{_POSITION}", int, b"0"),  # due now
-    _essential("g/NAME/state", _is_state),
+    Kind("g/NAME/state", _is_state, None, True, lambda value: _is_packed(value, keys.STATE)),
     _essential("g/NAME/request", _REQUEST),
     _essential("service/NAME/run/NAME", _RUN, b'{"process":"","is_stopped":true}'),  # no worker gets it
     Kind(f"status/(?:succeed|failed)/{_POSITION}", int, b"%d" % keys.NEWEST_MS),  # never removed
     Kind(f"(?:model/NAME|tag/NAME|attention|forget)/{_POSITION}", None),
+    Kind("ids/[01]{0,64}", None, None, True, tombstones.is_bucket),
+    Kind(r"removed/\d{13}/\d+", None, packing.pack({}), True, _is_packed),  # it still expires
+    Kind("g/NAME/packed", None, None, True, _is_packed),
     _essential("g/NAME/branch/NAME", _BRANCH),
     _essential(r"g/NAME/journal/\d{8,}", lambda entries: bool(entries) and _ENTRIES(entries)),
     _essential("g/NAME/(?:result|event|message|sent)/NAME", None),
@@ -253,14 +269,14 @@ _KINDS: Final = (
     ),
     Kind(
         r"executor/[1-9]\d{0,18}",
-        _object({"participants": _list(_PARTICIPANT)}, format=int),
+        _object({"participants": _list(_PARTICIPANT)}, format=int, records=int),
         b'{"participants":[]}',
     ),
     Kind("executor", _REGISTRY, b'{"epoch":0,"node":""}'),  # all executors join again
     Kind("clock|clock-unix", _MS),
     Kind("clock-steady", _object(_all(_MS, "steady unix"))),
     Kind("models", _EPOCH),
-    Kind("format", _object({"cluster": str}), b'{"cluster":""}'),
+    Kind("format", _object({"cluster": str}, id=str), b'{"cluster":""}'),
     Kind("alerts", _ALERTS, b"{}"),
     Kind("marker", None),
 )
@@ -291,6 +307,8 @@ def problem(key: str, value: bytes) -> str:
     kind = kind_of(key)
     if kind is None:
         return UNKNOWN_KEY
+    if kind.is_intact is not None and (kind.shape is None or packing.is_packed(value)):
+        return "" if kind.is_intact(value) else NOT_PACKED
     check = _cached_value_problem if len(value) <= encoding.CACHED_BYTES_MAX else _value_problem
     return check(kind.shape, value)
 

@@ -19,7 +19,7 @@ from coordinator.participants import Admission, Answer, Request
 from coordinator.runtime import RETENTION_S
 from coordinator.storage.kv import Item, KVUnavailable, Receiver, Write
 from coordinator.testing.disk import Disk
-from coordinator.tools import Tools
+from coordinator.tools import ID_RETENTION_S, Tools
 
 WRITE_S: Final = 0.002
 UNIX_MS: Final = 1_700_000_000_000
@@ -35,6 +35,8 @@ class Cluster:
         self.disk = Disk()
         self.ack: Ack | None = None
         """The result of every ack barrier. None means that no policy is on."""
+        self.may_pack = True
+        """False is a cluster that can still be downgraded (ADR 0049)."""
         self._leader: Node | None = None
         self.led_since = 0
 
@@ -60,6 +62,7 @@ class Node(ABC):
         name: str,
         *,
         retention_s: int = RETENTION_S,
+        id_retention_s: int = ID_RETENTION_S,
         has_space: Callable[[], bool] = lambda: True,
         random: Random | None = None,
     ) -> None:
@@ -85,6 +88,8 @@ class Node(ABC):
             unix_ms=now_unix_ms,
             node=name,
             ack_barrier=self.ack_barrier,
+            id_retention_s=id_retention_s,
+            may_pack=lambda _: cluster.may_pack,
         )
         self.coordinator = Coordinator(
             self.tools,

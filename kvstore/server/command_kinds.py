@@ -88,11 +88,18 @@ async def allow(member: Member, kind: CommandKind, timeout_s: Callable[[], float
 
 async def check_known(member: Member, kind: CommandKind, timeout_s: float) -> None:
     """Raise ApiError unless all members that have ever run know `kind`. Call it after a read barrier."""
+    await check_published(member, lambda each: kind in each.command_kinds, timeout_s)
+
+
+async def check_published(
+    member: Member, is_capable: Callable[[PublishRequest], bool], timeout_s: float
+) -> None:
+    """The same for any ability that members publish."""
     published = await _published_members(member, timeout_s)
     outdated = [
         published[member_id].name if member_id in published else f"{member_id:x}"
         for member_id in started_members(member)
-        if member_id not in published or kind not in published[member_id].command_kinds
+        if member_id not in published or not is_capable(published[member_id])
     ]
     if outdated:
         raise ApiError(

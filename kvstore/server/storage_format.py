@@ -1,6 +1,9 @@
 """quorumlogpb.Storage: switches a cluster to the newest storage format, which rules out a downgrade.
 
 A new cluster does so by itself (kvstore.tasks.publication). ADR 0040 has the stages.
+
+The same step lets the coordinator pack its transactions (ADR 0049). The store only keeps that permission, in
+the published attributes of the member that was asked.
 """
 
 from __future__ import annotations
@@ -10,7 +13,9 @@ import math
 from functools import partial
 
 from kvstore.commands import CommandKind
+from kvstore.errors import TIMEOUT
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
+from kvstore.pb.command_pb2 import PACKING_ALLOWED, PACKING_NEW, PACKING_UNKNOWN
 from kvstore.pb.storage_pb2 import (
     StorageEstimateRequest,
     StorageEstimateResponse,
@@ -18,8 +23,9 @@ from kvstore.pb.storage_pb2 import (
     StorageUpgradeResponse,
 )
 from kvstore.server.calls import Call, Method
-from kvstore.server.command_kinds import Member, check_known, started_members
+from kvstore.server.command_kinds import Member, check_published, started_members
 from kvstore.server.context import ApiContext, logged_if_applied
+from kvstore.server.published import change_published
 from kvstore.storage.footprint import upgraded_bytes
 
 logger = logging.getLogger(__name__)
@@ -56,12 +62,19 @@ class StorageService:
         context, store = self._context, self._context.store
         context.admit(call)
         await context.read_barrier(call)
+        caller = context.access.describe_caller(call)
+        if not (is_upgraded(context) and may_pack(context)):
+            # Every release that can pack knows the command too.
+            await check_published(
+                context, lambda each: each.packing != PACKING_UNKNOWN, context.timeout_s(call)
+            )
         if not is_upgraded(context):
-            # An interrupted attempt may have allowed the kind, and a member may have been downgraded since.
-            await check_known(context, CommandKind.FORMAT, context.timeout_s(call))
-            caller = context.access.describe_caller(call)
             with logged_if_applied(partial(logger.info, "the storage format was upgraded by %s", caller)):
                 await context.propose(CommandKind.FORMAT, call, data=b"")
+        if not may_pack(context):
+            if not await change_published(context, packing=PACKING_ALLOWED):
+                raise TIMEOUT.error(applied="unknown")
+            logger.info("packed transactions were allowed by %s", caller)
         return context.with_header(StorageUpgradeResponse(format=store.format), store.revision)
 
 
@@ -71,6 +84,18 @@ def is_upgraded(member: Member) -> bool:
     return (
         member.store.format == FORMAT_WITH_VALUE_FILES and CommandKind.FORMAT in member.replica.command_kinds
     )
+
+
+def may_pack(member: Member, has_records: bool = True) -> bool:
+    """Return whether the coordinator may switch to packed transactions: all members can read them, and an
+    operator has allowed it or the cluster is new. A restored one is new only if the coordinator has no
+    records."""
+    published = member.store.published_members()
+    started = started_members(member)
+    if not all(each in published and published[each].packing != PACKING_UNKNOWN for each in started):
+        return False
+    said = {each.packing for each in published.values()}
+    return PACKING_ALLOWED in said or (said == {PACKING_NEW} and not (member.store.base and has_records))
 
 
 def is_new_cluster(member: Member) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.commands import CommandKind, later_kinds
-from kvstore.pb.command_pb2 import PublishRequest
+from kvstore.pb.command_pb2 import PACKING_NEW, PACKING_UPGRADED, PublishRequest
 from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.replica import propose_own
 from kvstore.server.command_kinds import can_allow
@@ -68,6 +68,7 @@ async def publish_member(
         and (before.predates_sessions or CommandKind.SESSION not in before.command_kinds),
         predates_value_files=before is not None and _predates_value_files(before),
         supports_stepping_aside=True,
+        packing=PACKING_NEW if before is None else before.packing or PACKING_UPGRADED,
         knows_journals=True,
         journal_format=JOURNAL_FORMAT,
         etcd_patch=ETCD_PATCH,
@@ -102,6 +103,7 @@ async def _carry_over(context: ApiContext, request: PublishRequest) -> bool:
     latest = context.store.published_members().get(request.member_id, request)
     request.has_dismissed_recovery = latest.has_dismissed_recovery
     request.predates_value_files = _predates_value_files(latest)
+    request.packing = latest.packing or PACKING_UPGRADED
     _copy_space(latest, request)
     return True
 

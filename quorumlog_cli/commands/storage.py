@@ -15,13 +15,15 @@ if TYPE_CHECKING:
 
 _UPGRADE_HELP = """\
 Switch the cluster to the newest storage format, which has each large value once: on disk, in snapshots for
-members, and in backups. A new cluster has it from the start. One that was upgraded from release 0.5.0 or
-earlier, or restored from a backup in the old format, keeps the old format until you run this command.
-Large values are no longer compressed, so those that compress very well take more space than before. So
-each member first computes the new size, and the command is refused if that exceeds a quota or a disk.
+members, and in backups. Large values are no longer compressed, so those that compress very well take more
+space than before. So each member first computes the new size, and the command is refused if that exceeds a
+quota or a disk. The coordinator also begins to pack finished transactions, which then take far less space.
 
-This cannot be undone: release 0.5.0 and earlier ones cannot run as members afterwards. It is refused while a
-member runs such a release. It takes effect at once, without a restart, and is safe to repeat. With
+A new cluster does both from the start. One that was upgraded from release 0.6.0 or earlier, or restored from
+a backup of such a cluster, needs this command, even if it was run under 0.6.0.
+
+This cannot be undone: release 0.6.0 and earlier ones must not run as members afterwards. It is refused while
+a member runs such a release. It takes effect at once, without a restart, and is safe to repeat. With
 authentication, it needs the role root.
 """
 

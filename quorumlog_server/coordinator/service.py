@@ -63,6 +63,7 @@ class Backend:
     own_urls: Callable[[], Iterable[str]]
     """Returns the addresses of the store's members, and the other ones of this process."""
     observe_cluster: Observer
+    may_pack: Callable[[bool], bool]
     ack_barrier: AckBarrier = no_policy
     outdated_members: Callable[[], Sequence[str]] = tuple
     journal_format: Callable[[], int] = lambda: FORMAT
@@ -110,6 +111,8 @@ async def coordinating(
         journal_format=backend.journal_format,
         heartbeat_timeout_s=backend.heartbeat_timeout_s,
         delete_range=backend.delete_range,
+        id_retention_s=config.id_retention_s,
+        may_pack=backend.may_pack,
     )
     coordinator = Coordinator(
         tools,

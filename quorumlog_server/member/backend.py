@@ -11,6 +11,7 @@ from coordinator.storage.store_acks import StoreAcks
 from coordinator.storage.store_kv import StoreKV
 from kvstore import ApiContext, Store
 from kvstore.server import alarms
+from kvstore.server.storage_format import may_pack
 from quorumlog._protocol.entries import FORMAT, FORMAT_STEPS
 from quorumlog_server.coordinator.service import Backend
 from raft import Node
@@ -30,6 +31,7 @@ def member_backend(node: Node, context: ApiContext, own_urls: Collection[str], o
         ack_barrier=StoreAcks(node).barrier,
         outdated_members=partial(outdated_members, node, store),
         journal_format=partial(journal_format, node, store),
+        may_pack=partial(may_pack, context),
     )
 
 

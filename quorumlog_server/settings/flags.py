@@ -417,6 +417,12 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             is_verbatim=True,
         ),
         Option("coordinator-retention", "24h", "how long finished transactions are kept", "DURATION"),
+        Option(
+            "coordinator-id-retention",
+            "168h",
+            "how long the id and the outcome of a transaction are kept after that, to answer late retries",
+            "DURATION",
+        ),
     ),
     "tests and demonstrations": (
         Option(
@@ -445,6 +451,7 @@ class CoordinatorConfig:
     signing_secret_file: str
     notify_file: str
     retention_s: int
+    id_retention_s: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -790,6 +797,7 @@ class Check:
             signing_secret_file=values["coordinator-signing-secret-file"],
             notify_file=values["coordinator-notify-file"],
             retention_s=self._duration("coordinator-retention"),
+            id_retention_s=self._duration("coordinator-id-retention"),
         )
 
     def _duration(self, name: str, *, or_none: bool = False) -> int:

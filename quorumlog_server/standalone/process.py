@@ -190,6 +190,7 @@ def _backend(config: StandaloneConfig, client: Client, view: EtcdView, kv: EtcdK
         find_service=partial(addresses_of, client),
         own_urls=lambda: (*config.listen_metrics_urls, *config.etcd.urls, *view.member_urls()),
         observe_cluster=view.observe,
+        may_pack=lambda _: config.upgrades_storage,
         heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S,
         delete_range=kv.delete_range,
     )

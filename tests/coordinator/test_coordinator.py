@@ -27,6 +27,7 @@ from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.queries import Query
 from coordinator.testing.disk import Disk
 from coordinator.transaction import Branch, CallKey, Result, Status, Transaction
+from tests.support.coordinator import world as world_module
 from tests.support.coordinator.world import (
     RETENTION_S,
     Node,
@@ -630,7 +631,7 @@ async def test_retention_counts_from_the_end_of_a_transaction() -> None:
 
 @pytest.fixture(autouse=True)
 def short_memory(monkeypatch) -> None:
-    monkeypatch.setattr(retention, "TOMBSTONE_MS", 3_600_000)
+    monkeypatch.setattr(world_module, "ID_RETENTION_S", 3600)
 
 
 # --- backups ------------------------------------------------------------------------------------------------

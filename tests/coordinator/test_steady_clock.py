@@ -6,7 +6,6 @@ import asyncio
 
 import pytest
 
-from coordinator.execution import retention
 from coordinator.steady_clock import Reading, SteadyClock
 from coordinator.storage import records, workflows
 from coordinator.workflows.requests import Start, Worker
@@ -110,11 +109,11 @@ async def test_an_outage_after_a_jump_prolongs_no_wait(jump_ms: int) -> None:
 @virtually
 async def test_a_jump_changes_no_retention(monkeypatch, jump_ms: int, is_corrected: bool) -> None:
     monkeypatch.setattr(world_module, "RETENTION_S", 30)
-    monkeypatch.setattr(retention, "TOMBSTONE_MS", 30_000)
+    monkeypatch.setattr(world_module, "ID_RETENTION_S", 30)
 
     async def removed_after(seconds: float) -> list[bool | None]:
         await asyncio.sleep(seconds)
-        found = [await records.read(world.living, gid) for gid in ("before", "after")]
+        found = [await records.read(world.living.coordinator.kv, gid) for gid in ("before", "after")]
         return [stored and stored.was_removed for stored in found]
 
     async with World() as world:

@@ -119,7 +119,7 @@ async def test_a_workflow_that_was_stored_without_the_field_belongs_to_its_servi
         await node.write(Write(puts={keys.request_key("g"): encoding.encode(request)}))
         assert (await api.ask("migrating read", "GET /v1/transactions/g")).status == 403
         await api.ok("shop submit", "POST /v1/workflows/cancel", {"gid": "g"})
-        stored = await records.read(node, "g")
+        stored = await records.read(node.coordinator.kv, "g")
         stored.transaction.service = ""
         await node.write(removal_write(stored, 10**13 - 1))
         assert (await api.command("shop submit", "shop", do="start", gid="g", **CALL))["is"] == "ended"

@@ -163,9 +163,9 @@ async def shop() -> AsyncIterator[tuple[World, Api]]:
         await api.ok("unbound operate", f"GET {DTM}/subscribe?topic=saga&url={URL}&remark={SECRET}")
         await asyncio.sleep(2)
         for gid in "removed-tcc", "removed":
-            stored = await records.read(world.living, gid)
+            stored = await records.read(world.living.coordinator.kv, gid)
             await world.living.write(
-                removal_write(stored, 10**13 - 1, await workflows.result(world.living, stored))
+                removal_write(stored, 10**13 - 1, await workflows.result(world.living.coordinator.kv, stored))
             )
         yield world, api
 

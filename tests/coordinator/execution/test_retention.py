@@ -8,12 +8,12 @@ import json
 import pytest
 
 from coordinator.errors import AlreadyDecided, Conflict
-from coordinator.execution import retention
 from coordinator.storage import encoding, keys, records, workflows
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.records import Stored
 from coordinator.testing.cluster import UNIX_MS
 from coordinator.transaction import Result, Status
+from tests.support.coordinator import world as world_module
 from tests.support.coordinator.world import RETENTION_S, World, message, saga, tcc, virtually, xa
 
 COUNT = 500
@@ -110,7 +110,7 @@ def limit_writes(world: World, is_rejected) -> list[Write]:
 @pytest.mark.parametrize(("text", "fits"), [("x" * 39_000, True), ('"' * 39_000, False)], ids=["x", "quotes"])
 @virtually
 async def test_large_results_are_removed_and_still_answer_retries(monkeypatch, text: str, fits: bool) -> None:
-    monkeypatch.setattr(retention, "TOMBSTONE_MS", 20_000)
+    monkeypatch.setattr(world_module, "ID_RETENTION_S", 20)
     async with World() as world:
         for number in range(8):
             flow = workflows.new(f"w{number}", "shop", "large", "[]")
@@ -121,9 +121,9 @@ async def test_large_results_are_removed_and_still_answer_retries(monkeypatch, t
         await begin(world)
         await asyncio.sleep(1)
         assert (len(finished(world)), not rejected) == (1, fits)
-        stored = await records.read(world.living, "w3")
+        stored = await records.read(world.living.coordinator.kv, "w3")
         assert stored.was_removed
-        assert await workflows.result(world.living, stored) == json.dumps(text)
+        assert await workflows.result(world.living.coordinator.kv, stored) == json.dumps(text)
         await asyncio.sleep(30)
         assert not [key for key in world.disk.items if "/w3" in key]
 
@@ -148,7 +148,7 @@ async def test_a_stopped_transaction_never_counts_as_rolled_back(new, is_old_rel
         await (client.submit if model == "saga" else client.prepare)(new())
         await client.stop("g", "an operator")
         await asyncio.sleep(RETENTION_S + 10)
-        assert (await records.read(world.living, "g")).was_removed
+        assert (await records.read(world.living.coordinator.kv, "g")).was_removed
         if is_old_release:
             tombstone = encoding.decode(world.disk.items[keys.state_key("g")].value)
             del tombstone["stopped"]

@@ -10,12 +10,12 @@ import pytest
 
 from coordinator.coordinator import Coordinator
 from coordinator.errors import Conflict
-from coordinator.execution.retention import TOMBSTONE_MS
 from coordinator.storage import digests, encoding, keys, records, workflows
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.records import Stored
 from coordinator.storage.removal import removal_write
 from coordinator.testing.cluster import UNIX_MS
+from coordinator.tools import ID_RETENTION_S
 from coordinator.transaction import Call, CallKey, Status, Transaction
 from tests.support.coordinator.world import RETENTION_S, Node, World, saga, tcc, tcc_branch, virtually
 
@@ -95,11 +95,11 @@ async def test_a_trimmed_transaction_reads_like_its_tombstone_and_becomes_one(ki
         transaction = store(world, finished(of_kind(kind))).transaction
         await start_full(world)
         assert keys_of(world, "g") == ["model", *["result/workflow"] * bool(result), "state", "status", "tag"]
-        trimmed = await records.read(world.living, "g")
+        trimmed = await records.read(world.living.coordinator.kv, "g")
         assert trimmed.was_removed
         tombstone = encoding.decode(encoding.encode_tombstone(transaction, ""))
         assert trimmed.transaction == encoding.tombstone_from("g", tombstone)
-        assert await workflows.result(world.living, trimmed) == result
+        assert await workflows.result(world.living.coordinator.kv, trimmed) == result
         assert await world.client.unreadable() == {}
 
         world.has_space = True
@@ -162,7 +162,12 @@ async def test_nothing_is_trimmed_without_need(why: str) -> None:
 @virtually
 async def test_only_expired_tombstones_are_deleted() -> None:
     async with EmptyWorld() as world:
-        expiries = {"expired": UNIX_MS, "reused": UNIX_MS, "newer": UNIX_MS, "kept": UNIX_MS + TOMBSTONE_MS}
+        expiries = {
+            "expired": UNIX_MS,
+            "reused": UNIX_MS,
+            "newer": UNIX_MS,
+            "kept": UNIX_MS + ID_RETENTION_S * 1000,
+        }
         for gid, expiry in expiries.items():
             flow = replace(of_kind("workflow"), gid=gid)
             world.disk.write(removal_write(store(world, finished(flow)), expiry, None))

@@ -19,6 +19,7 @@ from coordinator.transaction import Branch, Options, Result, Status, Transaction
 from tests.support.virtual_loop import run_virtually
 
 RETENTION_S = 1800
+ID_RETENTION_S = 7 * 86_400
 
 
 def virtually(test):
@@ -62,7 +63,13 @@ class Participants:
 
 class Node(cluster.Node):
     def __init__(self, world: World, name: str) -> None:
-        super().__init__(world, name, retention_s=RETENTION_S, has_space=lambda: world.has_space)
+        super().__init__(
+            world,
+            name,
+            retention_s=RETENTION_S,
+            id_retention_s=ID_RETENTION_S,
+            has_space=lambda: world.has_space,
+        )
         self.world = world
         self.died = asyncio.Event()
 
@@ -152,7 +159,7 @@ class World(cluster.Cluster):
             await asyncio.sleep(0.1)
             outcome = await self.client.wait(gid, 0)
         assert outcome.status.is_final, f"{outcome.status} after {within_s} s"
-        return (await records.read(self.living, gid)).transaction
+        return (await records.read(self.living.coordinator.kv, gid)).transaction
 
 
 def saga(gid: str = "g", steps: int = 2, **options) -> Transaction:

@@ -1,0 +1,44 @@
+"""The value of the key `format`: to which cluster the records belong, and whether they are packed (ADR 0049).
+
+Releases up to 0.6.0 cannot find the tombstone of a packed transaction, and would execute it again. They
+ignore the version, but pause if the field `cluster` names another cluster. So with packing, the id is in
+another field.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from coordinator.storage import encoding, keys
+from coordinator.storage.kv import KV
+
+PACKED: Final = 7
+"""The version from which transactions are packed. Their states keep their own versions."""
+
+
+class Format(NamedTuple):
+    cluster: str
+    """Empty if the record is damaged."""
+    is_packed: bool
+
+    @classmethod
+    def decode(cls, value: bytes) -> Format:
+        fields = encoding.decode(value)
+        return cls(fields.get("id", fields["cluster"]), "id" in fields)
+
+    def encode(self) -> bytes:
+        if self.is_packed:
+            return encoding.encode({"version": PACKED, "cluster": "of a later release", "id": self.cluster})
+        return encoding.encode({"version": encoding.VERSION, "cluster": self.cluster})
+
+
+async def is_packed(kv: KV) -> bool:
+    """Return whether the cluster has switched to packed transactions, as far as this node knows."""
+    item = await kv.get(keys.FORMAT)
+    return item is not None and Format.decode(item.value).is_packed
+
+
+async def all_executors_can_pack(kv: KV, executors: list[int]) -> bool:
+    """Return whether the heartbeats of these executors say that they know packed transactions."""
+    heartbeats = [await kv.get(keys.heartbeat_key(number)) for number in executors]
+    return all(each and encoding.decode(each.value).get("records", 0) >= PACKED for each in heartbeats)

@@ -1,0 +1,217 @@
+"""Packs transactions as they finish, and hides that from the rest of the coordinator (ADR 0049).
+
+Above this layer, a transaction always has the keys that `coordinator.storage.keys` lists:
+
+    the caller                          this layer
+    ----------------------------------  ----------------------------------------------------------------------
+    writes the last state               packs all records of the transaction into that write, and deletes them
+    reads keys of one transaction       unpacks them. Their revisions only give the order of their writes
+    reads the state of a removed one    returns its tombstone (`coordinator.storage.tombstones`)
+    requires that a state is missing    also requires that the id has no tombstone
+
+Wider ranges and the feed show the records as they are stored.
+
+The last write is conditional on what this node has read, so the node has all records that were written
+before. Records are deleted by name. One that a concurrent write adds keeps its key, and is read as usual.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from operator import attrgetter
+from typing import Any, Final
+
+from coordinator.errors import Unreadable
+from coordinator.storage import encoding, keys, packing, records, tombstones
+from coordinator.storage.checked_kv import CheckedKV
+from coordinator.storage.kv import KV, Item, KVUnavailable, Write, prefix_end, together
+
+RECORDS_MAX: Final = 1_000
+RECORDS_BYTES_MAX: Final = 1 << 20
+"""A transaction with more is not packed: etcd would refuse the write, and compressing would stall the
+node."""
+ACCEPTED_BYTES: Final = 32 << 10
+"""Every store accepts a write of this size. If a larger one is refused, its transaction is not packed."""
+PAGE_RECORDS: Final = 32
+REMOVED: Final = -1
+"""The revision of a tombstone that has no key of its own."""
+
+_revision: Final = attrgetter("revision")
+
+
+class PackedKV(CheckedKV):
+    """Implements `coordinator.storage.kv.KV` on another implementation. Reads and writes also raise
+    Unreadable."""
+
+    def __init__(self, kv: KV, *, is_trimmable: bool = False) -> None:
+        """`is_trimmable`: keep out of the packed record what `coordinator.execution.trimming` must leave."""
+        super().__init__(kv)
+        self.packs = False
+        """Whether transactions are packed when they finish. Packed ones are read in any case."""
+        self._is_trimmable = is_trimmable
+        self._tombstones = tombstones.Reader(self)
+
+    # --- reading --------------------------------------------------------------------------------------------
+
+    async def get(self, key: str) -> Item | None:
+        item = await super().get(key)
+        if (item is not None and not packing.is_packed(item.value)) or not (gid := _gid_in(key)):
+            return item
+        if key == keys.state_key(gid):
+            return await self._state(gid, item)
+        return item or (await self._packed_records(gid)).get(key)
+
+    async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
+        gid = _gid_in(start)
+        if not gid or end > prefix_end(keys.group(gid)):
+            return await super().range(start, end, limit=limit, backwards=backwards)
+        stored = await super().range(start, end, limit=limit and limit + 1, backwards=backwards)
+        found = await self._packed_records(gid) | {item.key: item for item in stored}
+        found.pop(keys.packed_key(gid), None)
+        key = keys.state_key(gid)
+        if start <= key < end and (state := await self._state(gid, found.get(key) or await super().get(key))):
+            found[key] = state
+        wanted = sorted((key for key in found if start <= key < end), reverse=backwards)
+        return [found[key] for key in wanted[: limit or None]]
+
+    async def _state(self, gid: str, stored: Item | None) -> Item | None:
+        """Return the state of a transaction, given what is stored under its key."""
+        if stored is None:
+            tombstone = await self._tombstones.tombstone(gid, await self._tombstones.bucket(gid))
+            return Item(keys.state_key(gid), tombstone, REMOVED) if tombstone else None
+        if packing.is_packed(stored.value):
+            return stored._replace(value=packing.unpack(stored.value)[keys.STATE])
+        return stored
+
+    async def _packed_records(self, gid: str) -> dict[str, Item]:
+        """Return the packed records of a transaction other than its state, by their keys."""
+        state = await self._kv.get(keys.state_key(gid))  # unchecked, which is faster
+        if state is None or encoding.seems_unfinished(state.value):
+            return {}
+        item = await super().get(state.key if packing.is_packed(state.value) else keys.packed_key(gid))
+        if item is None or not packing.is_packed(item.value):
+            return {}
+        group = keys.group(gid)
+        return {
+            group + name: Item(group + name, value, order)
+            for order, (name, value) in enumerate(packing.unpack(item.value).items(), 1)
+            if name != keys.STATE
+        }
+
+    # --- writing --------------------------------------------------------------------------------------------
+
+    async def write(self, write: Write) -> int | None:
+        unused = []
+        changed = write
+        for key, revision in write.conditions.items():
+            if not (key.endswith(keys.STATE_END) and _is_state(key)):
+                continue
+            if revision == 0:
+                unused.append(keys.gid_of_state(key))
+            elif revision == REMOVED:
+                changed = write = replace(write, conditions={**write.conditions, key: 0})
+        for key, value in write.puts.items():
+            if key.endswith(keys.STATE_END) and _is_state(key) and not encoding.seems_unfinished(value):
+                changed = await self._with_packed(changed, keys.gid_of_state(key))
+        try:
+            return await (self._write_if_unused(changed, unused) if unused else self._kv.write(changed))
+        except KVUnavailable as error:
+            if error.may_be_applied or changed is write or not await self._may_stay_unpacked(changed):
+                raise
+        return await self._write_if_unused(write, unused)
+
+    async def _write_if_unused(self, write: Write, gids: Iterable[str]) -> int | None:
+        """Carry out a write, on the further condition that these ids have no tombstones."""
+        conditions, is_current = None, False
+        while True:
+            failed, conditions = conditions, await self._conditions_for_unused(gids)
+            if conditions is None and not is_current:
+                await self._kv.catch_up()  # the tombstone may have expired
+                is_current = True
+                continue
+            if conditions is None or conditions == failed:  # otherwise another id has changed a bucket
+                return None
+            if revision := await self._kv.write(together([write, Write(conditions)])):
+                return revision
+
+    async def _conditions_for_unused(self, gids: Iterable[str]) -> dict[str, int] | None:
+        """Return the conditions under which ids have no tombstones; None if one has."""
+        conditions = {}
+        for gid in gids:
+            bucket = await self._tombstones.bucket(gid)
+            if await self._tombstones.tombstone(gid, bucket):
+                return None
+            conditions[bucket.key] = bucket.revision
+        return conditions
+
+    async def _with_packed(self, write: Write, gid: str) -> Write:
+        """Return a write that puts a finished state, changed so that it packs the transaction if it can."""
+        key, group = keys.state_key(gid), keys.group(gid)
+        before = await self._kv.get(key)
+        if before is not None and packing.is_packed(before.value):  # a repair writes its state again
+            kept = {item.key: item.value for item in (await self._packed_records(gid)).values()}
+            return replace(write, puts=packing.packed(gid, {**kept, **write.puts}))
+        is_ending = before is None or encoding.seems_unfinished(before.value) or b'"running":' in before.value
+        if not (self.packs and is_ending and encoding.is_over(state := encoding.decode(write.puts[key]))):
+            return write
+        stored = None
+        with suppress(Unreadable, encoding.UnknownVersion):  # an operator must be able to repair its records
+            stored = await self._records(gid, state, before)
+        if stored is None:
+            return write
+        own = {item.key: item.value for item in stored if not _is_deleted(item.key, write)}
+        own |= {each: value for each, value in write.puts.items() if each.startswith(group)}
+        if _is_too_large(own):
+            return write
+        if self._is_trimmable:
+            own.pop(key)
+            own.pop(keys.result_key(gid, encoding.WORKFLOW), None)
+            key = keys.packed_key(gid)
+        puts = {each: value for each, value in write.puts.items() if each not in own}
+        puts[key] = packing.pack({each.removeprefix(group): value for each, value in own.items()})
+        return replace(write, puts=puts, deletes=[*write.deletes, *(i.key for i in stored if i.key in own)])
+
+    async def _records(self, gid: str, state: Mapping[str, Any], before: Item | None) -> list[Item] | None:
+        """Return the stored records of a transaction other than its state, in the order of their writes; None
+        if they are too large. `state` is its last state, and `before` the stored one."""
+        found: list[Item] = []
+        if (named := records.keys_named_by(gid, state, before)) is not None:
+            for key in named:
+                if item := await super().get(key):
+                    found.append(item)
+            return sorted(found, key=_revision)
+        start, end = keys.group(gid), keys.state_key(gid)
+        while True:
+            page = await super().range(start, end, limit=PAGE_RECORDS)
+            found += page
+            if len(page) < PAGE_RECORDS:
+                return sorted(found, key=_revision)
+            if _is_too_large({item.key: item.value for item in found}):
+                return None
+            start = page[-1].key + "\0"
+
+    async def _may_stay_unpacked(self, refused: Write) -> bool:
+        """Return whether the store may have refused a write only because it packs a transaction."""
+        if sum(map(len, (*refused.puts.values(), *refused.deletes))) <= ACCEPTED_BYTES:
+            return False
+        before = [await self._kv.get(key) for key in refused.puts if _is_state(key)]
+        return not any(item and packing.is_packed(item.value) for item in before)
+
+
+def _gid_in(key: str) -> str:
+    """Return the transaction whose group has a key; "" if there is none."""
+    return keys.gid_in(key) if key.startswith(keys.GROUP) else ""
+
+
+def _is_state(key: str) -> bool:
+    return key.startswith(keys.GROUP) and key[key.find("/", len(keys.GROUP)) :] == keys.STATE_END
+
+
+def _is_deleted(key: str, write: Write) -> bool:
+    return key in write.deletes or any(start <= key < end for start, end in write.deleted_ranges)
+
+
+def _is_too_large(values: Mapping[str, bytes]) -> bool:
+    return len(values) > RECORDS_MAX or sum(map(len, (*values, *values.values()))) > RECORDS_BYTES_MAX

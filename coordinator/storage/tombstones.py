@@ -1,0 +1,163 @@
+"""Stores the tombstones of removed transactions in shared records (ADR 0049).
+
+    quorumlog/tx/removed/TIME/NUMBER    a *segment*: the tombstones of one write, packed. They expire at TIME
+    quorumlog/tx/ids/BITS               a *bucket*: for each id whose hash begins with BITS, the hash and its
+                                        segment. An empty value says that it was split: look one bit further
+
+The buckets form a binary trie. One that is missing has no ids, and one that was split stays so. Hence an id
+gets a tombstone only by a write that changes the bucket that anybody has last read for it. A write that is
+conditional on that bucket's revision is therefore conditional on the id having none.
+
+An id is forgotten when its segment is deleted. Its entry stays until the next change of its bucket, and a
+bucket is deleted with the last of its segments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from hashlib import blake2b
+from struct import Struct
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from coordinator.errors import Unreadable
+from coordinator.storage import keys, packing
+from coordinator.storage.kv import KV, Item, Write
+
+SEGMENT_IDS_MAX: Final = 48
+"""A write has two conditions for each id, and etcd accepts about a hundred."""
+SEGMENT_BYTES_MAX: Final = 256 << 10
+"""Before compression. A larger tombstone has a segment to itself."""
+BUCKET_IDS_MAX: Final = 128
+"""Each removal rewrites a bucket, so larger ones would fill the history. Smaller ones would be more keys."""
+SPLIT: Final = b""
+
+_ENTRY: Final = Struct(">QQ")
+"""The hash of an id, and its segment: TIME in the upper bits, and NUMBER in the lower `_NUMBER_BITS`."""
+_NUMBER_BITS: Final = 20
+_HASH_BITS: Final = 64
+
+_Entry = tuple[int, int]
+
+
+class Bucket(NamedTuple):
+    bits: str
+    value: bytes = b""
+    revision: int = 0
+    """0 if it is missing."""
+
+    @property
+    def key(self) -> str:
+        return keys.IDS + self.bits
+
+
+def is_bucket(value: bytes) -> bool:
+    return len(value) % _ENTRY.size == 0
+
+
+def hash_of(gid: str) -> int:
+    return int.from_bytes(blake2b(gid.encode(errors="surrogatepass"), digest_size=_HASH_BITS // 8).digest())
+
+
+class Reader:
+    """Reads this node's copy of the store. Its methods raise Unreadable."""
+
+    def __init__(self, kv: KV) -> None:
+        self._kv = kv
+        self._depth = 0
+        """That of the last bucket. Most others have the same, so the next search begins there."""
+
+    async def bucket(self, gid: str) -> Bucket:
+        """Return the bucket that has an id, or would have it."""
+        bits, depth = f"{hash_of(gid):064b}", self._depth
+        while (item := await self._kv.get(keys.IDS + bits[:depth])) is None and depth:
+            depth -= 1
+        while item is not None and item.value == SPLIT and depth < _HASH_BITS:
+            depth += 1
+            item = await self._kv.get(keys.IDS + bits[:depth])
+        self._depth = depth
+        return Bucket(bits[:depth], item.value, item.revision) if item else Bucket(bits[:depth])
+
+    async def tombstone(self, gid: str, bucket: Bucket) -> bytes | None:
+        """Return the tombstone of an id, given its bucket; None if it has none."""
+        if not bucket.value or (wanted := hash_of(gid)).to_bytes(_HASH_BITS // 8) not in bucket.value:
+            return None
+        for hashed, segment in _ENTRY.iter_unpack(bucket.value):
+            item = await self._kv.get(_segment_key(segment)) if hashed == wanted else None
+            if item is not None and (found := packing.unpack(item.value).get(keys.escape(gid))):
+                return found
+        return None
+
+    async def bucket_deletions(self, segments: Iterable[Item], now_steady_ms: int) -> list[Write]:
+        """Return writes that delete those buckets of these segments whose ids have all expired."""
+        deletions = {}
+        for name in (name for segment in segments for name in packing.unpack(segment.value)):
+            with suppress(Unreadable):
+                bucket = await self.bucket(keys.unescape(name))
+                if bucket.revision and not any(_unexpired(bucket, now_steady_ms)):
+                    deletions[bucket.key] = Write({bucket.key: bucket.revision}, deletes=[bucket.key])
+        return [*deletions.values()]
+
+
+def adding_write(
+    tombstones: Mapping[str, bytes], buckets: Mapping[str, Bucket], forget_steady_ms: int, now_steady_ms: int
+) -> Write:
+    """Return the write that stores tombstones in a new segment. They and their buckets are given by id."""
+    segment, value = _segment(tombstones, forget_steady_ms)
+    added: dict[Bucket, list[_Entry]] = {}
+    for gid in tombstones:
+        added.setdefault(buckets[gid], []).append((hash_of(gid), segment))
+    conditions, puts = {_segment_key(segment): 0}, {_segment_key(segment): value}
+    for bucket, entries in added.items():
+        conditions[bucket.key] = bucket.revision
+        puts |= _buckets(bucket.bits, [*_unexpired(bucket, now_steady_ms), *entries])
+    return Write(conditions, puts)
+
+
+def filled(segments: Iterable[tuple[Mapping[str, bytes], int]]) -> Iterable[tuple[str, bytes]]:
+    """Yield the keys and values of a store that has these segments and no others, for tests and benchmarks.
+    Each is given as its tombstones by id, and the time at which they expire."""
+    by_first_byte = [bytearray() for _ in range(256)]  # millions of tuples would take a gigabyte
+    for tombstones, forget_steady_ms in segments:
+        segment, value = _segment(tombstones, forget_steady_ms)
+        yield _segment_key(segment), value
+        for hashed in map(hash_of, tombstones):
+            by_first_byte[hashed >> _HASH_BITS - 8] += _ENTRY.pack(hashed, segment)
+
+    def below(bits: str, parts: Sequence[bytearray]) -> Iterable[tuple[str, bytes]]:
+        if len(parts) == 1 or sum(map(len, parts)) <= BUCKET_IDS_MAX * _ENTRY.size:
+            yield from _buckets(bits, [*_ENTRY.iter_unpack(b"".join(parts))]).items()
+        else:
+            yield keys.IDS + bits, SPLIT
+            yield from below(bits + "0", parts[: len(parts) // 2])
+            yield from below(bits + "1", parts[len(parts) // 2 :])
+
+    yield from below("", by_first_byte)
+
+
+def _segment(tombstones: Mapping[str, bytes], forget_steady_ms: int) -> tuple[int, bytes]:
+    value = packing.pack({keys.escape(gid): tombstone for gid, tombstone in tombstones.items()})
+    return min(forget_steady_ms, keys.NEWEST_MS) << _NUMBER_BITS | crc32(value) % (1 << _NUMBER_BITS), value
+
+
+def _segment_key(segment: int) -> str:
+    time_ms, number = divmod(segment, 1 << _NUMBER_BITS)
+    return keys.timed_key(keys.REMOVED, time_ms, str(number))
+
+
+def _unexpired(bucket: Bucket, now_steady_ms: int) -> Iterable[_Entry]:
+    first = now_steady_ms << _NUMBER_BITS
+    return (entry for entry in _ENTRY.iter_unpack(bucket.value) if entry[1] >= first)
+
+
+def _buckets(bits: str, entries: Sequence[_Entry]) -> dict[str, bytes]:
+    """Return the keys and values of a bucket with these entries, split as often as necessary."""
+    if len(entries) <= BUCKET_IDS_MAX or len(bits) == _HASH_BITS:
+        return {keys.IDS + bits: b"".join([_ENTRY.pack(*entry) for entry in entries])} if entries else {}
+    next_bit = 1 << _HASH_BITS - 1 - len(bits)
+    return (
+        {keys.IDS + bits: SPLIT}
+        | _buckets(bits + "0", [entry for entry in entries if not entry[0] & next_bit])
+        | _buckets(bits + "1", [entry for entry in entries if entry[0] & next_bit])
+    )
