@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 HELD_BYTES_MAX: Final = 4 << 20
 """About how much of payloads or results is held in memory, and written concurrently."""
 CONFLICTS_MAX: Final = 5
-"""After this many rounds in which no write has succeeded, the remaining transactions stay."""
+"""After this many rounds in which nobody has changed their buckets, the remaining transactions stay."""
 
 
 class _Removal(NamedTuple):
@@ -98,12 +98,10 @@ async def _move_to_segments(
 
     count, conflicts, ids_max = 0, 0, SEGMENT_IDS_MAX
     rejected: list[_Removal] = []
+    buckets: dict[str, Bucket] = {}
     while removals and conflicts < CONFLICTS_MAX:
-        buckets = {}
-        for each in removals:
-            with suppress(Unreadable):
-                buckets[each.gid] = await reader.bucket(each.gid)
-        segments, later = _segments([each for each in removals if each.gid in buckets], buckets, ids_max)
+        before, buckets = buckets, {each.gid: await reader.bucket(each.gid) for each in removals}
+        segments, later = _segments(removals, buckets, ids_max)
         results = await asyncio.gather(*(write(segment, buckets) for segment in segments))
         for segment, is_applied in zip(segments, results, strict=True):
             if is_applied:
@@ -113,7 +111,7 @@ async def _move_to_segments(
             else:
                 later += await _unchanged(kv, segment)
                 ids_max = min(ids_max, len(segment) // 2) if is_applied is None else ids_max
-        conflicts += all(is_applied is False for is_applied in results)
+        conflicts += buckets == before and all(is_applied is False for is_applied in results)
         removals = later
     return count, rejected
 

@@ -27,6 +27,7 @@ from coordinator.storage import encoding, keys, records, tombstones
 from coordinator.storage.kv import Item, KVUnavailable, Write
 from coordinator.storage.records import Stored
 from coordinator.storage.removal import forgetting_write
+from coordinator.storage.tombstones import SEGMENTS_BATCH
 from coordinator.tools import Tools
 from coordinator.transaction import Status
 
@@ -42,7 +43,6 @@ BATCH: Final = 64
 """How many records are read before other tasks get a turn."""
 REMOVAL_BATCH: Final = 16 * tombstones.SEGMENT_IDS_MAX
 """How many transactions are removed concurrently. A busy coordinator finishes hundreds during one write."""
-SEGMENTS_BATCH: Final = 16
 YIELD_S: Final = 0.005
 
 

@@ -23,10 +23,11 @@ from contextlib import suppress
 from typing import Final
 
 from coordinator.errors import Unreadable
-from coordinator.execution.retention import BATCH, SCAN_INTERVAL_S, SEGMENTS_BATCH, YIELD_S
+from coordinator.execution.retention import BATCH, SCAN_INTERVAL_S, YIELD_S
 from coordinator.storage import encoding, keys, packing, records
 from coordinator.storage.kv import DeleteRange, Item, KVUnavailable, prefix_end
 from coordinator.storage.removal import trimmed_range
+from coordinator.storage.tombstones import SEGMENTS_BATCH
 from coordinator.tools import Tools
 from coordinator.transaction import Status
 

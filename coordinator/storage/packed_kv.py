@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from coordinator.errors import Unreadable
 from coordinator.storage import encoding, keys, packing, records, tombstones
@@ -51,7 +51,7 @@ class PackedKV(CheckedKV):
         self.packs = False
         """Whether transactions are packed when they finish. Packed ones are read in any case."""
         self._is_trimmable = is_trimmable
-        self._tombstones = tombstones.Reader(self)
+        self._tombstones = tombstones.Reader(cast(KV, super()))
 
     # --- reading --------------------------------------------------------------------------------------------
 

@@ -62,7 +62,7 @@ def unpack(value: bytes) -> Mapping[str, bytes]:
         for name, length in orjson.loads(data[:start]):
             records[str(name)] = data[start : start + length]
             start += length
-    except (zlib.error, TypeError) as error:
+    except (zlib.error, TypeError, ValueError) as error:
         raise ValueError("not a packed value") from error
     if not (is_packed(value) and decompressor.eof and start == len(data)):
         raise ValueError("not a packed value")

@@ -23,7 +23,7 @@ from quorumlog._protocol.state import Run
 UNKNOWN_KEY: Final = "this version knows no such key"
 NOT_JSON: Final = "its value is not JSON"
 WRONG_SHAPE: Final = "its value lacks a field, or has one of the wrong type"
-NOT_PACKED: Final = "its value cannot be unpacked"
+NOT_PACKED: Final = "its binary value is damaged"
 INCOMPLETE: Final = "another record of its transaction is missing, or does not fit to it"
 """The problems that a record can have. They never quote its value."""
 
@@ -241,7 +241,7 @@ _KINDS: Final = (
     Kind(f"status/(?:succeed|failed)/{_POSITION}", int, b"%d" % keys.NEWEST_MS),  # never removed
     Kind(f"(?:model/NAME|tag/NAME|attention|forget)/{_POSITION}", None),
     Kind("ids/[01]{0,64}", None, None, True, tombstones.is_bucket),
-    Kind(r"removed/\d{13}/\d+", None, packing.pack({}), True, _is_packed),  # it still expires
+    Kind(r"removed/\d{13}/(?:0|[1-9]\d{0,6})", None, packing.pack({}), True, _is_packed),  # it still expires
     Kind("g/NAME/packed", None, None, True, _is_packed),
     _essential("g/NAME/branch/NAME", _BRANCH),
     _essential(r"g/NAME/journal/\d{8,}", lambda entries: bool(entries) and _ENTRIES(entries)),

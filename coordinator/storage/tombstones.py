@@ -9,13 +9,14 @@ gets a tombstone only by a write that changes the bucket that anybody has last r
 conditional on that bucket's revision is therefore conditional on the id having none.
 
 An id is forgotten when its segment is deleted. Its entry stays until the next change of its bucket, and a
-bucket is deleted with the last of its segments.
+bucket is deleted with the last of its segments. A damaged bucket is rebuilt from the segments by whoever
+needs it.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from hashlib import blake2b
 from struct import Struct
 from typing import Final, NamedTuple
@@ -23,7 +24,7 @@ from zlib import crc32
 
 from coordinator.errors import Unreadable
 from coordinator.storage import keys, packing
-from coordinator.storage.kv import KV, Item, Write
+from coordinator.storage.kv import KV, Item, Write, prefix_end
 
 SEGMENT_IDS_MAX: Final = 48
 """A write has two conditions for each id, and etcd accepts about a hundred."""
@@ -31,6 +32,8 @@ SEGMENT_BYTES_MAX: Final = 256 << 10
 """Before compression. A larger tombstone has a segment to itself."""
 BUCKET_IDS_MAX: Final = 128
 """Each removal rewrites a bucket, so larger ones would fill the history. Smaller ones would be more keys."""
+SEGMENTS_BATCH: Final = 16
+"""How many segments are read at a time."""
 SPLIT: Final = b""
 
 _ENTRY: Final = Struct(">QQ")
@@ -61,23 +64,57 @@ def hash_of(gid: str) -> int:
 
 
 class Reader:
-    """Reads this node's copy of the store. Its methods raise Unreadable."""
+    """Reads this node's copy of the store. Its methods raise KVUnavailable, and `tombstone` Unreadable."""
 
     def __init__(self, kv: KV) -> None:
         self._kv = kv
         self._depth = 0
         """That of the last bucket. Most others have the same, so the next search begins there."""
+        self._repairs: dict[str, asyncio.Task[None]] = {}
 
     async def bucket(self, gid: str) -> Bucket:
         """Return the bucket that has an id, or would have it."""
         bits, depth = f"{hash_of(gid):064b}", self._depth
-        while (item := await self._kv.get(keys.IDS + bits[:depth])) is None and depth:
+        while (item := await self._get(bits[:depth])) is None and depth:
             depth -= 1
         while item is not None and item.value == SPLIT and depth < _HASH_BITS:
             depth += 1
-            item = await self._kv.get(keys.IDS + bits[:depth])
+            item = await self._get(bits[:depth])
         self._depth = depth
         return Bucket(bits[:depth], item.value, item.revision) if item else Bucket(bits[:depth])
+
+    async def _get(self, bits: str) -> Item | None:
+        while True:
+            try:
+                return await self._kv.get(keys.IDS + bits)
+            except Unreadable as error:
+                if bits not in self._repairs:
+                    self._repairs[bits] = asyncio.create_task(self._repair(bits, error.revision))
+            await asyncio.shield(self._repairs[bits])  # it may take longer than any request waits
+
+    async def _repair(self, bits: str, revision: int) -> None:
+        """Replace a damaged bucket. Nobody can add an id to it meanwhile."""
+        key = keys.IDS + bits
+        try:
+            if await self._get(bits + "0") or await self._get(bits + "1"):
+                puts = {key: SPLIT}
+            else:
+                puts = _buckets(bits, await self._entries_in_segments(bits))
+            await self._kv.write(Write({key: revision}, puts, [] if puts else [key]))
+        finally:
+            del self._repairs[bits]
+
+    async def _entries_in_segments(self, bits: str) -> list[_Entry]:
+        entries, start = [], keys.REMOVED
+        while items := await self._kv.range(start, prefix_end(keys.REMOVED), limit=SEGMENTS_BATCH):
+            for item in items:
+                time_ms, number = map(int, item.key.split("/")[-2:])
+                hashes = (hash_of(keys.unescape(name)) for name in packing.unpack(item.value))
+                segment = time_ms << _NUMBER_BITS | number
+                entries += [(each, segment) for each in hashes if f"{each:064b}".startswith(bits)]
+            start = items[-1].key + "\0"
+            await asyncio.sleep(0)
+        return entries
 
     async def tombstone(self, gid: str, bucket: Bucket) -> bytes | None:
         """Return the tombstone of an id, given its bucket; None if it has none."""
@@ -93,10 +130,9 @@ class Reader:
         """Return writes that delete those buckets of these segments whose ids have all expired."""
         deletions = {}
         for name in (name for segment in segments for name in packing.unpack(segment.value)):
-            with suppress(Unreadable):
-                bucket = await self.bucket(keys.unescape(name))
-                if bucket.revision and not any(_unexpired(bucket, now_steady_ms)):
-                    deletions[bucket.key] = Write({bucket.key: bucket.revision}, deletes=[bucket.key])
+            bucket = await self.bucket(keys.unescape(name))
+            if bucket.revision and not any(_unexpired(bucket, now_steady_ms)):
+                deletions[bucket.key] = Write({bucket.key: bucket.revision}, deletes=[bucket.key])
         return [*deletions.values()]
 
 

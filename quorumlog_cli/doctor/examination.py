@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from coordinator.participants import Participant, Reports
 from coordinator.storage import encoding, keys
+from coordinator.storage.format_record import Format
 from coordinator.storage.kv import prefix_end
 from kvstore.client import AckStatus, Client, ClientError, MemberStatus, PermissionDenied
 from ngrpc.expiry import Certificate
@@ -163,7 +164,7 @@ async def _transactions(client: Client) -> tuple[int, bool, Sequence[Failing]]:
     is_paused = (
         format_ is not None
         and is_readable(format_)
-        and encoding.decode(format_.value)["cluster"] != f"{found.header.cluster_id:x}"
+        and Format.decode(format_.value).cluster != f"{found.header.cluster_id:x}"
     )
     reports = Reports()
     for number, heartbeat in enumerate(filter(is_readable, heartbeats.kvs)):

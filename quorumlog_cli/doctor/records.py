@@ -8,7 +8,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Final
 
-from coordinator.storage import encoding, keys, schema
+from coordinator.storage import encoding, keys, packing, schema
 from coordinator.storage.kv import prefix_end
 from coordinator.storage.workflows import SCHEDULES
 from kvstore.client import Client, ClientError, KeyValue
@@ -61,7 +61,7 @@ def _missing_request(key: str, value: bytes, last_request: str) -> str:
     """Return the problem of a state that needs its request, and came without it; "" for all else."""
     gid = keys.gid_in(key)
     is_alone = key == keys.state_key(gid) and last_request != keys.request_key(gid)
-    if not is_alone or b'"calls":' not in value:  # a tombstone has no calls
+    if not is_alone or packing.is_packed(value) or b'"calls":' not in value:  # a tombstone has no calls
         return ""
     state = encoding.decode(value)
     return schema.INCOMPLETE if "calls" in state and not encoding.is_over(state) else ""
@@ -112,9 +112,14 @@ def _consequence(key: str) -> tuple[str, str]:
     delete = f"quorumlog del --repair {shlex.quote(key)}"
     if schema.kind_of(key) is None:
         return "It stops nothing", f"Unless a member of a newer version wrote it, delete it: {delete}"
+    if key.startswith(keys.IDS):
+        return "The coordinator rebuilds it when it needs it", "Do not delete it, or ids could be used again."
     if not _is_essential(key):
         return "It stops nothing", f"Wait until the coordinator replaces it, or delete it: {delete}"
     restore = "Put back what was changed or deleted, with `quorumlog put --repair`."
+    if key.startswith(keys.REMOVED):
+        advice = f"{restore} Or wait until it expires. Or delete it, which frees their ids: {delete}"
+        return "It affects only late retries of some removed transactions", advice
     if gid := keys.gid_in(key):
         whole = f"quorumlog del --repair --prefix {shlex.quote(keys.group(gid))}"
         both = whole if key.startswith(keys.GROUP) else f"{whole}; {delete}"

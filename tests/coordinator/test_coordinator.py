@@ -604,7 +604,7 @@ async def test_finished_transactions_are_removed_before_their_outcome() -> None:
         await world.finished("g")
         await asyncio.sleep(RETENTION_S + 60)
         left = {key for key in world.disk.items if "/g/" in key or "/status/" in key}
-        assert left == {keys.state_key("g"), keys.state_key("m")}
+        assert not left
         await world.client.submit(saga())  # a late retry
         assert world.participants.count("g").total() == 2
         assert (await world.client.get("g")).status is Status.SUCCEED

@@ -17,6 +17,7 @@ from coordinator.api.messages import Request
 from coordinator.errors import NotFound, Unreadable
 from coordinator.storage import checked_kv, encoding, journals, keys, schema, workflows
 from coordinator.storage.kv import Write, prefix_end
+from coordinator.storage.packing import is_packed, pack
 from coordinator.storage.queries import Query
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import CallKey, CallStatus, Result, Status
@@ -105,7 +106,7 @@ def populated() -> tuple[dict, float]:
     async def run():
         async with World() as world:
             await populate(world)
-            world.disk.write(Write(puts={keys.MARKER: b""}))  # as in etcd
+            world.disk.write(Write(puts={keys.MARKER: b"", keys.packed_key("gone"): pack({})}))  # as in etcd
             return dict(world.disk.items), asyncio.get_running_loop().time()
 
     return run_virtually(run())
@@ -230,6 +231,8 @@ def test_any_field_of_any_record(caplog):
     """The checks of `schema` suffice: what passes them does no harm to others."""
     for key in one_of_each_kind():
         if schema.kind_of(key).shape is None or key == keys.FORMAT:  # another cluster's id pauses all
+            continue
+        if is_packed(populated_value(key)):
             continue
         for number, value in enumerate(map(encoding.encode, variants(json.loads(populated()[0][key].value)))):
             if not schema.problem(key, value) and not schema.has_newer_version(value):

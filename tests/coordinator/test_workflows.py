@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from coordinator.errors import Conflict, IdTaken, NotFound, Replaced
-from coordinator.storage import journals, keys, workflows
+from coordinator.storage import journals, workflows
 from coordinator.storage.kv import Change
 from coordinator.transaction import Branch, Options, Result, Status, Transaction
 from coordinator.workflows import Appended, Busy, Claimed, Ended, Taken, Whereabouts, Worker
@@ -191,7 +191,7 @@ async def test_the_result_stays_as_long_as_the_id() -> None:
         await world.client.workflows.send("g", "paid", "3")
         await append(world, claimed, entries=[DONE], status=Status.SUCCEED, text="7")
         await asyncio.sleep(RETENTION_S + 60)
-        assert [key for key in world.disk.items if "/g/g/" in key] == [keys.state_key("g")]
+        assert not [key for key in world.disk.items if "/g/g/" in key]
         assert (await begin(world)).result == "7"
         with pytest.raises(IdTaken):
             await begin(world, arguments="[1]")

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from coordinator.storage import encoding, journals, keys, workflows
 from coordinator.testing.cluster import UNIX_MS
+from tests.support.coordinator.unpacked import unpacked
 from tests.workflow_simulator.loop import PROCESS, now
 
 
@@ -153,6 +154,7 @@ class History:
     def receive(self, changes):
         """Apply a write. Return the id and the former `Run` of each workflow that it changes."""
         changed, values = {}, {key: value for key, value, _ in changes}
+        values = unpacked(values, [key for key, value in values.items() if value is None])
         for key, value in values.items():
             if key.startswith(keys.GROUP) and value is not None:
                 self._receive_key(key.removeprefix(keys.GROUP).partition("/")[0], key, value)

@@ -14,6 +14,7 @@ from coordinator.storage.keys import REGISTRY, attempt_key, gid_of
 from coordinator.storage.kv import Item, Write
 from coordinator.storage.records import ATTEMPTS_KEPT_FIRST, ATTEMPTS_KEPT_LAST
 from tests.coordinator.bank.ledger import Effect
+from tests.support.coordinator.unpacked import unpacked
 
 EFFECTS = {
     ("saga", "succeed"): [{"action"}, {"then"}],
@@ -173,7 +174,7 @@ def check_writes(writes: Iterable[Write], unheard: Collection[str], sent: Collec
     """The recorded calls of each transaction that nobody has changed yet."""
     told: set[tuple[str, int]] = set()
     """The entries of the timelines so far."""
-    for write in writes:
+    for write in (Write(each.conditions, unpacked(each.puts, each.deletes)) for each in writes):
         if REGISTRY in write.puts:
             last, registry = registry.epoch, ExecutorRegistry.read(Item(REGISTRY, write.puts[REGISTRY], 0))
             if registry.epoch <= last:

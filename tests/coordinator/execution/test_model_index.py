@@ -26,6 +26,7 @@ def forget_index(world: World, gid: str) -> None:
 @virtually
 async def test_the_next_executor_completes_it() -> None:
     async with World(nodes=2) as world:
+        world.may_pack = False
         await world.client.submit(saga("removed"))
         await world.finished("removed")
         await world.client.submit(message("old"))

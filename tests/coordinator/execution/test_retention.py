@@ -55,7 +55,7 @@ async def test_a_change_delays_the_removal_of_no_other_transaction() -> None:
         write, changed = world.disk.write, keys.state_key("g7")
 
         def write_late(asked: Write) -> int | None:
-            if changed in asked.puts:
+            if changed in asked.conditions:
                 world.disk.write = write
                 write(Write(puts={changed: world.disk.items[changed].value}))
             return write(asked)
@@ -79,7 +79,7 @@ async def test_what_must_be_kept_is_not_read_again_and_again() -> None:
             found = await range_of(start, end, **options)
             if found and start.startswith(keys.status_prefix(Status.SUCCEED)):
                 read += len(found)
-                await asyncio.sleep(0.1)
+                await asyncio.sleep(0.8 * len(found) / COUNT)
             return found
 
         node.range = count
@@ -108,10 +108,12 @@ def limit_writes(world: World, is_rejected) -> list[Write]:
 
 
 @pytest.mark.parametrize(("text", "fits"), [("x" * 39_000, True), ('"' * 39_000, False)], ids=["x", "quotes"])
+@pytest.mark.parametrize("may_pack", [False, True])
 @virtually
-async def test_large_results_are_removed_and_still_answer_retries(monkeypatch, text: str, fits: bool) -> None:
+async def test_large_results_are_removed_and_still_answer_retries(monkeypatch, text, fits, may_pack) -> None:
     monkeypatch.setattr(world_module, "ID_RETENTION_S", 20)
     async with World() as world:
+        world.may_pack = may_pack
         for number in range(8):
             flow = workflows.new(f"w{number}", "shop", "large", "[]")
             flow.status, flow.results[encoding.WORKFLOW] = Status.SUCCEED, json.dumps(text)
@@ -120,7 +122,7 @@ async def test_large_results_are_removed_and_still_answer_retries(monkeypatch, t
         rejected = limit_writes(world, lambda write: sum(map(len, write.puts.values())) > 100_000)
         await begin(world)
         await asyncio.sleep(1)
-        assert (len(finished(world)), not rejected) == (1, fits)
+        assert (len(finished(world)), not rejected) == (1, fits or may_pack)
         stored = await records.read(world.living.coordinator.kv, "w3")
         assert stored.was_removed
         assert await workflows.result(world.living.coordinator.kv, stored) == json.dumps(text)
@@ -132,7 +134,7 @@ async def test_large_results_are_removed_and_still_answer_retries(monkeypatch, t
 async def test_a_transaction_that_cannot_be_removed_holds_up_no_other() -> None:
     async with World() as world:
         add_finished(world, UNIX_MS - RETENTION_S * 1000 - 60_000)
-        limit_writes(world, lambda write: keys.state_key("g7") in write.puts)
+        limit_writes(world, lambda write: keys.state_key("g7") in write.conditions)
         await begin(world)
         await asyncio.sleep(1)
         assert [keys.gid_of(key) for key in finished(world)] == ["g7", "new"]
@@ -143,6 +145,7 @@ async def test_a_transaction_that_cannot_be_removed_holds_up_no_other() -> None:
 @virtually
 async def test_a_stopped_transaction_never_counts_as_rolled_back(new, is_old_release: bool) -> None:
     async with World() as world:
+        world.may_pack = not is_old_release
         client, model = world.client, new().model
         world.participants.answers["action"] = [Result.TIMEOUT]
         await (client.submit if model == "saga" else client.prepare)(new())

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.coordinator import Coordinator
 from coordinator.errors import Conflict
-from coordinator.storage import digests, encoding, keys, records, workflows
+from coordinator.storage import digests, encoding, keys, records, tombstones, workflows
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.records import Stored
 from coordinator.storage.removal import removal_write
@@ -87,12 +87,20 @@ def of_kind(kind: str) -> Transaction:
     return replace(transaction, service="shop", tags=("sale",))
 
 
+@pytest.mark.parametrize("is_packed", [False, True])
 @pytest.mark.parametrize("kind", ["saga", "tcc", "workflow"])
 @virtually
-async def test_a_trimmed_transaction_reads_like_its_tombstone_and_becomes_one(kind: str) -> None:
+async def test_a_trimmed_transaction_reads_like_its_tombstone_and_becomes_one(
+    kind: str, is_packed: bool
+) -> None:
     result = RESULT if kind == "workflow" else ""
     async with EmptyWorld() as world:
-        transaction = store(world, finished(of_kind(kind))).transaction
+        transaction, kv = finished(of_kind(kind)), OnEtcd(world).coordinator.kv
+        world.nodes, kv.packs = [Node(world, "n0")], is_packed
+        await kv.write(Stored(transaction).update())
+        world.nodes = []
+        assert ("packed" in keys_of(world, "g")) == is_packed
+        assert (await records.read(kv, "g")).transaction.branches == transaction.branches
         await start_full(world)
         assert keys_of(world, "g") == ["model", *["result/workflow"] * bool(result), "state", "status", "tag"]
         trimmed = await records.read(world.living.coordinator.kv, "g")
@@ -105,8 +113,10 @@ async def test_a_trimmed_transaction_reads_like_its_tombstone_and_becomes_one(ki
         world.has_space = True
         await world.client.submit(saga("new"))
         await asyncio.sleep(10)
-        assert keys_of(world, "g") == ["forget", "state"]
-        assert world.disk.items[keys.state_key("g")].value == encoding.encode_tombstone(transaction, result)
+        assert keys_of(world, "g") == []
+        assert (await world.client.kv.get(keys.state_key("g"))).value == encoding.encode_tombstone(
+            transaction, result
+        )
 
 
 @virtually
@@ -179,3 +189,13 @@ async def test_only_expired_tombstones_are_deleted() -> None:
         assert keys_of(world, "expired") == []
         assert keys_of(world, "reused") == ["model", "state", "status"]
         assert keys_of(world, "kept") == keys_of(world, "newer") == ["forget", "result/workflow", "state"]
+
+
+@virtually
+async def test_only_expired_segments_are_deleted() -> None:
+    async with EmptyWorld() as world:
+        tombstone = encoding.encode_tombstone(finished(saga()), "")
+        segments = [({"expired": tombstone}, UNIX_MS), ({"kept": tombstone}, UNIX_MS + 60_000)]
+        world.disk.write(Write(puts=dict(tombstones.filled(segments))))
+        await start_full(world)
+        assert [bool(await world.client.get(gid)) for gid in ("expired", "kept")] == [False, True]

@@ -99,6 +99,7 @@ async def test_an_operator_does_not_wait_for_the_backoff() -> None:
 @virtually
 async def test_no_write_changes_more_keys_than_etcd_allows() -> None:
     async with World() as world:
+        world.may_pack = False  # that write is wider, and is tested on etcd
         await world.client.submit(saga("earlier", steps=1))
         await world.finished("earlier")
         node, sizes = world.nodes[0], []

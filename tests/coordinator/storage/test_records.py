@@ -14,6 +14,7 @@ from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.kv import Write
 from coordinator.storage.records import ATTEMPTS_KEPT_FIRST, ATTEMPTS_KEPT_LAST, Stored, timeline
 from coordinator.transaction import Attempt, CallKey, Options, Result, Status
+from tests.support.coordinator.unpacked import records_of
 from tests.support.coordinator.world import World, saga, virtually, xa, xa_branch
 from tests.support.virtual_loop import run_virtually
 
@@ -44,7 +45,7 @@ async def test_older_nodes_do_not_touch_an_xa_transaction_before_its_end() -> No
     async with World() as world:
 
         def version() -> int:
-            return encoding.decode(world.disk.items[keys.state_key("g")].value)["v"]
+            return encoding.decode(records_of(world.disk, "g")[keys.state_key("g")])["v"]
 
         world.participants.answers["commit"] = [Result.TIMEOUT, Result.DONE]
         await world.client.prepare(xa())
@@ -85,7 +86,7 @@ async def test_a_long_xa_transaction_keeps_its_version() -> None:
             await world.client.register("g", "xa", xa_branch(number))
         await world.client.submit(xa())
         await world.until("call begins")
-        state = encoding.decode(world.disk.items[keys.state_key("g")].value)
+        state = encoding.decode(records_of(world.disk, "g")[keys.state_key("g")])
         assert (state["v"], type(state["calls"])) == (encoding.V_NEW_CALLS, int)
         assert (await world.finished("g")).status is Status.SUCCEED
         assert len(world.participants.count("g")) == len(numbers)
@@ -138,7 +139,7 @@ async def test_a_long_saga_survives_its_executor_and_an_operator() -> None:
         world.participants.answers["72/action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga(steps=80))
         await asyncio.sleep(1)
-        state = encoding.decode(world.disk.items[keys.state_key("g")].value)
+        state = encoding.decode(records_of(world.disk, "g")[keys.state_key("g")])
         assert state["v"] == encoding.V_CALL_LOG
         assert (await world.client.get("g")).is_done(CallKey("39", "action"))
         assert (await world.client.timeline("g"))[0].branch_id == "01"
@@ -153,9 +154,9 @@ async def test_a_long_saga_survives_its_executor_and_an_operator() -> None:
         await asyncio.sleep(10)
         after = await world.client.get("g")
         assert after.calls.keys() == before.calls.keys() and after.options == before.options
-        state = encoding.decode(world.disk.items[keys.state_key("g")].value)
+        state = encoding.decode(records_of(world.disk, "g")[keys.state_key("g")])
         assert state["v"] == encoding.V_PLAIN
-        left = {key.split("/")[4] for key in world.disk.items if key.startswith(keys.group("g"))}
+        left = {key.split("/")[4] for key in records_of(world.disk, "g")}
         assert left == {"attempt", "request", "state"}
 
 

@@ -12,6 +12,7 @@ from coordinator.storage import keys
 from quorumlog import Refused, Run
 from quorumlog.workflows import journal
 from tests.library.workflows.world import outcome, running, until, virtually, with_a_fault_anywhere
+from tests.support.coordinator.unpacked import records_of
 from tests.support.coordinator.world import RETENTION_S
 from tests.support.virtual_loop import run_virtually
 
@@ -30,7 +31,7 @@ async def send(world, number: int, value: object = None) -> None:
 
 
 def stored_keys(world, part: str = "") -> list[str]:
-    return [key for key in world.cluster.disk.items if key.startswith(keys.group("1") + part)]
+    return [key for key in records_of(world.cluster.disk, "1") if key.startswith(keys.group("1") + part)]
 
 
 @with_a_fault_anywhere
@@ -201,7 +202,7 @@ def test_retention_removes_all_but_the_tombstone(world) -> None:
                 await send(world, number)
             await flow.result("1")
         await asyncio.sleep(2 * RETENTION_S)
-        assert stored_keys(world) == [keys.state_key("1")]
+        assert stored_keys(world) == []
         async with running(world, collect) as flow:
             assert await flow.run("1", 3, 1, []) == [0, 1, 2]
 

@@ -34,6 +34,7 @@ from quorumlog.nodes import ack_field_of
 from quorumlog.workflows.blocking import _as_coroutine
 from tests.library.workflows.diary import Diary
 from tests.support.coordinator import world as coordinator_world
+from tests.support.coordinator.unpacked import records_of
 
 PATIENCE_S = 2.0
 SUSPEND_AFTER_S = 1.0
@@ -156,8 +157,10 @@ class World:
     def journal(self, gid: str, *kinds: str) -> list[dict]:
         """Return the entries of these kinds."""
         prefix = f"{keys.group(gid)}journal/"
-        chunks = self.cluster.disk.range(prefix, prefix + "~")
-        return [entry for item in chunks for entry in encoding.decode(item.value) if entry["kind"] in kinds]
+        chunks = [
+            value for key, value in records_of(self.cluster.disk, gid).items() if key.startswith(prefix)
+        ]
+        return [entry for chunk in chunks for entry in encoding.decode(chunk) if entry["kind"] in kinds]
 
     def steps(self, gid: str) -> list[str]:
         """Return the outcomes in a journal."""
