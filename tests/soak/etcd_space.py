@@ -1,7 +1,8 @@
 """Measures the space that a transaction takes in etcd, and the memory that loading the records takes.
 
-It runs transactions with UUIDs as ids on one member of etcd, and reads the space in use (`dbSizeInUse`):
-before a compaction, after it, and after retention has replaced them by tombstones. It does not defragment.
+It runs transactions on one member of etcd, and reads the space in use (`dbSizeInUse`): before a compaction,
+after it, and after retention has replaced them by tombstones. It does not defragment. The ids are UUIDs, and
+the payloads random hex digits, which compress to about half.
 
     python -m tests.soak.etcd_space                       5,000 sagas of one step
     python -m tests.soak.etcd_space --model workflow --steps 3
@@ -16,6 +17,7 @@ import re
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from secrets import token_hex
 from typing import Any
 from uuid import uuid4
 
@@ -26,7 +28,7 @@ from quorumlog import Coordinator, Run, Saga, Workflows
 from tests.soak.common import MB, parser_of, run
 from tests.soak.in_flight import FINISH_S_MAX, Participant
 from tests.support.cluster.cluster import HANG_S, LocalCluster, etcd_version, wait_until
-from tests.support.cluster.coordinators import CoordinatorsOnEtcd
+from tests.support.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
 
 SUBMITTERS = 16
 
@@ -41,14 +43,14 @@ async def repeat(start: Callable[[], Awaitable[object]], count: int) -> None:
     await asyncio.gather(*(some() for _ in range(SUBMITTERS)))
 
 
-async def run_sagas(cluster: CoordinatorsOnEtcd, count: int, steps: int, payload: str) -> None:
+async def run_sagas(cluster: Coordinators, count: int, steps: int, payload_bytes: int) -> None:
     participant = Participant()
     url = f"http://127.0.0.1:{participant.port}/"
 
     async def start() -> None:
         saga = Saga(gid=str(uuid4()))
         for _ in range(steps):
-            saga = saga.step(url, compensate=f"{url}undo", payload=payload)
+            saga = saga.step(url, compensate=f"{url}undo", payload=token_hex(payload_bytes // 2))
         await coordinator.submit(saga)
 
     async with participant.listening(), Coordinator(cluster.urls[0]) as coordinator:
@@ -56,11 +58,11 @@ async def run_sagas(cluster: CoordinatorsOnEtcd, count: int, steps: int, payload
         await cluster.finish(FINISH_S_MAX)
 
 
-async def run_workflows(cluster: CoordinatorsOnEtcd, count: int, steps: int, payload: str) -> None:
+async def run_workflows(cluster: Coordinators, count: int, steps: int, payload_bytes: int) -> None:
     flows = Workflows("shop", cluster.urls)
 
     async def work() -> str:
-        return payload
+        return token_hex(payload_bytes // 2)
 
     @flows.workflow
     async def order(run: Run) -> None:
@@ -91,7 +93,9 @@ async def restart(cluster: CoordinatorsOnEtcd, **flags: str) -> int:
 async def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     count, load = arguments.transactions, run_sagas if arguments.model == "saga" else run_workflows
     etcd = LocalCluster(directory / "etcd", kind="etcd", size=1, extra_args=["--unsafe-no-fsync"])
-    with CoordinatorsOnEtcd(directory / "coordinator", etcd, size=1) as cluster:
+    with CoordinatorsOnEtcd(
+        directory / "coordinator", etcd, size=1, extra_args=["--upgrade-storage"]
+    ) as cluster:
         etcd.start()
         empty_mb = await restart(cluster)
         async with Client(etcd.endpoints, timeout_s=HANG_S) as client:
@@ -100,10 +104,10 @@ async def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, A
                 return not (await client.range(keys.STATUS, prefix_end(keys.STATUS), count_only=True)).count
 
             empty = await used_bytes(client, compact=True)
-            await load(cluster, count, arguments.steps, "x" * arguments.payload_bytes)
+            await load(cluster, count, arguments.steps, arguments.payload_bytes)
             written, kept = await used_bytes(client, compact=False), await used_bytes(client, compact=True)
             loaded_mb = await restart(cluster, coordinator_retention="1s")
-            await load(cluster, 1, 1, "")  # only an executor removes, and a process becomes one for work
+            await load(cluster, 1, 1, 0)  # only an executor removes, and a process becomes one for work
             await wait_until(are_removed, "all are removed", FINISH_S_MAX, poll_s=0.5)
             removed, left = await used_bytes(client, compact=False), await used_bytes(client, compact=True)
     return {

@@ -19,6 +19,7 @@ from quorumlog_cli.history.rpc import Rpc
 from tests.support import ROOT
 from tests.support.cluster.cluster import wait_until
 from tests.support.cluster.coordinators import Coordinators
+from tests.support.coordinator.unpacked import unpacked
 from tests.support.releases import Release, python_arguments
 
 KINDS = ("plain", "refused", "event", "cancel", "parent", "limited")
@@ -124,7 +125,8 @@ class Shop(Coordinators):
         request = rpc_pb2.RangeRequest(key=prefix + b"/", range_end=prefix + b"0")
         async with Rpc(self.members[0].endpoint, timeout_s=60) as rpc:
             items = (await rpc.range(request)).kvs
-        return {item.key[len(prefix) + 1 :].decode(): item.value for item in items}
+        values = unpacked({item.key.decode(): item.value for item in items})
+        return {key[len(prefix) + 1 :]: value for key, value in sorted(values.items())}
 
     async def journals(self) -> dict[str, list[dict]]:
         """Return the entries of each workflow that has a journal."""

@@ -23,10 +23,10 @@ from coordinator.testing.cluster import UNIX_MS
 from coordinator.transaction import Result, Status
 from kvstore.client import Client
 from tests.coordinator.workflows.worker_requests import DONE, append, begin
+from tests.support.coordinator import world as world_module
 from tests.support.coordinator.on_etcd import etcd_kv, private_etcd
 from tests.support.coordinator.unpacked import records_of
 from tests.support.coordinator.world import (
-    RETENTION_S,
     Node,
     World,
     message,
@@ -36,6 +36,7 @@ from tests.support.coordinator.world import (
     virtually,
 )
 
+RETENTION_S = 20
 LATER_MS = UNIX_MS + 86_400_000
 
 
@@ -92,7 +93,8 @@ async def run(world: World, kind: str) -> None:
 @pytest.mark.parametrize(
     "kind", ["saga", "retried", "long", "results", "msg", "tcc", "tcc of 20", "workflow"]
 )
-def test_a_packed_transaction_is_one_key_and_reads_as_before(kind: str) -> None:
+def test_a_packed_transaction_is_one_key_and_reads_as_before(monkeypatch, kind: str) -> None:
+    monkeypatch.setattr(world_module, "RETENTION_S", RETENTION_S)
     seen, group = [], keys.group("g")
 
     @virtually
@@ -251,7 +253,8 @@ def stored_format(world: World) -> bytes:
 
 
 @virtually
-async def test_a_cluster_switches_when_it_may_and_no_executor_is_older() -> None:
+async def test_a_cluster_switches_when_it_may_and_no_executor_is_older(monkeypatch) -> None:
+    monkeypatch.setattr(world_module, "RETENTION_S", 2 * RETENTION_S)
     async with World(2) as world:
         world.may_pack = False
         await run(world, "saga")
@@ -268,7 +271,7 @@ async def test_a_cluster_switches_when_it_may_and_no_executor_is_older() -> None
         assert all(
             node.coordinator.kv.packs and not node.coordinator.state().is_paused for node in world.nodes
         )
-        await asyncio.sleep(RETENTION_S)
+        await asyncio.sleep(2 * RETENTION_S)
         assert not below(world, keys.GROUP) and (await world.client.get("g")).status is Status.SUCCEED
 
 

@@ -6,14 +6,14 @@ import pytest
 
 from kvstore import ApiContext, ApiError, Store, adopt_newest_format, publish_member
 from kvstore.commands import CommandKind, later_kinds
-from kvstore.pb.command_pb2 import PublishRequest
+from kvstore.pb.command_pb2 import PACKING_NEW, PublishRequest
 from kvstore.pb.storage_pb2 import StorageUpgradeRequest
-from kvstore.server.storage_format import StorageService
+from kvstore.server.storage_format import StorageService, may_pack
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica
 
 OWN, PEER, REMOVED = LocalReplica.node_id, 0xB, 0xC
-NEW_PEER = PublishRequest(member_id=PEER, command_kinds=later_kinds())
+NEW_PEER = PublishRequest(member_id=PEER, command_kinds=later_kinds(), packing=PACKING_NEW)
 
 
 def older(member_id: int) -> PublishRequest:
@@ -83,3 +83,35 @@ async def test_the_upgrade_is_refused_while_a_member_is_older(context: ApiContex
     with pytest.raises(ApiError, match="old must be upgraded first") as caught:
         await upgrade(context)
     assert caught.value.applied == "no" and context.store.format == 2
+
+
+def of_0_6(member_id: int) -> PublishRequest:
+    return PublishRequest(member_id=member_id, name="old", command_kinds=later_kinds())
+
+
+async def test_a_new_cluster_may_pack_transactions(context: ApiContext) -> None:
+    await start(context)
+    assert not may_pack(context)
+    fill(context.store, NEW_PEER)
+    assert may_pack(context)
+    context.store.base = b"backup"
+    assert may_pack(context, has_records=False) and not may_pack(context, has_records=True)
+
+
+@pytest.mark.parametrize("member_id", [OWN, REMOVED])
+async def test_the_newest_format_of_0_6_does_not_allow_packing(context: ApiContext, member_id: int) -> None:
+    fill(context.store, NEW_PEER, of_0_6(member_id))
+    assert await start(context) == await start(context, "renamed") == 5
+    assert not may_pack(context, has_records=False)
+    await upgrade(context)
+    await start(context, "restarted")
+    assert may_pack(context) and context.store.revision == 1
+
+
+async def test_packing_is_refused_while_a_member_runs_0_6(context: ApiContext) -> None:
+    fill(context.store, of_0_6(PEER))
+    assert await start(context) == 5
+    with pytest.raises(ApiError, match="old must be upgraded first"):
+        await upgrade(context)
+    fill(context.store, NEW_PEER)
+    assert context.store.published_members()[OWN].packing == PACKING_NEW
