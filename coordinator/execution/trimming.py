@@ -88,6 +88,9 @@ class Trimmer:
         finished_ms = transaction.finished_steady_ms or transaction.finished_unix_ms
         if finished_ms + self._retention_s * 1000 > self._tools.clock.steady.at_least():
             return None
+        (as_stored,) = await self._kv.range(state.key, prefix_end(keys.GROUP), limit=1) or [state]
+        if packing.is_packed(as_stored.value):  # it has moved here from our own store, and has only this key
+            return None
         fields = encoding.decode(state.value)
         # Up to release 0.4.0, only the request names the service, which decides who may read the outcome.
         keeps_service = fields.get("service", "") == transaction.service

@@ -153,9 +153,14 @@ class PackedKV(CheckedKV):
         if before is not None and packing.is_packed(before.value):  # a repair writes its state again
             kept = {item.key: item.value for item in (await self._packed_records(gid)).values()}
             return replace(write, puts=packing.packed(gid, {**kept, **write.puts}))
-        is_ending = before is None or encoding.seems_unfinished(before.value) or b'"running":' in before.value
-        if not (self.packs and is_ending and encoding.is_over(state := encoding.decode(write.puts[key]))):
+        if not (self.packs and encoding.is_over(state := encoding.decode(write.puts[key]))):
             return write
+        if (
+            before
+            and not encoding.seems_unfinished(before.value)
+            and await self._kv.get(keys.packed_key(gid))
+        ):
+            return write  # the same on etcd
         stored = None
         with suppress(Unreadable, encoding.UnknownVersion):  # an operator must be able to repair its records
             stored = await self._records(gid, state, before)

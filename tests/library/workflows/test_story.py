@@ -138,7 +138,7 @@ async def test_all_failures_are_counted_across_workers_and_few_are_kept(world: W
     numbers = [each["number"] for each in step["failures"]]
     assert (numbers[:5], numbers[-1]) == ([1, 2, 3, 4, 5], 300)
     assert all("in look_up" in each["traceback"] for each in step["failures"])
-    stored = world.cluster.disk.range(*failures.key_range("1"))
+    stored = await world.coordinator.kv.range(*failures.key_range("1"))
     assert len(stored) <= 11
     assert sum(b"look_up" in item.value for item in stored) == 1
     assert len(world.batches) < 40
