@@ -149,11 +149,13 @@ class PackedKV(CheckedKV):
     async def _with_packed(self, write: Write, gid: str) -> Write:
         """Return a write that puts a finished state, changed so that it packs the transaction if it can."""
         key, group = keys.state_key(gid), keys.group(gid)
-        before = await self._kv.get(key)
+        state, before = encoding.decode(write.puts[key]), await self._kv.get(key)
+        if "calls" not in state:  # a tombstone
+            return write
         if before is not None and packing.is_packed(before.value):  # a repair writes its state again
             kept = {item.key: item.value for item in (await self._packed_records(gid)).values()}
             return replace(write, puts=packing.packed(gid, {**kept, **write.puts}))
-        if not (self.packs and encoding.is_over(state := encoding.decode(write.puts[key]))):
+        if not (self.packs and encoding.is_over(state)):
             return write
         if (
             before

@@ -245,6 +245,18 @@ async def test_an_old_tombstone_does_not_take_a_packed_transaction_with_it() -> 
         assert (await world.client.get("g")).branches
 
 
+@pytest.mark.parametrize("is_packed", [False, True])
+@virtually
+async def test_a_tombstone_under_its_own_key_is_not_packed(is_packed: bool) -> None:
+    async with World() as world:
+        kv, world.client.kv.packs = world.client.kv, is_packed
+        await kv.write(finished("g").update())
+        kv.packs = True
+        write = removal_write(await records.read(kv, "g"), LATER_MS)
+        assert await kv.write(write)
+        assert records_of(world.disk, "g") == {keys.state_key("g"): write.puts[keys.state_key("g")]}
+
+
 # --- the switch ---------------------------------------------------------------------------------------------
 
 
