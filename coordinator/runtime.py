@@ -10,6 +10,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 
 from coordinator.attention import Attention, waits_for, why
@@ -20,6 +21,7 @@ from coordinator.errors import (
 )
 from coordinator.execution.executor import Executor
 from coordinator.execution.membership import Leadership, Membership
+from coordinator.execution.overdue import watch_removals
 from coordinator.execution.timer_queue import TimerQueue
 from coordinator.execution.trimming import Trimmer
 from coordinator.index_repair import IndexRepair, estimated_clock
@@ -120,6 +122,7 @@ class Runtime:
         self._membership = Membership(self._timers, tools, leadership)
         self._membership.report = self._report
         self._executor = Executor(self._timers, tools, self._membership, retention_s)
+        self._watch_removals = partial(watch_removals, tools, self._membership, retention_s)
         self._trimmer = tools.delete_range and Trimmer(
             tools, tools.delete_range, retention_s, lambda: not (has_space() or self._is_foreign)
         )
@@ -161,6 +164,7 @@ class Runtime:
             asyncio.create_task(_supervise(work))
             for work in (self._executor.run, self._reload, self._attention.run, *repairing)
         ]
+        tasks.append(asyncio.create_task(_supervise(self._watch_removals)))
         if self._trimmer:
             tasks.append(asyncio.create_task(_supervise(self._trimmer.run)))
         try:

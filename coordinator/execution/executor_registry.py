@@ -6,8 +6,8 @@ fencing token: an executor that was removed can write nothing more.
 
 A registration is a lease, which heartbeats renew (`coordinator.execution.membership`):
 
-    join        as soon as there is work, a node registers under a new number
-    heartbeat   every 0.4 s, while any node has work
+    join        as soon as there is work or an overdue removal, a node registers under a new number
+    heartbeat   every 0.4 s, while any node has work, and for a few seconds after a change of the registry
     fence       after a second without a heartbeat, another executor removes it from the registry
     take over   its transactions are divided among the rest by a hash of their ids, with no handover
 

@@ -96,6 +96,8 @@ class Membership:
         self._rescheduled_in, self._stopped_ms = (0, False), 0
         """What `_reschedule_delays` last acted on."""
         self._next_log_s = 0.0
+        self._is_woken = False
+        """Whether to try to join although no transaction is unfinished."""
         timers.is_mine = self._is_mine
 
     @property
@@ -103,6 +105,12 @@ class Membership:
         """The epoch in which this node executes transactions now, if it does."""
         epoch = self.epoch
         return epoch if epoch is not None and not (epoch.is_lost or epoch.is_ending) else None
+
+    @property
+    def may_lack_primary(self) -> bool:
+        """Whether the primary executor could be dead or missing, with no work that would reveal it."""
+        is_primary = self.held is not None and self.held.is_primary.is_set()
+        return not (self._timers or self.is_paused or is_primary)
 
     def _is_mine(self, gid: str, owner: int) -> bool:
         return self.epoch is not None and self.registry.owner(gid, owner) == self.epoch.owner
@@ -138,6 +146,7 @@ class Membership:
         """Wait until there is work and this node may join, then register it. Return its epoch."""
         while True:
             await self._wait_until_needed()
+            self._is_woken = False
             number = self.registry.next_epoch(self._tools.unix_ms())
             left = self.epoch.owner if self.epoch else 0
             others = {each: name for each, name in self.registry.executors.items() if each != left}
@@ -154,11 +163,20 @@ class Membership:
                 self._timers.reassign()
                 return self.epoch
 
+    async def wake(self) -> None:
+        """Make sure that there is a live primary, by changing the registry. After any change of it, all
+        executors send heartbeats for a while, and fence those that send none. Raises KVUnavailable."""
+        if self.held is not None:
+            await self._fence([])
+        else:
+            self._is_woken = True
+            self._timers.changed.set()
+
     async def _wait_until_needed(self) -> None:
         clock, timers = self._tools.clock, self._timers
         waited_ms = 0
         while True:
-            if not timers or self.is_paused:
+            if not (timers or self._is_woken) or self.is_paused:
                 waited_ms = 0
                 timers.changed.clear()
                 await timers.changed.wait()
@@ -206,10 +224,13 @@ class Membership:
         """Send heartbeats while there is work, and fence executors that send none, until the epoch is lost.
         The heartbeats of the primary also advance the coordinator's clock and the steady clock."""
         steady = self._tools.clock.steady
-        reported, skew_ms, updates, idle_at = b"", 0, 0, 0.0
+        reported, skew_ms, updates, revision, idle_at = b"", 0, 0, 0, 0.0
         while not epoch.is_lost:
             if self._timers or self._timers.updates != updates:
-                updates, idle_at = self._timers.updates, _now_s() + IDLE_AFTER_S
+                updates, idle_at = self._timers.updates, max(idle_at, _now_s() + IDLE_AFTER_S)
+            if epoch.revision != revision:  # go on for long enough to fence those that do not (`wake`)
+                busy_s = max(IDLE_AFTER_S, self._tools.heartbeat_timeout_s + IDLE_AFTER_S / 2)
+                revision, idle_at = epoch.revision, _now_s() + busy_s
             if epoch.is_primary.is_set():
                 steady.lead()
             now = self._tools.clock.now()

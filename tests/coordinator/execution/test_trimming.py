@@ -165,7 +165,7 @@ async def test_nothing_is_trimmed_without_need(why: str) -> None:
             world.has_space = False
             world.disk.write(Write(puts={keys.FORMAT: encoding.encode({"version": 1, "cluster": "other"})}))
         world.nodes.append(await OnEtcd(world).start())
-        await asyncio.sleep(10)
+        await asyncio.sleep(1)  # later, retention removes it
         assert "request" in keys_of(world, "g")
 
 
