@@ -58,10 +58,11 @@ def check(transaction: Transaction) -> None:
 
 def is_referenced(transaction: Transaction, branch_id: str) -> bool:
     """Return whether a payload refers to the answer of a branch."""
-    return transaction.options.passes_results and any(
-        branch_id in branch.payload and branch_id in map(_branch_id, _references(branch.payload))
-        for branch in transaction.branches
-    )
+    return transaction.options.passes_results and branch_id in transaction.cached(_referenced_branches)
+
+
+def _referenced_branches(transaction: Transaction) -> set[str]:
+    return {_branch_id(each) for branch in transaction.branches for each in _references(branch.payload)}
 
 
 def has_reference(payload: str) -> bool:

@@ -56,10 +56,12 @@ def write_ahead(
     There are none if payloads may need earlier results, or if a call has already failed. `runnable` is all
     calls that the model allows now, whether or not they have a slot.
     """
-    if transaction.options.passes_results or any(map(_has_failed, transaction.calls.values())):
+    if transaction.options.passes_results or any(
+        _has_failed(call) for _, call in transaction.unsettled_calls()
+    ):
         return []
-    earlier = {*transaction.calls, *runnable}
-    ahead = [key for key in _next_if_done(transaction, model, keys, now) if key not in earlier]
+    earlier, following = {*runnable}, _next_if_done(transaction, model, keys, now)
+    ahead = [key for key in following if key not in earlier and key not in transaction.calls]
     for key in ahead:
         if key.op == "then" or not transaction.url(key):  # that the saga is decided must be stored first
             return []

@@ -33,7 +33,7 @@ def advance(transaction: Transaction, now: int) -> None:
             transaction.status = Status.SUBMITTED
         elif answer is CallStatus.FAILED:
             transaction.status = Status.FAILED
-    if transaction.status is Status.SUBMITTED and complete(transaction, _actions(transaction)):
+    if transaction.status is Status.SUBMITTED and complete(transaction, _actions):
         transaction.status = Status.SUCCEED
 
 
@@ -43,7 +43,7 @@ def next_calls(transaction: Transaction, now: int) -> Sequence[CallKey]:
     if transaction.status is Status.PREPARED:
         return (CHECK_BACK,)
     if transaction.status is Status.SUBMITTED:
-        return ready(transaction, _actions(transaction))
+        return ready(transaction, _actions)
     return ()
 
 

@@ -4,15 +4,16 @@ or back, that a transaction is going in.
 An operation with an empty URL is done without a call, but only after its dependencies. The compensation of a
 skipped action is done ahead of its turn, so those that wait for it also wait for its dependencies.
 
-A transaction may have a thousand steps, and every change of its state builds several plans. So all functions
-here are linear in the number of steps and dependencies.
+A transaction may have a thousand steps, and its model is asked several times for each. So the transaction
+keeps its plans, and how far they have got. A step then costs as much as there are calls that can run at once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from coordinator.models.orders import Orders, sequential
 from coordinator.transaction import Call, CallKey, CallStatus, Transaction
@@ -28,6 +29,11 @@ class Plan(NamedTuple):
     """The calls by step. Each comes after those that it waits for."""
     before: Orders
     """The steps that must be done before a step, if there are any."""
+    is_fixed: bool = True
+    """False if the outcome of a call may still change the plan."""
+
+
+Planner: TypeAlias = Callable[[Transaction], Plan]
 
 
 def at_once(transaction: Transaction, op: str) -> Plan:
@@ -54,31 +60,85 @@ def _one_by_one(branch_ids: tuple[str, ...], op: str) -> Plan:
     return Plan(_at_once(branch_ids, op).calls, sequential(len(branch_ids)))
 
 
-def ready(transaction: Transaction, plan: Plan) -> Sequence[CallKey]:
-    """Return the unfinished calls that wait for no other call."""
-    calls, before = transaction.calls, plan.before
-    done: set[int] = set()
-    found = []
-    for step, key in plan.calls.items():
-        if step in before and not done.issuperset(before[step]):
-            continue
-        if key in calls and calls[key].status is CallStatus.SUCCEED:
-            done.add(step)
-        else:
-            found.append(key)
-    return found
+def ready(transaction: Transaction, planner: Planner) -> Sequence[CallKey]:
+    """Return the unfinished calls that wait for no other call, in the order of the plan."""
+    progress = _progress(transaction, planner)
+    front, _ = progress.walk(transaction.is_done)
+    return [progress.calls[position] for position in front]
 
 
-def complete(transaction: Transaction, plan: Plan) -> bool:
+def complete(transaction: Transaction, planner: Planner) -> bool:
     """Mark the operations that are done without a call. Return whether the whole plan is done."""
-    calls, before = transaction.calls, plan.before
-    done: set[int] = set()
-    for step, key in plan.calls.items():
-        if step in before and not done.issuperset(before[step]):
-            continue
-        if key in calls and calls[key].status is CallStatus.SUCCEED:
-            done.add(step)
-        elif not transaction.url(key):
-            calls[key] = Call(status=CallStatus.SUCCEED)
-            done.add(step)
-    return len(done) == len(plan.calls)
+
+    def is_done(key: CallKey) -> bool:
+        if transaction.is_done(key):
+            return True
+        if transaction.url(key):
+            return False
+        transaction.calls[key] = Call(status=CallStatus.SUCCEED)
+        return True
+
+    progress = _progress(transaction, planner)
+    progress.front, waits = progress.walk(is_done)
+    progress.waits |= waits
+    return not (progress.front or any(progress.waits.values()))
+
+
+@dataclass(slots=True)
+class _Progress:
+    """A topological sort of a plan, paused at the calls that were unfinished at the last `complete`. It names
+    calls by their positions in the plan.
+
+    `ready` does not advance it, so a caller may ask what would follow if a call succeeded.
+    """
+
+    calls: list[CallKey]
+    after: dict[int, list[int]]
+    """The calls that wait for a call."""
+    waits: dict[int, int]
+    """For how many others a call still waits."""
+    front: list[int]
+    """The unfinished calls that wait for none."""
+
+    @classmethod
+    def of(cls, plan: Plan) -> _Progress:
+        positions = {step: position for position, step in enumerate(plan.calls)}
+        progress = cls([*plan.calls.values()], {}, {}, [])
+        for step, position in positions.items():
+            earlier = plan.before.get(step, ())
+            for each in earlier:
+                progress.waits[position] = progress.waits.get(position, 0) + 1
+                if each in positions:  # otherwise it is never done
+                    progress.after.setdefault(positions[each], []).append(position)
+            if not earlier:
+                progress.front.append(position)
+        return progress
+
+    def walk(self, is_done: Callable[[CallKey], bool]) -> tuple[list[int], dict[int, int]]:
+        """Return what `front` would be now, and the entries of `waits` that would change."""
+        reached, front = [*self.front], []
+        waits: dict[int, int] = {}
+        for position in reached:  # it grows
+            if not is_done(self.calls[position]):
+                front.append(position)
+                continue
+            for later in self.after.get(position, ()):
+                waits[later] = waits.get(later, self.waits[later]) - 1
+                if not waits[later]:
+                    reached.append(later)
+        return sorted(front), waits
+
+
+def _progress(transaction: Transaction, planner: Planner) -> _Progress:
+    kept = transaction.cached(_no_progress)
+    if planner in kept:
+        return kept[planner]
+    plan = planner(transaction)
+    progress = _Progress.of(plan)
+    if plan.is_fixed:
+        kept[planner] = progress
+    return progress
+
+
+def _no_progress(_: Transaction) -> dict[Planner, _Progress]:
+    return {}

@@ -29,28 +29,28 @@ IN_FLIGHT: Final = -1
 
 def advance(transaction: Transaction, now: int) -> None:
     if transaction.status is Status.SUBMITTED:
-        if complete(transaction, _actions(transaction)):
+        if complete(transaction, _actions):
             is_followed = transaction.is_decided  # false if there are no follow-up calls
             if not is_followed or _complete_follow_ups(transaction):
                 transaction.status = Status.SUCCEED
         elif reason := _reason_to_abort(transaction, now):
             transaction.status = Status.ABORTING
             transaction.rollback_reason = transaction.rollback_reason or reason
-    if transaction.status is Status.ABORTING and complete(transaction, _compensations(transaction)):
+    if transaction.status is Status.ABORTING and complete(transaction, _compensations):
         transaction.status = Status.FAILED
 
 
 def next_calls(transaction: Transaction, now: int) -> Sequence[CallKey]:
     if transaction.status is Status.SUBMITTED:
-        return ready(transaction, _actions(transaction)) or ready(transaction, _follow_ups(transaction))
+        return ready(transaction, _actions) or ready(transaction, _follow_ups)
     if transaction.status is Status.ABORTING:
-        return ready(transaction, _compensations(transaction))
+        return ready(transaction, _compensations)
     return ()
 
 
 def opening(transaction: Transaction) -> Sequence[CallKey]:
     """Return the first two calls of a new saga if it is plainly sequential; otherwise none. This is a fast
-    path: the other functions reach the same result, but build four plans for it."""
+    path: the other functions reach the same result, but take longer."""
     options, calls = transaction.options, []
     if options.concurrent or options.passes_results:
         return ()
@@ -73,7 +73,7 @@ def _reason_to_abort(transaction: Transaction, now: int) -> str:
     options = transaction.options
     if transaction.last_error:  # only an operator may roll it back (`coordinator.execution.reused_ids`)
         return ""
-    for key, call in transaction.calls.items():
+    for key, call in transaction.unsettled_calls():
         if call.status is CallStatus.FAILED:
             return f"{key} was refused"
         if options.retry_limit and call.failures > options.retry_limit:
@@ -98,7 +98,7 @@ def _follow_ups(transaction: Transaction) -> Plan:
             key = CallKey(branch.branch_id, "then")
             is_replaced = transaction.call(key).status is CallStatus.FAILED
             calls[step] = CallKey(branch.branch_id, "instead") if is_replaced else key
-    return Plan(calls, {})
+    return Plan(calls, {}, is_fixed=False)
 
 
 def _complete_follow_ups(transaction: Transaction) -> bool:
@@ -109,7 +109,7 @@ def _complete_follow_ups(transaction: Transaction) -> bool:
             call = transaction.call(CallKey(branch.branch_id, "then"))
             if call.last_result is Result.REFUSED or call.failures >= FAILURES_BEFORE_FALLBACK:
                 call.status = CallStatus.FAILED
-    return complete(transaction, _follow_ups(transaction))
+    return complete(transaction, _follow_ups)
 
 
 def _compensations(transaction: Transaction) -> Plan:
@@ -125,7 +125,9 @@ def _compensations(transaction: Transaction) -> Plan:
                 before.setdefault(step, []).append(IN_FLIGHT)
             for earlier in actions.before.get(step, ()):
                 before.setdefault(earlier, []).append(step)
-    return Plan(calls, before)
+    # An intent may still be withdrawn.
+    is_fixed = not any(key.op == "action" for key in transaction.running())
+    return Plan(calls, before, is_fixed)
 
 
 def _may_have_had_effect(call: Call) -> bool:

@@ -30,19 +30,17 @@ def advance(transaction: Transaction, now: int) -> None:
     if timeout is not None and now >= timeout:
         transaction.status = Status.ABORTING
         transaction.rollback_reason = f"Timeout after {_timeout_s(transaction)} seconds"
-    forward, back = TWO_PHASE[transaction.model]
-    if transaction.status is Status.SUBMITTED and complete(transaction, _each(transaction, forward)):
+    if transaction.status is Status.SUBMITTED and complete(transaction, _commits):
         transaction.status = Status.SUCCEED
-    if transaction.status is Status.ABORTING and complete(transaction, _each(transaction, back)):
+    if transaction.status is Status.ABORTING and complete(transaction, _rollbacks):
         transaction.status = Status.FAILED
 
 
 def next_calls(transaction: Transaction, now: int) -> Sequence[CallKey]:
-    forward, back = TWO_PHASE[transaction.model]
     if transaction.status is Status.SUBMITTED:
-        return ready(transaction, _each(transaction, forward))
+        return ready(transaction, _commits)
     if transaction.status is Status.ABORTING:
-        return ready(transaction, _each(transaction, back))
+        return ready(transaction, _rollbacks)
     return ()
 
 
@@ -54,6 +52,14 @@ def deadline(transaction: Transaction, now: int) -> int | None:
 
 def _timeout_s(transaction: Transaction) -> int:
     return transaction.options.timeout_to_fail_s or DEFAULT_TIMEOUT_S
+
+
+def _commits(transaction: Transaction) -> Plan:
+    return _each(transaction, TWO_PHASE[transaction.model][0])
+
+
+def _rollbacks(transaction: Transaction) -> Plan:
+    return _each(transaction, TWO_PHASE[transaction.model][1])
 
 
 def _each(transaction: Transaction, op: str) -> Plan:

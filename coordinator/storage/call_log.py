@@ -12,6 +12,9 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from coordinator.storage.encoding import calls_fields
+from coordinator.transaction import CallKey, Transaction
+
 SPARE: Final = 100
 """Extra calls that a log may hold before it is compacted, so that short logs are not compacted all the
 time."""
@@ -26,16 +29,19 @@ class CallLog(NamedTuple):
     length: int = 0
     """The number of calls in all entries."""
     calls: Calls = MappingProxyType({})
-    """The result of replaying all entries."""
+    """The result of replaying all entries, perhaps without settled calls (`Transaction.settle`)."""
 
-    def add(self, calls: Calls) -> tuple[CallLog, Calls, bool]:
-        """Return the log after the next entry, that entry, and whether it replaces all earlier ones."""
+    def add(self, calls: Calls, transaction: Transaction) -> tuple[CallLog, Calls, bool]:
+        """Return the log after the next entry, that entry, and whether it replaces all earlier ones. `calls`
+        are the unsettled calls of the transaction."""
         entry = {name: call for name, call in calls.items() if self.calls.get(name) != call}
-        entry |= dict.fromkeys(self.calls.keys() - calls.keys())
+        for name in self.calls.keys() - calls.keys():
+            if CallKey(*name.rsplit("/", 1)) not in transaction.calls:
+                entry[name] = None
         length = self.length + len(entry)
-        replaces = length > 2 * len(calls) + SPARE
+        replaces = length > 2 * len(transaction.calls) + SPARE
         if replaces:
-            entry, length = dict(calls), len(calls)
+            entry, length = calls_fields(transaction.calls.items()), len(transaction.calls)
         return CallLog(self.last + 1, length, calls), entry, replaces
 
 

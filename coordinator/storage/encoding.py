@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from functools import lru_cache
 from typing import Any, Final
@@ -100,7 +100,10 @@ def decode(value: bytes) -> Any:
 # --- writing ------------------------------------------------------------------------------------------------
 
 
-def state_fields(transaction: Transaction, timeline: Sequence[Any]) -> dict[str, Any]:
+def state_fields(
+    transaction: Transaction, timeline: Sequence[Any], *, has_log: bool = False
+) -> dict[str, Any]:
+    """With `has_log`, the settled calls are left out."""
     state: dict[str, Any] = {
         "owner": transaction.owner,
         "v": _version(transaction),
@@ -111,7 +114,7 @@ def state_fields(transaction: Transaction, timeline: Sequence[Any]) -> dict[str,
         "updated": transaction.updated_unix_ms,
         "due": transaction.due,
         "attempts": transaction.attempts,
-        "calls": {"/".join(key): _call_fields(call) for key, call in transaction.calls.items()},
+        "calls": calls_fields(transaction.unsettled_calls() if has_log else transaction.calls.items()),
     }
     if not transaction.owner:
         del state["owner"]
@@ -140,7 +143,7 @@ def state_fields(transaction: Transaction, timeline: Sequence[Any]) -> dict[str,
         state["trouble"] = transaction.last_error
     if transaction.redirects:
         state["moved"] = {str(key): url for key, url in transaction.redirects.items()}
-    if options := _option_fields(transaction.options):
+    if options := _option_fields(transaction):
         state["options"] = options
     if timeline:
         state["timeline"] = timeline
@@ -157,10 +160,17 @@ def _version(transaction: Transaction) -> int:
 
 
 def _has_new_calls(transaction: Transaction) -> bool:
-    for branch in transaction.branches:
-        if branch.check_back or "then" in branch.urls:
-            return True
+    if transaction.cached(_has_new_branches):
+        return True
     return bool(transaction.redirects or transaction.last_error) or transaction.model == "xa"
+
+
+def _has_new_branches(transaction: Transaction) -> bool:
+    return any(branch.check_back or "then" in branch.urls for branch in transaction.branches)
+
+
+def calls_fields(calls: Iterable[tuple[CallKey, Call]]) -> dict[str, Any]:
+    return {"/".join(key): _call_fields(call) for key, call in calls}
 
 
 def _call_fields(call: Call) -> dict[str, Any]:
@@ -181,14 +191,19 @@ def _call_fields(call: Call) -> dict[str, Any]:
     return fields
 
 
-def _option_fields(options: Options) -> dict[str, Any]:
+def _option_fields(transaction: Transaction) -> dict[str, Any]:
     """Return the options that differ from their defaults, all of which are false."""
+    options = transaction.options
     if options is DEFAULT_OPTIONS[options.wait_result]:
         return {"wait_result": True} if options.wait_result else {}
     fields = {name: value for name in Options.__dataclass_fields__ if (value := getattr(options, name))}
     if options.orders:
-        fields["orders"] = {str(step): earlier for step, earlier in options.orders.items()}
+        fields["orders"] = transaction.cached(_order_fields)
     return fields
+
+
+def _order_fields(transaction: Transaction) -> dict[str, Any]:
+    return {str(step): earlier for step, earlier in transaction.options.orders.items()}
 
 
 def encode_request(transaction: Transaction) -> bytes:

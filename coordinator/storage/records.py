@@ -117,12 +117,13 @@ class Stored:
                 outdated = attempt_key(gid, number)
                 if puts.pop(outdated, None) is None:  # otherwise it was never stored
                     deletes.append(outdated)
-        state = state_fields(transaction, timeline)
         log, head, deleted_ranges = None, None, []
         # Release c5f6273 cannot read a call log, so only an executor starts one, and the last write ends it.
         is_long = len(transaction.branches) > STEPS_IN_STATE and not transaction.status.is_final
-        if is_long and (executor or self.log):
-            log, entry, replaces = (self.log or CallLog()).add(state["calls"])
+        needs_log = is_long and bool(executor or self.log)
+        state = state_fields(transaction, timeline, has_log=needs_log)
+        if needs_log:
+            log, entry, replaces = (self.log or CallLog()).add(state["calls"], transaction)
             head = {name: state.pop(name) for name in ("options", "timeline") if name in state}
             state |= {"v": max(state["v"], V_CALL_LOG), "calls": log.last}
             puts[call_key(gid, log.last)] = encode(entry)
@@ -143,9 +144,9 @@ class Stored:
         for index in before:
             if index not in now:
                 deletes.append(index)
-        for branch_id, result in transaction.results.items():
-            if branch_id not in self.results:
-                puts[result_key(gid, branch_id)] = result.encode()
+        if transaction.results:
+            for branch_id in sorted(transaction.results.keys() - self.results):
+                puts[result_key(gid, branch_id)] = transaction.results[branch_id].encode()
         self._next = now, timeline, log, head
         return Write(_conditions(key, self.revision, executor), puts, deletes, deleted_ranges)
 
@@ -154,6 +155,8 @@ class Stored:
         self.revision = revision
         self.indexes, self.timeline, self.log, self.head = self._next
         self.results = frozenset(self.transaction.results)
+        if self.log:
+            self.transaction.settle()
 
 
 def _conditions(key: str, revision: int, executor: int) -> dict[str, int]:

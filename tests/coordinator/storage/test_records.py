@@ -13,7 +13,7 @@ from coordinator.storage import encoding, keys, records
 from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.kv import Write
 from coordinator.storage.records import ATTEMPTS_KEPT_FIRST, ATTEMPTS_KEPT_LAST, Stored, timeline
-from coordinator.transaction import Attempt, CallKey, Options, Result, Status
+from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Options, Result, Status
 from tests.support.coordinator.unpacked import records_of
 from tests.support.coordinator.world import World, saga, virtually, xa, xa_branch
 from tests.support.virtual_loop import run_virtually
@@ -94,18 +94,21 @@ async def test_a_long_xa_transaction_keeps_its_version() -> None:
 
 def test_a_log_says_what_its_entries_say() -> None:
     random = Random(1)
-    log, entries, calls = CallLog(), [], {}
-    for _ in range(2000):
-        name = random.randrange(300)
+    log, entries, transaction = CallLog(), [], saga()
+    for _ in range(1000):
+        key = CallKey(str(random.randrange(150)), "action")
+        if transaction.is_done(key):
+            continue
         if random.random() < 0.2:
-            calls.pop(name, None)
+            transaction.calls.pop(key, None)
         else:
-            calls[name] = random.randrange(9)
-        log, entry, replaces = log.add(dict(calls))
+            status = CallStatus.SUCCEED if random.random() < 0.05 else CallStatus.PREPARED
+            transaction.calls[key] = Call(status, random.randrange(9))
+        log, entry, replaces = log.add(encoding.calls_fields(transaction.unsettled_calls()), transaction)
+        transaction.settle()
         entries = [entry] if replaces else [*entries, entry]
-        assert sum(map(len, entries)) < 1000
-        assert replay(log.last, entries) == log
-    assert log.calls == calls and log.last == 2000
+        assert sum(map(len, entries)) < 400
+        assert replay(log.last, entries).calls == encoding.calls_fields(transaction.calls.items())
 
 
 async def written_by(steps: int, **options) -> int:
