@@ -14,7 +14,7 @@ from coordinator.api.messages import Request, Response
 from coordinator.api.params import Params
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
-from coordinator.api.searches import STATUSES, find_unfinished
+from coordinator.api.searches import STATUSES, accepts_short_pages, find_unfinished
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Conflict
 from coordinator.participants.protocol import check_query
@@ -95,6 +95,7 @@ class Admin:
             limit=params.limit(100, PAGE_MAX),
             cursor=params.text("position"),
             scope=request.scope,
+            is_bounded=accepts_short_pages(request),
         )
         page = await self._coordinator.find(query)
         found = [await self._view(transaction) for transaction in page.transactions]

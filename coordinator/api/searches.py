@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Final
 
+from coordinator.api.messages import Request
 from coordinator.api.params import Params
 from coordinator.coordinator import Coordinator
 from coordinator.models import MODELS
@@ -40,6 +41,12 @@ _ORDERS: Final = {"": True, "newest": True, "oldest": False}
 _PAGE_SIZE: Final = 100
 
 
+def accepts_short_pages(request: Request) -> bool:
+    """Return whether the caller follows the cursor of a page that is short or empty, so that its search can
+    be bounded. Others take such a page for the last. It is a header, which earlier releases ignore."""
+    return "short-pages" in map(str.strip, request.headers.get("prefer", "").lower().split(","))
+
+
 def read_query(params: Params, scope: Scope, *, limit: int, limit_max: int) -> Query:
     """Parse the filters. `limit` is the default for a request that sets none."""
     return Query(
@@ -64,7 +71,7 @@ def read_query(params: Params, scope: Scope, *, limit: int, limit_max: int) -> Q
 async def find_all(coordinator: Coordinator, query: Query, limit: int) -> AsyncIterator[Transaction]:
     """Yield what matches, page by page, up to `limit`."""
     while limit > 0:
-        page = await coordinator.find(replace(query, limit=min(limit, _PAGE_SIZE)))
+        page = await coordinator.find(replace(query, limit=min(limit, _PAGE_SIZE), is_bounded=True))
         for transaction in page.transactions:
             yield transaction
         limit -= len(page.transactions)

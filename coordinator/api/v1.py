@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from coordinator.api import views
@@ -16,7 +17,7 @@ from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.params import Params
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
-from coordinator.api.searches import FILTERS, find_all, read_query
+from coordinator.api.searches import FILTERS, accepts_short_pages, find_all, read_query
 from coordinator.api.service_view import ServiceView
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, NotFound, Unavailable, Unreadable
@@ -64,9 +65,8 @@ class V1:
         ]
 
     async def find(self, request: Request) -> Response:
-        page = await self._coordinator.find(
-            read_query(Params(request, FILTERS), request.scope, limit=100, limit_max=PAGE_MAX)
-        )
+        query = read_query(Params(request, FILTERS), request.scope, limit=100, limit_max=PAGE_MAX)
+        page = await self._coordinator.find(replace(query, is_bounded=accepts_short_pages(request)))
         context = self._context(request.scope)
         flows = self._coordinator.workflows
         found = [views.summary(await as_shown(flows, each), context) for each in page.transactions]

@@ -67,15 +67,16 @@ async def _compare(kv: KV, epoch: Epoch) -> None:
     end = keys.age(0) + "~"
     statuses = [keys.status_prefix(status) for status in Status]
     # An IntersectionCursor sleeps as long as it has worked. Two would count each other's sleep as work.
-    stored, listed = IntersectionCursor([UnionCursor(kv, statuses, end)]), UnionCursor(kv, _PREFIXES, end)
-    stored_at, listed_at = await stored.next(""), await listed.next("")
+    stored = (position async for position, _ in IntersectionCursor([UnionCursor(kv, statuses, end)]).scan(""))
+    listed = UnionCursor(kv, _PREFIXES, end)
+    stored_at, listed_at = await anext(stored, None), await listed.next("")
     different = []
     while stored_at is not None or listed_at is not None:
         position = min(position for position in (stored_at, listed_at) if position is not None)
         if stored_at != listed_at:
             different.append(position)
         if stored_at == position:
-            stored_at = await stored.next(position)
+            stored_at = await anext(stored, None)
         if listed_at == position:
             listed_at = await listed.next(position)
         if len(different) == BATCH:

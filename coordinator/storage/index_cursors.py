@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from itertools import cycle
 from typing import Final, Protocol
 
@@ -76,17 +76,21 @@ class IntersectionCursor:
         self._now_s = asyncio.get_running_loop().time
         self._began_s = self._now_s()
 
-    async def next(self, position: str) -> str | None:
-        """Return the first position after `position`. Each call must continue where the last one ended."""
+    async def scan(self, position: str) -> AsyncIterator[tuple[str, bool]]:
+        """Yield each position after `position` at which a cursor stops, and whether all have it."""
         agreeing = 0
         for cursor in cycle(self._conditions):
             await self._yield_if_due()
             found = await cursor.next(position, or_equal=agreeing > 0)
-            agreeing = agreeing + 1 if found == position else 1
-            if found is None or agreeing == len(self._conditions):
-                return found
-            position = found
-        return None
+            if found is None:
+                return
+            if agreeing and found != position:
+                yield position, False
+                agreeing = 0
+            position, agreeing = found, agreeing + 1
+            if agreeing == len(self._conditions):
+                yield position, True
+                agreeing = 0
 
     async def _yield_if_due(self) -> None:
         worked_s = self._now_s() - self._began_s

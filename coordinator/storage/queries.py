@@ -2,6 +2,10 @@
 
 The cursor of a page is the index position of its last transaction (`coordinator.storage.keys`). The next page
 begins after that, whatever has been added since.
+
+Some conditions have no index, and two large indexes may have little in common. So a search may pass over any
+number of transactions. A *bounded* one ends its page after `SKIPPED_MAX` of them, however short that is, and
+its cursor is the time at which it has stopped. An id there could be one that the caller must not learn.
 """
 
 from __future__ import annotations
@@ -23,6 +27,8 @@ from coordinator.transaction import Status, Transaction
 
 AFTER_SLASH: Final = "0"
 """Sorts after the slash that follows a time, and so after all entries with that time."""
+SKIPPED_MAX: Final = 1_000
+"""Reading this many transactions takes a fraction of a second."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +58,10 @@ class Query:
     newest_first: bool = True
     scope: Scope = UNBOUND
     """Only those that the caller may reach. This has no index."""
+    finished_before_unix_ms: int = 0
+    """Only those that have finished, and before this time. It also applies to `gids`."""
+    is_bounded: bool = False
+    """Whether a page may be short or empty although more follow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +94,7 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     if query.gids:
         known = [await records.read(kv, gid) for gid in query.gids]
         named = [stored.transaction for stored in known if stored is not None]
-        return Page([each for each in named if query.scope.reaches(each.service)], "")
+        return Page([each for each in named if _is_eligible(each, query)], "")
     until = query.until_unix_ms or keys.NEWEST_MS
     if query.stuck_s:
         until = min(until, now_unix_ms - query.stuck_s * 1000)
@@ -100,15 +110,30 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
             for indexes in [*_indexes(query, has_models=has_models)] or [_everything(has_models=has_models)]
         ]
     )
-    found: list[tuple[str, Transaction]] = []
-    while len(found) <= query.limit and (following := await matches.next(position)) is not None:
-        position = following
-        with suppress(Unreadable):
-            stored = await records.read(kv, keys.gid_of(position))
-            if stored is not None and _matches(stored.transaction, query, attention):
-                found.append((position, stored.transaction))
-    page = found[: query.limit]
-    return Page([transaction for _, transaction in page], page[-1][0] if len(found) > len(page) else "")
+    found: list[Transaction] = []
+    skipped, last_age = 0, ""
+    async for following, is_in_indexes in matches.scan(position):
+        age = following.partition("/")[0]
+        if query.is_bounded and skipped >= SKIPPED_MAX and age != last_age:
+            return Page(found, last_age + AFTER_SLASH if query.newest_first else last_age)
+        last_age = age
+        match = await _read_if_matches(kv, following, query, attention) if is_in_indexes else None
+        if match is None:
+            skipped += 1
+        elif len(found) == query.limit:
+            return Page(found, position)
+        else:
+            found.append(match)
+            position = following
+    return Page(found, "")
+
+
+async def _read_if_matches(kv: KV, position: str, query: Query, attention: Attention) -> Transaction | None:
+    with suppress(Unreadable):
+        stored = await records.read(kv, keys.gid_of(position))
+        if stored is not None and _matches(stored.transaction, query, attention):
+            return stored.transaction
+    return None
 
 
 def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
@@ -139,7 +164,7 @@ def _matches(transaction: Transaction, query: Query, attention: Attention) -> bo
     """Check the conditions against the transaction itself, since an index entry may be stale."""
     return (
         query.status in (None, transaction.status)
-        and query.scope.reaches(transaction.service)
+        and _is_eligible(transaction, query)
         and query.model in ("", transaction.model)
         and query.service in ("", transaction.service)
         and (not query.function or _function_of(transaction) == query.function)
@@ -147,6 +172,13 @@ def _matches(transaction: Transaction, query: Query, attention: Attention) -> bo
         and not ((query.stuck_s or query.state) and transaction.status.is_final)
         and not (query.needs_attention and not attention.why(transaction))
     )
+
+
+def _is_eligible(transaction: Transaction, query: Query) -> bool:
+    """Check the conditions that also apply to a transaction that the query names."""
+    before = query.finished_before_unix_ms
+    has_finished = transaction.status.is_final and transaction.finished_unix_ms < before
+    return query.scope.reaches(transaction.service) and (has_finished or not before)
 
 
 def _function_of(transaction: Transaction) -> str:

@@ -27,6 +27,7 @@ from kvstore.text.words import split_list
 from quorumlog_cli.console.ack_options import describe_unmet
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.format import duration, short
+from quorumlog_cli.console.progress import Progress
 from quorumlog_cli.tx import DEFAULT_PORT
 from quorumlog_cli.tx.hedging import hedged
 
@@ -44,6 +45,8 @@ READY_FOR_S: Final = 1.0
 
 _ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
 _CHUNK_BYTES: Final = 64 * 1024
+_PAGE_SIZE: Final = 100
+"""The coordinator's default for the `limit` of a search."""
 _READY: Final = "/v1/ready"
 _EXAMPLE: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
 
@@ -134,8 +137,20 @@ class CoordinatorClient:
         return self._ask("GET", f"{_path(gid)}/story?{urlencode(list(query))}", wants="steps")
 
     def transactions(self, query: Query) -> Json:
-        """Return {"transactions": [...], "next_cursor": ""}. Raises AskError."""
-        return self._ask("GET", f"/v1/transactions?{urlencode(list(query))}", wants="transactions")
+        """Return a full page: {"transactions": [...], "next_cursor": ""}. A long search takes several
+        requests. Raises AskError."""
+        query = [*query]
+        limit = int(dict(query).get("limit", _PAGE_SIZE))
+        conditions = [(name, value) for name, value in query if name not in ("limit", "cursor")]
+        found: list[Json] = []
+        with Progress() as progress:
+            while True:
+                page = self._ask("GET", f"/v1/transactions?{urlencode(query)}", wants="transactions")
+                found += page["transactions"]
+                if len(found) >= limit or not page["next_cursor"]:
+                    return {**page, "transactions": found}
+                query = [*conditions, ("limit", str(limit - len(found))), ("cursor", page["next_cursor"])]
+                progress.tell(f"searching: {len(found)} found")
 
     def status(self) -> Json:
         """Raises AskError."""
@@ -281,7 +296,8 @@ class CoordinatorClient:
         connection = HTTPConnection(address.host, address.port)
         connection.default_port = 443 if address.is_tls else 80  # which the Host header leaves out
         token = address.token or self._token
-        headers = {"Connection": "close"} | ({"Authorization": f"Bearer {token}"} if token else {})
+        headers = {"Connection": "close", "Prefer": "short-pages"}
+        headers |= {"Authorization": f"Bearer {token}"} if token else {}
         try:
             connection.sock = self._connect(address, timeout_s)
         except OSError as error:

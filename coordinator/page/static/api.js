@@ -16,7 +16,21 @@ export const pathOf = (gid) => `/v1/transactions/${encodeURIComponent(gid)}`;
 
 /** Read this node's own copy of the store, which works without a majority. The alerts say when it may be old. */
 export function get(path, timeoutMs = ANSWER_MS_MAX) {
-  return request(path, { headers: { "Quorumlog-Consistency": "serializable" } }, timeoutMs).catch(asNotApplied);
+  const headers = { "Quorumlog-Consistency": "serializable", Prefer: "short-pages" };
+  return request(path, { headers }, timeoutMs).catch(asNotApplied);
+}
+
+/** Return a full page of the transactions that match `filter`. A long search takes several requests. */
+export async function search(filter, limit) {
+  const query = new URLSearchParams(filter);
+  const transactions = [];
+  for (;;) {
+    query.set("limit", limit - transactions.length);
+    const page = await get(`/v1/transactions?${query}`);
+    transactions.push(...page.transactions);
+    if (transactions.length >= limit || !page.next_cursor) return { ...page, transactions };
+    query.set("cursor", page.next_cursor);
+  }
 }
 
 /** `body` is JSON text, which is sent as it is: parsing would round large numbers. */

@@ -1,6 +1,6 @@
 // The first view: what needs attention, a search of all transactions, the participants and the schedules.
 
-import { get } from "./api.js";
+import { get, search } from "./api.js";
 import { actOnAll } from "./bulk.js";
 import { $, badge, counted, fill, fillList, link, make, minor, urgent } from "./dom.js";
 import { attentionReason, holdUp, nextEvent, statusBadge } from "./explain.js";
@@ -29,8 +29,8 @@ export const overview = {
   title: () => "Transactions",
   load: (parameters) =>
     Promise.all([
-      get(`/v1/transactions?attention=true&order=oldest&limit=${URGENT_MAX}`),
-      get(`/v1/transactions?limit=${limit}&${filterOf(parameters)}`),
+      search({ attention: true, order: "oldest" }, URGENT_MAX),
+      search(filterOf(parameters), limit),
       get("/v1/schedules"),
       get("/v1/functions"),
     ]),

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from random import Random
 from typing import Any, cast
+from unittest.mock import patch
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.attention import Attention
-from coordinator.storage import keys
+from coordinator.scope import Scope
+from coordinator.storage import keys, queries
 from coordinator.storage.kv import Write
 from coordinator.storage.queries import Page, Query, find
 from coordinator.storage.unfinished import INDEXES, Unfinished
@@ -59,7 +63,7 @@ async def pages(kv: KV, query: Query, attention: Attention) -> list[str]:
     ),
     lists_models=st.booleans(),
     conditions=st.fixed_dictionaries(
-        {"limit": st.sampled_from([1, 7, 100]), "newest_first": st.booleans()},
+        {"limit": st.sampled_from([1, 7, 100]), "newest_first": st.booleans(), "is_bounded": st.booleans()},
         optional={
             "model": st.sampled_from(MODELS),
             "status": st.sampled_from(Status),
@@ -87,7 +91,34 @@ def test_all_matches_in_order(kinds, lists_models, conditions):
         and query.since_unix_ms <= transaction.created_unix_ms < (query.until_unix_ms or NOW + 1000)
     ]
     expected.sort(reverse=not query.newest_first)
-    assert run_virtually(all_pages(kv, query, transactions)) == [gid for _, gid in expected]
+    with patch.object(queries, "SKIPPED_MAX", 2):
+        assert run_virtually(all_pages(kv, query, transactions)) == [gid for _, gid in expected]
+
+
+@pytest.mark.parametrize("newest_first", [True, False])
+@pytest.mark.parametrize(
+    "conditions", [{"service": "shop"}, {"scope": Scope("shop")}, {"model": "saga", "status": Status.FAILED}]
+)
+def test_a_bounded_search_reads_little_however_rare_its_results_are(monkeypatch, conditions, newest_first):
+    monkeypatch.setattr(queries, "SKIPPED_MAX", 10)
+    kinds = [("saga", Status.SUCCEED), ("msg", Status.FAILED)]
+    transactions = [one(number, *kinds[number % 2]) for number in range(600)]
+    transactions[300] = wanted = replace(one(300, "saga", Status.FAILED), service="shop")
+    kv, query = stored(transactions), Query(**conditions, newest_first=newest_first)
+
+    def page(**changed) -> Page:
+        kv.read = 0
+        return run_virtually(search(kv, replace(query, **changed), NOW + 10_000, cast(Any, None)))
+
+    assert [each.gid for each in page().transactions] == [wanted.gid]
+    assert kv.read >= 600
+    found, cursor = [], ""
+    while cursor or not found:
+        last = page(is_bounded=True, cursor=cursor)
+        found, cursor = found + last.transactions, last.next_cursor
+        assert kv.read < 250 and (cursor or found)
+        assert not cursor or cursor.isdigit()  # it names no transaction of another service
+    assert [each.gid for each in found] == [wanted.gid]
 
 
 def test_a_search_reads_little_but_its_results():
