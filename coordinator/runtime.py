@@ -241,6 +241,9 @@ class Runtime:
         """Return why a transaction needs an operator; "" if it does not."""
         return transaction.redact(why(transaction, self.waits_for(transaction), self._tools.unix_ms()))
 
+    def now_unix_ms(self) -> int:
+        return self._tools.unix_ms()
+
     def unix_ms(self, at: int) -> int:
         """Convert a time of the coordinator's clock to Unix time. 0 stays 0."""
         return at and self._tools.unix_ms() + at - self._tools.clock.now()

@@ -176,6 +176,11 @@ class CoordinatorClient:
         is_idempotent = how not in ("rerun", "redirect") or "dry_run" in parameters
         return self._ask("POST", path, wants="gid", body=body, is_idempotent=is_idempotent)
 
+    def purge(self, query: Query, *, is_dry_run: bool) -> Json:
+        """Purge one page of finished transactions. Raises AskError."""
+        path = f"/v1/purge?{urlencode([*query, *[('dry_run', 'true')] * is_dry_run])}"
+        return self._ask("POST", path, wants="purged", is_idempotent=is_dry_run)  # a copy would miscount
+
     def resume(self) -> Json:
         """Raises AskError."""
         return self._ask("POST", "/v1/resume", wants="node")

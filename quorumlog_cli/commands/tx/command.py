@@ -199,6 +199,22 @@ example:
   quorumlog tx resume
 """
 
+_PURGE_HELP = """\
+Remove finished transactions now, as the end of --coordinator-retention would. Their steps, payloads and
+timelines are deleted for good, and searches no longer find them. Their ids and outcomes stay for
+--coordinator-id-retention, with the results of workflows, so a late retry does not run again.
+
+Name transactions by id, or select them with filters. The command counts them, asks for confirmation, and
+removes none that has finished since. Without a terminal it needs --yes; otherwise it only says what it would
+do. If it is interrupted, run it again. The space is free once the store's history has been compacted.
+"""
+
+_PURGE_EXAMPLES = """\
+examples:
+  quorumlog tx purge --service load-test --dry-run
+  quorumlog tx purge --status succeed --until 2h --yes
+"""
+
 _EXPORT_HELP = f"""\
 Write transactions as JSON lines: one object per line, with all steps and attempts.
 
@@ -313,6 +329,12 @@ def add_arguments(subparsers: Any) -> None:
         commands, "resume", run_resume, "resume after a restore", _RESUME_HELP, _RESUME_EXAMPLES
     )
     resume.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+
+    purge = _command(
+        commands, "purge", run_purge, "remove finished ones, and keep their ids", _PURGE_HELP, _PURGE_EXAMPLES
+    )
+    add_filters(purge, only_finished=True)
+    action_options.add_confirmation(purge)
 
     export = _command(
         commands, "export", run_export, "write transactions as JSON lines", _EXPORT_HELP, _EXPORT_EXAMPLES
@@ -612,6 +634,12 @@ def _may_have_workflows(client: CoordinatorClient, cluster: Json) -> bool:
         return bool(client.transactions([("type", "workflow"), ("limit", "1")])["transactions"])
     except AskError:
         return True
+
+
+def run_purge(args: argparse.Namespace) -> Exit:
+    from quorumlog_cli.commands.tx import purge
+
+    return _run(args, lambda client, output: purge.run(args, client, output))
 
 
 def run_export(args: argparse.Namespace) -> Exit:

@@ -22,7 +22,8 @@ TOKEN_VARIABLE: Final = "QUORUMLOG_COORDINATOR_TOKEN"  # noqa: S105 - the name o
 _TOKEN_CHARACTERS_MAX: Final = 4096
 _TOKEN_FILE_BYTES_MAX: Final = 4 * _TOKEN_CHARACTERS_MAX
 """The size of such a file in UTF-16, with line ends."""
-_STATUSES: Final = ("prepared", "submitted", "aborting", "succeed", "failed")
+_FINAL_STATUSES: Final = ("succeed", "failed")
+_STATUSES: Final = ("prepared", "submitted", "aborting", *_FINAL_STATUSES)
 STATES: Final = ("running", "waiting", "queued", "halted")
 
 
@@ -74,7 +75,9 @@ def token(args: argparse.Namespace) -> str:
     return text
 
 
-def add_filters(parser: argparse.ArgumentParser, *, with_ids: bool = True) -> None:
+def add_filters(
+    parser: argparse.ArgumentParser, *, with_ids: bool = True, only_finished: bool = False
+) -> None:
     if with_ids:
         parser.add_argument("gids", metavar="ID", nargs="*", type=transaction_id, help="ids of transactions")
     group = parser.add_argument_group(
@@ -82,7 +85,8 @@ def add_filters(parser: argparse.ArgumentParser, *, with_ids: bool = True) -> No
         "A transaction must match all filters. TIME is a time (2026-01-31, 2026-01-31T03:00,\n"
         "2026-01-31T03:00:00Z) or an age (30m, 2h, 7d).",
     )
-    group.add_argument("--status", type=_status, choices=_STATUSES, help="only those with this status")
+    statuses = _FINAL_STATUSES if only_finished else _STATUSES
+    group.add_argument("--status", type=_status, choices=statuses, help="only those with this status")
     group.add_argument(
         "--type", type=word, choices=("saga", "tcc", "xa", "msg", "workflow"), help="only those of this type"
     )
@@ -90,14 +94,17 @@ def add_filters(parser: argparse.ArgumentParser, *, with_ids: bool = True) -> No
     group.add_argument(
         "--function", metavar="NAME", type=filter_text, help="only the workflows of this function"
     )
-    group.add_argument(
-        "--state", type=word, choices=STATES, help="only the unfinished workflows in this state"
-    )
     group.add_argument("--tag", metavar="TEXT", type=filter_text, help="only those with exactly this tag")
     group.add_argument(
         "--since", metavar="TIME", type=_time, help="only those that began at this time or later"
     )
     group.add_argument("--until", metavar="TIME", type=_time, help="only those that began before this time")
+    if only_finished:
+        parser.set_defaults(state=None, stuck=None, attention=False)
+        return
+    group.add_argument(
+        "--state", type=word, choices=STATES, help="only the unfinished workflows in this state"
+    )
     group.add_argument(
         "--stuck",
         metavar="DURATION",

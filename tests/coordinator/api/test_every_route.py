@@ -68,6 +68,8 @@ def requests(gid: str, service: str) -> Iterator[tuple[str, dict | None]]:
     for action in "send?event=paid", "send?message=note", "rerun?step=01", "rerun?step=01&dry_run=true":
         yield f"POST /v1/transactions/{gid}/{action}&reason=r", None
     yield f"POST /v1/transactions/{gid}/release?reason=r", None
+    for query in f"id={gid}", "type=tcc", "service=shop&dry_run=true":
+        yield f"POST /v1/purge?{query}", None
     for how in "resetNextCronTime", "forceStop":
         yield f"POST {DTM}/{how}", {"gid": gid}
     for how in "pause", "resume", "remove":

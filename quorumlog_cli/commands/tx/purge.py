@@ -1,0 +1,105 @@
+"""tx purge: count the finished transactions that match, ask for confirmation, and remove them.
+
+It removes none that has finished since the count began.
+"""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import dataclass, field
+from typing import Final
+
+from quorumlog_cli.commands.tx.options import filters
+from quorumlog_cli.console.confirmation import can_ask, confirms, not_confirmed
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.format import short
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.progress import Progress
+from quorumlog_cli.tx.client import AskError, CoordinatorClient
+
+_COMMAND: Final = "quorumlog tx purge"
+_IDS_IN_URL: Final = 50
+_EXAMPLES: Final = 3
+_WARNING: Final = "Their steps, payloads and timelines are deleted for good. Their ids and outcomes stay."
+
+
+@dataclass(slots=True)
+class _Tally:
+    """What one pass over the matching transactions has found so far."""
+
+    is_dry_run: bool
+    finished_before: str = ""
+    purged: int = 0
+    kept: int = 0
+    examples: list[str] = field(default_factory=list)
+
+    def sentence(self) -> str:
+        examples = ", ".join([*map(short, self.examples), *["..."] * (self.purged > len(self.examples))])
+        what = f"{self.purged} finished transaction{'s' * (self.purged != 1)}"
+        return f"{'would purge' if self.is_dry_run else 'purged'} {what}" + f": {examples}" * bool(examples)
+
+
+def run(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> Exit:
+    """Raises AskError, UsageError."""
+    query = filters(args)
+    if not query:
+        raise UsageError("name transactions, or select them, e.g. with --until 1h or --service shop")
+    if args.gids and len(query) > len(args.gids):
+        raise UsageError("give ids or filters, not both")
+    count = _Tally(is_dry_run=True)
+    if args.dry_run or not args.yes:
+        _sweep(args, client, count)
+        if args.dry_run or not count.purged:
+            return _report(args, count, output)
+        if not can_ask():
+            _report(args, count, output)
+            reason = "this needs a confirmation, but there is no terminal; --yes confirms it"
+            complain(_COMMAND, f"nothing was changed: {reason}")
+            return Exit.USAGE
+        if not confirms([f"This {count.sentence()}", _WARNING]):
+            return not_confirmed(args)
+    done = _Tally(is_dry_run=False, finished_before=count.finished_before)
+    try:
+        _sweep(args, client, done)
+    except KeyboardInterrupt:
+        complain(_COMMAND, f"interrupted after at least {done.purged}: run it again to purge the rest")
+        return Exit.INTERRUPTED
+    except AskError as error:
+        if not done.purged:
+            raise
+        rest = f"purged {done.purged} before that: run it again to purge the rest"
+        raise AskError(f"{error}; {rest}", Exit.UNKNOWN) from None
+    return _report(args, done, output)
+
+
+def _sweep(args: argparse.Namespace, client: CoordinatorClient, tally: _Tally) -> None:
+    """Send the requests for all pages, and add up their answers."""
+    ids = [("id", gid) for gid in dict.fromkeys(args.gids)]
+    queries = [ids[start : start + _IDS_IN_URL] for start in range(0, len(ids), _IDS_IN_URL)]
+    with Progress() as progress:
+        for query in queries or [filters(args)]:
+            cursor, is_last = "", False
+            while not is_last:
+                position = [("finished_before", tally.finished_before), ("cursor", cursor)]
+                page = client.purge([*query, *position], is_dry_run=tally.is_dry_run)
+                tally.purged += len(page["purged"])
+                tally.kept += len(page["kept"])
+                tally.examples = [*tally.examples, *page["purged"]][:_EXAMPLES]
+                tally.finished_before, cursor = page["finished_before"], page["next_cursor"]
+                is_last = not cursor
+                progress.tell(f"{tally.purged} {'found' if tally.is_dry_run else 'purged'}")
+
+
+def _report(args: argparse.Namespace, tally: _Tally, output: Output) -> Exit:
+    if output.is_json:
+        output.json({"purged": tally.purged, "kept": tally.kept, "dry_run": tally.is_dry_run})
+    else:
+        output.line(tally.sentence())
+    output.flush()
+    if tally.kept:
+        why = "have a call in flight, or could not be removed"
+        complain(_COMMAND, f"{tally.kept} more match, but {why}: try again later")
+    missing = max(len({*args.gids}) - tally.purged - tally.kept, 0)
+    if missing:
+        complain(_COMMAND, f"{missing} of the ids are unknown, unfinished or removed already")
+    return Exit.REFUSED if (tally.kept or missing) and not args.dry_run else Exit.OK
