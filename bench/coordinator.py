@@ -4,6 +4,7 @@
     python bench/coordinator.py                             # sagas; 1, 32 and 256 in flight
     python bench/coordinator.py --base ../old --rounds 3    # also the nodes of another checkout
     python bench/coordinator.py --etcd --rounds 3           # also the coordinator on three members of etcd
+    python bench/coordinator.py --aged --nodes 1 --rounds 5 # also on a store that is full of old transactions
     python bench/coordinator.py --dbos ../dbos/bin/python   # also DBOS on PostgreSQL
     python bench/coordinator.py --model workflow --dbos ../dbos/bin/python    # durable functions of both
     python bench/coordinator.py --model workflow --steps 200 --in-flight 1 --nodes 1
@@ -43,9 +44,10 @@ if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench import ROOT
+from bench.aged_store import Age, AgedCoordinators
 from bench.application import ApplicationDied, Load
 from bench.interpreter import mismatch
-from bench.reports import columns, ratios, write_json
+from bench.reports import columns, ratio, ratios, write_json
 from bench.restate_system import Installation, Restate, is_isolated
 from bench.transaction_systems import (
     STEPS,
@@ -65,6 +67,7 @@ from tests.support.cluster.cluster import ClusterError
 
 SCHEMA = "quorumlog-bench-coordinator/2"
 IN_FLIGHT = (1, 32, 256)
+AGED = "aged"
 COSTS = ("system", "busiest", "generator", "participant")
 
 
@@ -81,6 +84,10 @@ def measure(systems: Sequence[System], load: Load, rounds: int) -> dict[str, Any
         measured.append({"order": [system.name for system in order], "figures": found})
     first, *others = (system.name for system in systems)
     compared = {other: ratios(measured, first, other) for other in others}
+    if AGED in others:
+        compared[AGED]["cpu_of_aged"] = ratio(
+            measured, AGED, first, lambda one: max(one["cpu_us"]["system"], 1)
+        )
     return {
         "model": load.model,
         "in_flight": load.in_flight,
@@ -97,10 +104,10 @@ def table(points: Sequence[dict[str, Any]]) -> str:
     for point in points:
         for name in point["rounds"][0]["figures"]:
             each = [one["figures"][name] for one in point["rounds"]]
-            ratio = (point["ratios"].get(name) or {}).get("throughput")
+            rate = (point["ratios"].get(name) or {}).get("throughput")
             row = [point["model"], str(point["in_flight"]), name]
             row.append(f"{median(one['throughput_per_s'] for one in each):,.0f}")
-            row.append(f"{ratio['median']:.2f}" if ratio else "")
+            row.append(f"{rate['median']:.2f}" if rate else "")
             row += [
                 f"{median(one['latency_us'][key] for one in each) / 1000:.1f}"
                 for key in ("p50", "p99", "max")
@@ -176,6 +183,21 @@ def _parser() -> argparse.ArgumentParser:
         "--base", type=_checkout, metavar="CHECKOUT", help="also measure the nodes of this checkout"
     )
     parser.add_argument("--etcd", action="store_true", help="also measure `quorumlog coordinator` on etcd")
+    parser.add_argument("--aged", action="store_true", help="also measure nodes whose store is filled first")
+    parser.add_argument(
+        "--finished",
+        type=_from_1,
+        metavar="N",
+        default=1_000_000,
+        help="sagas for --aged (default 1,000,000)",
+    )
+    parser.add_argument(
+        "--remembered",
+        type=_from_1,
+        metavar="N",
+        default=5_000_000,
+        help="ids for --aged (default 5,000,000)",
+    )
     parser.add_argument(
         "--dbos",
         type=partial(_python_with, "dbos", "dbos"),
@@ -210,6 +232,8 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
         parser.error(f"--steps needs --model {WORKFLOW} alone")
     if options.etcd and (WORKFLOW in options.model or options.target != "all"):
         parser.error(f"--etcd works with neither --model {WORKFLOW} nor --target leader")
+    if options.aged and WORKFLOW in options.model:
+        parser.error(f"--aged does not work with --model {WORKFLOW}")
     if bool(options.restate) != bool(options.restate_server):
         parser.error("--restate and --restate-server need each other")
     if options.restate and not is_isolated():
@@ -227,6 +251,10 @@ def _systems(
         systems = [DurableFunctions(*ours, steps=options.steps)]
     else:
         systems = [Coordinators(*ours, target=options.target)]
+        if options.aged:
+            aged = (AGED, ROOT, directory / f"{model}-aged", participant, options.nodes)
+            age = Age(options.finished, options.remembered)
+            systems.append(AgedCoordinators(*aged, target=options.target, age=age))
         if options.base:
             base = ("base", options.base, directory / f"{model}-base", participant, options.nodes)
             systems.append(Coordinators(*base, target=options.target))
@@ -267,7 +295,13 @@ def text(points: Sequence[dict[str, Any]]) -> str:
     caption = (
         "medians of all rounds; ratio: median of quorumlog's rate divided by this system's in each round"
     )
-    return "\n".join([table(points), caption, "", *sorted(remarks)])
+    ageing = [
+        f"{point['model']}, {point['in_flight']} in flight: the aged store takes {cpu['median']:.2f} times"
+        f" the CPU time of the empty one (rounds: {cpu['min']:.2f} to {cpu['max']:.2f})"
+        for point in points
+        if (cpu := point["ratios"].get(AGED, {}).get("cpu_of_aged"))
+    ]
+    return "\n".join([table(points), caption, *ageing, "", *sorted(remarks)])
 
 
 def main(argv: Sequence[str] | None = None) -> int:
