@@ -5,7 +5,7 @@ An operation with an empty URL is done without a call, but only after its depend
 skipped action is done ahead of its turn, so those that wait for it also wait for its dependencies.
 
 A transaction may have a thousand steps, and its model is asked several times for each. So the transaction
-keeps its plans, and how far they have got. A step then costs as much as there are calls that can run at once.
+keeps its plans, and how far they have got. A step then costs the same however many there are.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from heapq import heappop, heappush
 from typing import Final, NamedTuple, TypeAlias
 
 from coordinator.models.orders import Orders, sequential
@@ -20,6 +21,9 @@ from coordinator.transaction import Call, CallKey, CallStatus, Transaction
 
 PLANS_KEPT: Final = 64
 """Most transactions have a few steps with the same ids, so they share their plans."""
+UNTRIED_MAX: Final = 40
+"""Of the calls to one URL that could begin, `complete` holds back all but this many, so that no step looks at
+a thousand. It exceeds the slots of a route (`coordinator.participants.admission`), so it delays none."""
 
 
 class Plan(NamedTuple):
@@ -61,7 +65,8 @@ def _one_by_one(branch_ids: tuple[str, ...], op: str) -> Plan:
 
 
 def ready(transaction: Transaction, planner: Planner) -> Sequence[CallKey]:
-    """Return the unfinished calls that wait for no other call, in the order of the plan."""
+    """Return the unfinished calls that wait for no other call, in the order of the plan. After `complete`,
+    those beyond `UNTRIED_MAX` are left out."""
     progress = _progress(transaction, planner)
     front, _ = progress.walk(transaction.is_done)
     return [progress.calls[position] for position in front]
@@ -81,6 +86,8 @@ def complete(transaction: Transaction, planner: Planner) -> bool:
     progress = _progress(transaction, planner)
     progress.front, waits = progress.walk(is_done)
     progress.waits |= waits
+    if progress.held or len(progress.front) > UNTRIED_MAX:
+        progress.hold_back(transaction)
     return not (progress.front or any(progress.waits.values()))
 
 
@@ -98,12 +105,14 @@ class _Progress:
     waits: dict[int, int]
     """For how many others a call still waits."""
     front: list[int]
-    """The unfinished calls that wait for none."""
+    """The unfinished calls that wait for none, except those in `held`."""
+    held: dict[str, list[int]]
+    """By URL, a heap of the calls beyond `UNTRIED_MAX`."""
 
     @classmethod
     def of(cls, plan: Plan) -> _Progress:
         positions = {step: position for position, step in enumerate(plan.calls)}
-        progress = cls([*plan.calls.values()], {}, {}, [])
+        progress = cls([*plan.calls.values()], {}, {}, [], {})
         for step, position in positions.items():
             earlier = plan.before.get(step, ())
             for each in earlier:
@@ -127,6 +136,19 @@ class _Progress:
                 if not waits[later]:
                     reached.append(later)
         return sorted(front), waits
+
+    def hold_back(self, transaction: Transaction) -> None:
+        """Leave the first `UNTRIED_MAX` untried calls to each URL in `front`, and the others in `held`."""
+        front = []
+        for position in self.front:
+            key = self.calls[position]
+            if key in transaction.calls:
+                front.append(position)
+            else:
+                heappush(self.held.setdefault(transaction.url(key), []), position)
+        for heap in self.held.values():
+            front += [heappop(heap) for _ in range(min(len(heap), UNTRIED_MAX))]
+        self.front, self.held = front, {url: heap for url, heap in self.held.items() if heap}
 
 
 def _progress(transaction: Transaction, planner: Planner) -> _Progress:

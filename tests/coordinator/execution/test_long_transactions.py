@@ -9,10 +9,12 @@ from collections.abc import Callable
 
 import pytest
 
+from coordinator.models import MODELS, plan
+from coordinator.participants.admission import CONCURRENT_CALLS_MAX
 from coordinator.storage import records
 from coordinator.storage.kv import Write
-from coordinator.transaction import Branch, CallStatus, Result, Status, Transaction
-from tests.support.coordinator.world import World, message, saga
+from coordinator.transaction import Branch, Call, CallStatus, Result, Status, Transaction
+from tests.support.coordinator.world import World, message, saga, saga_at
 from tests.support.virtual_loop import run_virtually
 
 STEPS = 20
@@ -101,6 +103,29 @@ def test_eight_times_the_steps_cost_eight_times_as_much(new) -> None:
     short, long = cost(new, STEPS), cost(new, 8 * STEPS)
     assert long["lines"] < 8.5 * short["lines"]
     assert long["bytes"] < 10 * short["bytes"]  # numbers get longer, and the call log is compacted
+
+
+def at_once(world: World, steps: int) -> Transaction:
+    return saga(steps=steps, concurrent=True)
+
+
+@pytest.mark.slow
+def test_so_do_steps_that_may_all_run_at_once() -> None:
+    short, long = cost(at_once, 200), cost(at_once, 800)
+    assert long["lines"] < 4.5 * short["lines"]
+    assert long["bytes"] < 4.5 * short["bytes"]
+
+
+def test_calls_that_are_retried_or_go_elsewhere_do_not_wait_behind_many_others() -> None:
+    assert plan.UNTRIED_MAX > CONCURRENT_CALLS_MAX // 2
+    transaction = saga_at("g", *["a.example"] * 100, "b.example", concurrent=True)
+    transaction.status, tried = Status.SUBMITTED, 0
+    for _ in range(2):
+        MODELS["saga"].advance(transaction, 0)
+        calls = MODELS["saga"].next_calls(transaction, 0)
+        assert [int(key.branch_id) for key in calls] == [*range(1, tried + plan.UNTRIED_MAX + 1), 101]
+        for key in calls[:30]:
+            transaction.calls[key], tried = Call(attempts=1, failures=1), 30
 
 
 @pytest.mark.parametrize("event", range(20, 140, 23))
