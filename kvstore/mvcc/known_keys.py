@@ -10,7 +10,7 @@ in a value file, 24 more bytes hold its pointer, so that it can be prefetched an
 
     loading       after a start or a snapshot, in the background (`learn_slice`). Writes are noted meanwhile
     complete      it equals LevelDB, and is used
-    overflowed    it has outgrown `INDEX_BYTES_MAX`, and is dropped until the next start
+    overflowed    it has outgrown `index_limit_bytes`, and is dropped until the next start
 
 Unless it is complete, LevelDB is read instead, with the same results. The cache holds the records that were
 last read or written: up to 4,096 of at most 2 KiB, then it is cleared.
@@ -23,17 +23,22 @@ delayed batch are not reflected here.
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import Final
 
 from kvstore.extensions import load_known_keys
+from kvstore.memory_limit import memory_limit_bytes
 from kvstore.mvcc.stubs import is_stub
 from kvstore.mvcc.view import KnownKeys, SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES
 
 logger = logging.getLogger(__name__)
 
-INDEX_BYTES_MAX: Final = 512 * 1024 * 1024
-"""Enough for five million keys of 60 bytes."""
+INDEX_BYTES_MAX: Final = 1024 * 1024 * 1024
+"""Enough for ten million keys of 60 bytes. With the default retentions, a coordinator has up to 7.4 million
+at 20 transactions a second (ADR 0049)."""
+SMALL_INDEX_BYTES: Final = 512 * 1024 * 1024
+"""An index may have this size however little memory there is."""
 
 compiled = load_known_keys()
 
@@ -42,10 +47,16 @@ def known_keys(*, is_empty: bool) -> KnownKeys | None:
     """Create the index for a state; None without compiled code. An empty state needs no loading."""
     if compiled is None:
         return None
-    known: KnownKeys = compiled.KnownKeys(INDEX_BYTES_MAX, _warn_of_overflow)
+    limit_bytes = index_limit_bytes()
+    known: KnownKeys = compiled.KnownKeys(limit_bytes, partial(_warn_of_overflow, limit_bytes))
     if is_empty:
         known.finish_learning()
     return known
+
+
+def index_limit_bytes() -> int:
+    """Return the size at which the index is dropped: half of the memory, within the two bounds above."""
+    return min(max(memory_limit_bytes() // 2, SMALL_INDEX_BYTES), INDEX_BYTES_MAX)
 
 
 def learn_slice(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes) -> bytes:
@@ -61,9 +72,9 @@ def learn_slice(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes)
     return stop
 
 
-def _warn_of_overflow() -> None:
+def _warn_of_overflow(limit_bytes: int) -> None:
     logger.warning(
         "the index of keys has outgrown %d MiB, and is dropped. Requests stay correct, but counts, locks and "
         "puts are slower until this member is restarted with fewer keys",
-        INDEX_BYTES_MAX >> 20,
+        limit_bytes >> 20,
     )
