@@ -70,7 +70,8 @@ class V1:
         context = self._context(request.scope)
         flows = self._coordinator.workflows
         found = [views.summary(await as_shown(flows, each), context) for each in page.transactions]
-        return answer({"transactions": found, "next_cursor": page.next_cursor})
+        short = {"is_short": True} if page.is_short else {}
+        return answer({"transactions": found, "next_cursor": page.next_cursor, **short})
 
     async def show(self, request: Request) -> Response:
         with_payloads = Params(request, ("payloads",)).flag("payloads")

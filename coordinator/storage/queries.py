@@ -69,6 +69,8 @@ class Page:
     transactions: list[Transaction]
     next_cursor: str
     """Empty on the last page."""
+    is_short: bool = False
+    """Whether a bounded search has ended it early."""
 
 
 class Attention(RangeReader, Protocol):
@@ -115,7 +117,7 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     async for following, is_in_indexes in matches.scan(position):
         age = following.partition("/")[0]
         if query.is_bounded and skipped >= SKIPPED_MAX and age != last_age:
-            return Page(found, last_age + AFTER_SLASH if query.newest_first else last_age)
+            return Page(found, last_age + AFTER_SLASH if query.newest_first else last_age, is_short=True)
         last_age = age
         match = await _read_if_matches(kv, following, query, attention) if is_in_indexes else None
         if match is None:

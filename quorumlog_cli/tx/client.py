@@ -147,8 +147,8 @@ class CoordinatorClient:
             while True:
                 page = self._ask("GET", f"/v1/transactions?{urlencode(query)}", wants="transactions")
                 found += page["transactions"]
-                if len(found) >= limit or not page["next_cursor"]:
-                    return {**page, "transactions": found}
+                if len(found) >= limit or not page.get("is_short"):
+                    return {"transactions": found, "next_cursor": page["next_cursor"]}
                 query = [*conditions, ("limit", str(limit - len(found))), ("cursor", page["next_cursor"])]
                 progress.tell(f"searching: {len(found)} found")
 

@@ -66,7 +66,7 @@ async def test_only_a_caller_that_asks_for_it_gets_a_short_page(url: str, header
     async with aiohttp.request("GET", f"{url}v1/transactions?service=shop", headers=headers) as response:
         page = await response.json()
     assert [each["gid"] for each in page["transactions"]] == expected
-    assert bool(page["next_cursor"]) == (not expected)
+    assert bool(page["next_cursor"]) == ("is_short" in page) == (not expected)
 
 
 async def test_a_purge_needs_a_selection_and_a_confirmation(run, monkeypatch) -> None:

@@ -28,7 +28,7 @@ export async function search(filter, limit) {
     query.set("limit", limit - transactions.length);
     const page = await get(`/v1/transactions?${query}`);
     transactions.push(...page.transactions);
-    if (transactions.length >= limit || !page.next_cursor) return { ...page, transactions };
+    if (transactions.length >= limit || !page.is_short) return { ...page, transactions };
     query.set("cursor", page.next_cursor);
   }
 }
