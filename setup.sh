@@ -257,32 +257,41 @@ pip_install() {
     "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input -c "$top/constraints.txt" "$@"
 }
 
-# install_all GROUP OPTION... : one process compiles plyvel and what the options of pip name, while another one
-# installs the rest. That saves a third of the time.
+# task WHAT COMMAND... : runs the command, and reports on descriptor 3 that it is done.
+task() {
+    "${@:2}" && say "  $1 ($SECONDS s)" 2>&3
+}
+
+# install_all GROUP IS_STALE : compiles plyvel, compiles this package if it is stale, and installs the other
+# packages, all at the same time.
 install_all() {
-    local compiling needed
+    local needed job jobs=() status=0
     needed=$(requirements "$1")
-    shift
-    # pip applies --config-settings only to what the command line names, not to lines of a file.
-    grep ^plyvel <<<"$needed" | pip_install --no-deps ${plyvel_options:+"$plyvel_options"} "$@" &
-    compiling=$!
-    grep -v ^plyvel <<<"$needed" | pip_install -r /dev/stdin || { wait "$compiling"; return 1; }
-    wait "$compiling" || return 1
+    if $2; then
+        task "compiled quorumlog" pip_install --no-deps --config-settings editable_mode=compat -e "$top" &
+        jobs+=($!)
+    fi
+    grep ^plyvel <<<"$needed" | task "installed LevelDB" pip_install --no-deps ${plyvel_options:+"$plyvel_options"} -r /dev/stdin &
+    jobs+=($!)
+    grep -v ^plyvel <<<"$needed" | task "installed the Python packages" pip_install -r /dev/stdin || status=1
+    for job in "${jobs[@]}"; do wait "$job" || status=1; done
+    [[ $status -eq 0 ]] || return 1
     # The editable installation puts the top of the tree on Python's path, but not the library for services.
     printf '%s\n' "$top/packages/client" >"$(site_packages)/quorumlog-library.pth"
 }
 
 install() {
-    local group=$1 lacking out compile=(-r /dev/stdin)
+    local group=$1 lacking out is_stale=true
     ensure_venv
     ensure_plyvel_builds
     lacking=$(missing_build_packages)
     # shellcheck disable=SC2086 # these are several words
     [[ -z $lacking ]] || debian $lacking || true
-    is_built || compile+=(--config-settings editable_mode=compat -e "$top")
+    ! is_built || is_stale=false
     say "installing quorumlog ($group) into .venv; the first time takes up to a minute"
     rm -f "$venv"/installed-*
-    if ! out=$(install_all "$group" "${compile[@]}" 2>&1); then
+    exec 3>&2
+    if ! out=$(install_all "$group" "$is_stale" 2>&1); then
         printf '%s\n' "$out" >&2
         die "pip could not install what pyproject.toml and constraints.txt name; its message is above."
     fi
