@@ -706,11 +706,11 @@ class Member:
         limits = SpaceLimits(config.disk_reserve_bytes, config.quota_backend_bytes)
         return SpaceWatch(context, limits, measure, make_way, partial(self._step_aside, Cause.FULL_DISK))
 
-    def _rooms(self, store: Store) -> dict[str, int]:
+    async def _rooms(self, store: Store) -> dict[str, int]:
         """Return the bytes that are left under each limit."""
-        rooms = {DISK: self._reserve.free_bytes() - self._config.disk_reserve_bytes}
+        rooms = {DISK: await asyncio.to_thread(self._reserve.free_bytes) - self._config.disk_reserve_bytes}
         if quota_bytes := self._config.quota_backend_bytes:
-            rooms[QUOTA] = quota_bytes - store.size_bytes()
+            rooms[QUOTA] = quota_bytes - store.usage().in_use_bytes
         return rooms
 
     async def _publish(self, stack: AsyncExitStack, context: ApiContext, space: SpaceWatch) -> None:

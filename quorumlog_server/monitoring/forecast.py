@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
@@ -43,13 +43,13 @@ class SpaceForecast:
     def __init__(self) -> None:
         self._rooms: dict[str, deque[int]] = {}
 
-    async def run(self, measure: Callable[[], Mapping[str, int]]) -> None:
-        """Take samples until cancelled. `measure` returns the bytes that are left under each limit. It is
-        called in a thread, and may raise OSError."""
+    async def run(self, measure: Callable[[], Awaitable[Mapping[str, int]]]) -> None:
+        """Take samples until cancelled. `measure` returns the bytes that are left under each limit, and may
+        raise OSError."""
         while True:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
             with suppress(OSError):  # kvstore.tasks.space logs it
-                self.add(await asyncio.to_thread(measure))
+                self.add(await measure())
 
     def add(self, rooms: Mapping[str, int]) -> None:
         for limit, room_bytes in rooms.items():

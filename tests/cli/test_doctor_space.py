@@ -7,6 +7,8 @@ import asyncio
 import pytest
 
 from kvstore.client import Client
+from kvstore.storage.usage import Usage
+from kvstore.store import Store
 from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.examination import examine
 from quorumlog_cli.doctor.facts import Facts
@@ -33,9 +35,10 @@ def test_doctor_reads_the_metric():
 async def test_a_member_measures_its_disk_and_its_quota(tmp_path, monkeypatch):
     monkeypatch.setattr(forecast_module, "SAMPLE_INTERVAL_S", 1)
     monkeypatch.setattr(forecast_module, "_left_s", lambda rooms: rooms[-1])  # a byte a second
+    monkeypatch.setattr(Store, "usage", lambda _: Usage(size_bytes=30_000_000, garbage_bytes=20_000_000))
     config = config_for(tmp_path / "n1", "--quota-backend-bytes=100000000")
     async with running(config), Client(config.listen_client_urls) as client, asyncio.timeout(60):
         await served(client)
         while not (left_s := (await examine(client, 60, None)).seen[0].space_left_s):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
-    assert left_s["disk"] > 0 and 90_000_000 < left_s["quota"] < 100_000_000
+    assert left_s["disk"] > 0 and left_s["quota"] == 90_000_000

@@ -72,7 +72,7 @@ async def test_sampling_outlasts_a_failed_measurement(monkeypatch):
     forecast, added, errors = SpaceForecast(), asyncio.Queue(), [OSError()]
     monkeypatch.setattr(forecast, "add", added.put_nowait)
 
-    def measure():
+    async def measure():
         if errors:
             raise errors.pop()
         return {"disk": 1}
