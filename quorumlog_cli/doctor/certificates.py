@@ -4,7 +4,7 @@ a restart."""
 from __future__ import annotations
 
 import ssl
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from ngrpc.expiry import Certificate, first_to_expire, from_pem
@@ -30,14 +30,24 @@ _ROTATE: Final = (
 def presented(connection: ssl.SSLSocket) -> list[Certificate]:
     """Return the server's certificate, followed by the CA of its chain that expires first, if one expires
     before it. The member itself may not have the root."""
-    # Public only from Python 3.13 on.
-    verified = connection._sslobj.get_verified_chain() or ()  # type: ignore[attr-defined]
-    chain = from_pem("".join(each.public_bytes() for each in verified).encode())
-    trusted = map(ssl.DER_cert_to_PEM_cert, connection.context.get_ca_certs(binary_form=True))
+    chain = _verified_chain(connection) or _from_der([connection.getpeercert(binary_form=True) or b""])
     if not chain:
         return []
-    first = first_to_expire(chain[:1], chain + from_pem("".join(trusted).encode()))
+    first = first_to_expire(chain[:1], chain + _from_der(connection.context.get_ca_certs(binary_form=True)))
     return [*dict.fromkeys((chain[0], first))]
+
+
+def _verified_chain(connection: ssl.SSLSocket) -> list[Certificate]:
+    """Return nothing if this Python does not tell: the method is public only from 3.13 on."""
+    try:
+        verified = connection._sslobj.get_verified_chain()  # type: ignore[attr-defined]
+        return from_pem("".join(each.public_bytes() for each in verified).encode())
+    except (AttributeError, TypeError):
+        return []
+
+
+def _from_der(certificates: Iterable[bytes]) -> list[Certificate]:
+    return from_pem("".join(map(ssl.DER_cert_to_PEM_cert, certificates)).encode())
 
 
 def time_left(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
@@ -15,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from kvstore.client import Client
 from ngrpc.expiry import from_pem
 from ngrpc.tls import channel_credentials
-from quorumlog_cli.doctor.certificates import diagnose_certificates, time_left
+from quorumlog_cli.doctor.certificates import diagnose_certificates, presented, time_left
 from quorumlog_cli.doctor.examination import _numbers, examine
 from quorumlog_cli.doctor.facts import Observation
 from quorumlog_server.monitoring.certificates import PEER_METRIC, SERVER_METRIC, Certificates, Port
@@ -86,7 +87,7 @@ CROSSED.append(issue("other", 60, CROSSED[0], NEW.key))
 
 
 @pytest.mark.parametrize(
-    ("issuer", "presented", "trusted", "expected"),
+    ("issuer", "sent", "trusted", "expected"),
     [
         (OLD, [], [OLD], 5),
         (OLD, [], [NEW, OLD], 5),
@@ -95,13 +96,14 @@ CROSSED.append(issue("other", 60, CROSSED[0], NEW.key))
         (SHORT, [SHORT], [NEW], 7),
         (SHORT, [], [NEW, SHORT], 7),
         (LONG, [LONG], [NEW, OLD], 5),
+        (LONG, [LONG], [OLD, RENEWED], 700),
         (LONG, [], [LONG, OLD], 5),
         (LONG, [], [LONG], 700),
         (CROSSED[1], [], CROSSED, 50),
     ],
 )
-def test_a_member_reports_the_first_ca_of_its_own_chain(files, issuer, presented, trusted, expected):
-    certificates = Certificates({Port.PEER: files([issue("leaf", 365, issuer), *presented], trusted)})
+def test_a_member_reports_the_first_ca_of_its_own_chain(files, issuer, sent, trusted, expected):
+    certificates = Certificates({Port.PEER: files([issue("leaf", 365, issuer), *sent], trusted)})
     assert left(certificates, Port.PEER) == {"leaf": 365, "issuer": expected}
 
 
@@ -144,6 +146,17 @@ def test_doctor_names_a_shared_ca_once(files):
     [found] = diagnose_certificates({"n1": seen, "n2": seen})
     assert found.where == "n1, n2"
     assert found.what == "the CA 'ca', in the chain of the certificate for other members, expires in 5 days"
+
+
+@pytest.mark.parametrize("chain", [{}, {"get_verified_chain": lambda: None}], ids=["missing", "empty"])
+def test_doctor_does_without_the_private_method_for_the_chain(files, chain):
+    leaf = issue("leaf", 365, OLD)
+    connection = SimpleNamespace(
+        _sslobj=SimpleNamespace(**chain),
+        getpeercert=lambda binary_form: leaf.certificate.public_bytes(Encoding.DER),
+        context=channel_credentials(files([leaf], [OLD]).authorities),
+    )
+    assert [days(each.expires_s) for each in presented(connection)] == [365, 5]
 
 
 @pytest.mark.slow
