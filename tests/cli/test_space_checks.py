@@ -1,4 +1,4 @@
-"""`storage upgrade` and `snapshot restore` say beforehand what space they need."""
+"""`storage upgrade` and restores say beforehand what space they need."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from kvstore import Store, publish_member
 from kvstore.client import Client, StorageEstimate
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.tasks.space import SpaceLimits
+from quorumlog_cli.cluster import operations, probe
 from quorumlog_cli.commands.storage_space import shortfalls
+from quorumlog_cli.main import main
 from quorumlog_server.backup import space
 from tests.cli.helpers import quorumlog
 from tests.support.kvstore.helpers import fill
@@ -91,3 +93,15 @@ def test_a_restore_that_exceeds_the_quota_warns_and_continues(backup, tmp_path):
     flags = f"--data-dir={tmp_path / 'new'}", "--quota-backend-bytes=500000"
     outcome = quorumlog("snapshot", "restore", str(backup), *flags)
     assert outcome.status == 0 and "raise --quota-backend-bytes" in outcome.stderr
+
+
+def test_the_restore_of_a_local_cluster_warns_and_continues(backup, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("QUORUMLOG_CLUSTER_DIR", str(tmp_path / "cluster"))
+    monkeypatch.setattr(space, "free_bytes", lambda _: 2_000_000)
+    for name in ("check_ports", "start"):
+        monkeypatch.setattr(operations, name, lambda *_: None)
+    monkeypatch.setattr(probe, "may_have_key", lambda *_: False)
+    assert main(["cluster", "restore", str(backup)]) == 0
+    warning, restored, *_ = capsys.readouterr().out.splitlines()
+    assert warning.endswith("at least 1.0 MB for each of 3 members. The disk has 2.0 MB free")
+    assert restored.endswith("revision 11")
