@@ -121,7 +121,7 @@ def copy_active(path: str, target: str, link: Callable[[str, str], None] = os.li
     """Copy the state in `path`, which nobody has open, to the directory `target`. Without a state `target`
     stays as it is.
 
-    Existing tables and value files never change, so both share them where the file system allows links.
+    Tables and value files never change while they are shared, so both use links where the file system allows.
     os.symlink as `link` reaches other file systems; then the copy needs the original. Raises
     StateCorrupt, StateFailed, OSError.
     """

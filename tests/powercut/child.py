@@ -67,14 +67,16 @@ def shrink(run: Run) -> None:
     sweeper.RECLAIM_BYTES_MIN = 32 * 1024
     value_files.FILE_BYTES = 24 * 1024
     collector.GARBAGE_BYTES_MIN = 0
+    collector.PIECE_BYTES_MIN = 8 * 1024
     engine.PAUSE_S_MAX = SWEEPING_S
 
 
 async def until_idle(store: Store) -> None:
     """Let sweeper and collector finish. A run is too short for them to remove a value file otherwise."""
-    await until(lambda: store._next_work() is None and not store._sweeper._collector.is_due())
-    if store._sweeper._collecting is not None:
-        await store._sweeper._collecting
+    work = store._sweeper
+    await until(lambda: store._next_work() is None and (work._is_collecting or not work._collector.is_due()))
+    if work._collecting is not None:
+        await work._collecting
 
 
 class Child:
@@ -90,6 +92,8 @@ class Child:
         run = self._run
         if run.requests_flushes:
             self._store.start()
+        if not run.has_room:
+            self._store.note_space(is_short=False, room_bytes=0)
         if run.receive_at:
             await self._apply(run.receive_from)
             await self._receive()

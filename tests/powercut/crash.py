@@ -60,7 +60,7 @@ def nothing(file: File, dice: random.Random) -> bytes:
 
 def cut(file: File, dice: random.Random) -> bytes:
     """Return the file, shortened at a random position."""
-    least = len(file.durable) if file.is_appended else 0
+    least = file.intact_bytes
     size = dice.randint(least, max(len(file.data), least))
     if dice.random() < 0.5:
         size = max(size // PAGE_BYTES * PAGE_BYTES, least)

@@ -38,15 +38,15 @@ class File:
         self.is_dirty = False
         self.dirty_pages: set[int] = set()
         """Pages that were written or removed since the last durable state."""
-        self.is_appended = True
-        """Whether the file has only grown at its end since then."""
+        self.intact_bytes = 0
+        """How much of `durable` no power cut can remove: 0 once the file was overwritten anywhere."""
         self.last_change = 0
         """The number of the last change that gave it a name."""
 
     def write(self, offset: int, data: bytes) -> None:
         start = min(offset, len(self.data))
         if offset < len(self.data):
-            self.is_appended = False
+            self.intact_bytes = 0
         self.data += bytes(max(offset - len(self.data), 0))
         self.data[offset : offset + len(data)] = data
         self._touch(start, offset + len(data))
@@ -54,7 +54,7 @@ class File:
     def truncate(self, size: int) -> None:
         old = len(self.data)
         if size < old:
-            self.is_appended = False
+            self.intact_bytes = min(self.intact_bytes, size)
             del self.data[size:]
         else:
             self.data += bytes(size - old)
@@ -70,10 +70,9 @@ class File:
         self.durable = held
         self.is_dirty = False
         self.dirty_pages.clear()
-        self.is_appended = self.data.startswith(held)
+        self.intact_bytes = len(held) if self.data.startswith(held) else 0
         if held != self.data:
-            same = len(held) if self.is_appended else 0
-            self._touch(same, max(len(held), len(self.data)))
+            self._touch(self.intact_bytes, max(len(held), len(self.data)))
 
 
 class Directory:

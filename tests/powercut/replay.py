@@ -182,6 +182,14 @@ class Replay:
         opened.inode.truncate(_number(begun.arguments[1]))
         return f"truncate {self._short(opened.path)}"
 
+    def _truncate(self, begun: _Begun, result: int) -> str | None:
+        path = self._path("AT_FDCWD", begun.arguments[0])
+        inode = self.disk.find(path) if self.disk.is_below(path) else None
+        if not isinstance(inode, File):
+            return None
+        inode.truncate(_number(begun.arguments[1]))
+        return f"truncate {self._short(path)}"
+
     def _fsync(self, begun: _Begun, result: int) -> str | None:
         opened = begun.opened
         if opened is None or opened.inode is None:

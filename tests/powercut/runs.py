@@ -27,6 +27,8 @@ class Run(NamedTuple):
     """Whether LevelDB often flushes on its own. Value files are then synced before most writes."""
     requests_flushes: bool = True
     """False leaves out the background work too, since that flushes."""
+    has_room: bool = True
+    """False makes the collector move value files in pieces, and truncate them."""
 
 
 def starts_and_stops(workload: Workload, other: str) -> Sequence[Run]:
@@ -43,6 +45,11 @@ def requested_flushes(workload: Workload, other: str) -> Sequence[Run]:
 def automatic_flushes(workload: Workload, other: str) -> Sequence[Run]:
     """One start, in which only LevelDB decides when a table is written."""
     return [Run(workload.end, "die", requests_flushes=False)]
+
+
+def truncations(workload: Workload, other: str) -> Sequence[Run]:
+    """One start without any room for garbage."""
+    return [Run(workload.end // 2, "die", has_small_memtable=False, has_room=False)]
 
 
 def switches(workload: Workload, other: str) -> Sequence[Run]:
@@ -70,6 +77,7 @@ SCENARIOS = {
     "flushes": requested_flushes,
     "automatic": automatic_flushes,
     "switches": switches,
+    "truncations": truncations,
     "start": one_start,
 }
 LONG = ("starts", "flushes", "automatic", "switches")

@@ -16,6 +16,7 @@ import pytest
 from tests.powercut import planted_bugs
 from tests.powercut.__main__ import main
 from tests.powercut.crash import FileSystem
+from tests.powercut.disk import Disk
 from tests.powercut.hunt import Hunt, Plan, Recording, record, scratch_directory
 from tests.powercut.runs import LONG
 from tests.powercut.workload import Replayed, Workload
@@ -61,6 +62,14 @@ def test_what_a_power_cut_leaves_is_a_replay(
     # The hunt has checked both models, and states that need a replay of the log.
     assert all(tally.states[file_system.value] > 100 for file_system in FileSystem)
     assert tally.behind > 50
+
+
+def test_truncating_value_files_loses_nothing(scratch: Path, replayed: Replayed, tmp_path: Path) -> None:
+    recording = record(scratch, SEED, "truncations")
+    steps = recording.steps(Disk(recording.data))
+    assert any(step.kind == "truncate" and step.what.endswith(".values") for step in steps)
+    tally = hunt(recording, scratch, replayed, tmp_path).run(PLAN)
+    assert not tally.findings, tally.lines(5)
 
 
 @pytest.mark.parametrize("plant", planted_bugs.ALL)
