@@ -128,11 +128,11 @@ def sweep_slice(
             index.seek(start)
             if not through:
                 outdated = kept_deletes.outdated(db, compact_revision, SLICE_RECORDS_MAX)
-                superseded += ((each, len(each)) for each in outdated)
-                if len(outdated) == SLICE_RECORDS_MAX:
-                    end = start[len(EVENT) : -1]
+                if len(outdated) == SLICE_RECORDS_MAX:  # the events wait: see LAST_SLICE_FACTOR
+                    superseded, deletes, end = [], [], swept
                 elif not is_whole:
                     end = swept_end(compact_revision)
+                superseded += ((each, len(each)) for each in outdated)
     garbage_bytes = bytes_in_files(db, superseded)
     batch = db.write_batch()
     for record, _ in superseded:

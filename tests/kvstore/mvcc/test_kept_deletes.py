@@ -144,6 +144,14 @@ async def test_the_next_compaction_removes_them(store, last):
     assert [key_of_event(event) for _, event in await watched(store)] == [b"config"]
 
 
+def test_removing_them_leaves_a_revision_without_deletes_whole(store):
+    """Release 0.6.0, and a backup in the old format, know only the cursor."""
+    sweep_all(compact(write(store, ALL)))
+    fill(store, PutRequest(key=b"config"))
+    sweep_all(compact(store))
+    assert store._swept == compaction.swept_whole(store.revision) and not kept(store)
+
+
 @pytest.mark.parametrize("old_format", [False, True])
 async def test_only_a_backup_in_the_new_format_has_them(store, tmp_path, old_format):
     sweep_all(compact(write(store, ALL)))
