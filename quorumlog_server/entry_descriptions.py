@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from coordinator.storage import encoding, keys
+from coordinator.storage import encoding, keys, packing
 from kvstore.commands import KIND_BYTES, CommandKind
 from kvstore.key_ranges import prefix_range
 from kvstore.pb import command_pb2, rpc_pb2
@@ -133,7 +133,9 @@ def _transaction_steps(txn: rpc_pb2.TxnRequest) -> Iterator[Description]:
         key = op.request_put.key.decode(errors="replace")
         if key.startswith(keys.GROUP) and key.endswith(keys.STATE_END):
             gid = abbreviated(keys.gid_of_state(key).encode(), KEY_BYTES_MAX)
-            match encoding.decode(op.request_put.value):
+            if packing.is_packed(value := op.request_put.value):
+                value = packing.unpack(value).get(keys.STATE, b"")
+            match encoding.decode(value):
                 case {"model": str(model), "status": str(status)} as state:
                     word = "stopped" if state.get("stopped") else _STATUSES.get(status, status)
                     text, calls = f"{model:.20} {gid} {word:.20}", _latest_calls(state.get("calls"))

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.storage import keys
+from coordinator.storage import keys, packing
 from kvstore.commands import CommandKind, encode_command
 from kvstore.mvcc.sessions import in_sessions
 from kvstore.mvcc.txn import encode_batch
@@ -65,6 +65,8 @@ SUBMITTED = state(b'{"model":"saga","status":"submitted"}')
         (SUBMITTED, "saga order/7 submitted"),
         (state(b'{"model":"tcc","status":"failed"}'), "tcc order/7 rolled back"),
         (state(b'{"model":"saga","status":"failed","stopped":true}'), "saga order/7 stopped"),
+        (state(packing.pack({"state": b'{"model":"msg","status":"succeed"}'})), "msg order/7 succeeded"),
+        (state(packing.pack({})), "unreadable command"),
         (batch(CommandKind.TXNS, txn({keys.CLOCK: b"1"}), SUBMITTED), "saga order/7 submitted and 1 more"),
         (command(CommandKind.LEASE, LeaseCommand(revoke=1)), "lease revoke"),
         (command(CommandKind.COMPACT, CompactionRequest(revision=9)), "compact to revision 9"),
