@@ -14,6 +14,7 @@ from coordinator.storage.queries import Page
 from coordinator.storage.records import Stored
 from coordinator.tools import Tools
 from coordinator.transaction import Transaction
+from coordinator.workflows.children import parent_of
 
 
 class Purge(NamedTuple):
@@ -22,7 +23,7 @@ class Purge(NamedTuple):
     purged: list[str]
     """The ids of the transactions that are gone, or would be after a dry run."""
     kept: list[str]
-    """Those that match, but have a call in flight, have just changed, or cannot be removed."""
+    """Those that match, but are still needed, have just changed, or cannot be removed."""
     next_cursor: str
 
 
@@ -34,7 +35,7 @@ async def purge(tools: Tools, page: Page, *, is_dry_run: bool) -> Purge:
         stored = await _read(tools.kv, found)
         if stored is not None and not stored.indexes:
             continue  # it was removed before
-        if stored is None or stored.transaction.running():
+        if stored is None or await _is_needed(tools.kv, stored.transaction):
             kept.append(found.gid)
         else:
             removable.append(stored)
@@ -50,6 +51,20 @@ async def purge(tools: Tools, page: Page, *, is_dry_run: bool) -> Purge:
             raise KVUnavailable(str(error), may_be_applied=True) from error
     purged = [stored.transaction.gid for stored in removable if stored.transaction.gid not in left]
     return Purge(purged, [*kept, *sorted(left)], page.next_cursor)
+
+
+async def _is_needed(kv: KV, finished: Transaction) -> bool:
+    """Return whether a transaction has a call in flight, or an unfinished parent in another service. A
+    tombstone names no parent, so that one could no longer learn how its child has ended."""
+    if finished.running():
+        return True
+    try:
+        gid = await parent_of(kv, finished.gid) if finished.model == "workflow" else ""
+        stored = await records.read(kv, gid) if gid else None
+    except Unreadable:
+        return True
+    parent = stored.transaction if stored else None
+    return parent is not None and not parent.status.is_final and parent.service != finished.service
 
 
 async def _read(kv: KV, found: Transaction) -> Stored | None:

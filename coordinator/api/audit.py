@@ -28,6 +28,8 @@ INTERVAL_S: Final = 60.0
 TEXT_CHARACTERS_MAX: Final = 300
 _SUBJECTS: Final = ("topic", "step", "event", "message", "dry_run", "reason")
 """The parameters of an operator's request that are logged."""
+_SELECTORS: Final = ("id", "tag", "status", "type", "service", "function", "since", "until")
+"""So are those that select transactions. A purge leaves no timeline that could say who has asked for it."""
 
 
 class AuditLog:
@@ -55,6 +57,7 @@ class AuditLog:
         """Log a request that needs the role `operate`, with the status of its response."""
         params = Params(request)
         subjects = {name: redact(params.text(name)) for name in _SUBJECTS}
+        subjects |= {name: redact(" ".join(params.texts(name))) for name in _SELECTORS}
         if "gid" not in request.path_params:  # otherwise the body is a user's value
             with suppress(BadRequest):  # most have no body
                 subjects["gid"] = bodies.read_body(request).text("gid")

@@ -97,7 +97,7 @@ def _report(args: argparse.Namespace, tally: _Tally, output: Output) -> Exit:
         output.line(tally.sentence())
     output.flush()
     if tally.kept:
-        why = "have a call in flight, or could not be removed"
+        why = "have a call in flight or an unfinished parent, or could not be removed"
         complain(_COMMAND, f"{tally.kept} more match, but {why}: try again later")
     missing = max(len({*args.gids}) - tally.purged - tally.kept, 0)
     if missing:

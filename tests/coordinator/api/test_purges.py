@@ -101,6 +101,35 @@ async def test_one_with_a_call_in_flight_is_kept() -> None:
         assert (answer["purged"], answer["kept"]) == ([], ["g"])
 
 
+@pytest.mark.parametrize("service", ["shop", "billing"])
+@virtually
+async def test_an_unfinished_parent_still_learns_how_its_child_has_ended(service: str) -> None:
+    async with World() as world:
+        api, call = Api(world), {"function": "pay", "arguments": "[[], {}]"}
+        await api.command("unbound submit", "shop", do="start", gid="parent", **call)
+        await api.command("unbound submit", service, do="start", gid="child", parent="parent", **call)
+        await world.client.stop("child", "an operator")
+        await world.finished("child")
+        answer = await api.ok(OPERATOR, "POST /v1/purge?id=child")
+        end = await api.command("shop submit", "shop", do="cancel_child", gid="child", parent="parent")
+        assert end == {"is": "over", "stopped": True}
+        assert answer["kept"] == ([] if service == "shop" else ["child"])
+        await world.client.stop("parent", "an operator")
+        await api.ok(OPERATOR, "POST /v1/purge?type=workflow")
+        assert not await listed(api)
+
+
+@pytest.mark.parametrize(
+    ("query", "logged"),
+    [("id=a&id=b", "200 id='a b'"), ("service=shop&type=saga", "200 type='saga' service='shop'")],
+)
+@virtually
+async def test_the_audit_log_says_what_was_selected(caplog, query: str, logged: str) -> None:
+    async with World() as world:
+        await Api(world).ok(OPERATOR, f"POST /v1/purge?{query}")
+        assert any(message.endswith(logged) for message in caplog.messages)
+
+
 @pytest.mark.parametrize("may_be_applied", [False, True])
 @virtually
 async def test_a_failed_write_is_not_reported_as_purged(may_be_applied: bool) -> None:
