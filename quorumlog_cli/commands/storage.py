@@ -63,6 +63,12 @@ def run_upgrade(args: argparse.Namespace) -> Exit:
             reason = f"{error.endpoint} must be upgraded first: it runs release 0.5.0 or earlier, or etcd"
             complain(f"quorumlog {args.command}", f"refused, and nothing was changed: {reason}")
             return Exit.REFUSED
+        for endpoint in await _endpoints_that_cannot_pack(client):
+            complain(
+                f"quorumlog {args.command}",
+                f"warning: transactions are not packed yet, since {endpoint} runs release 0.6.0. Run this "
+                "again once all members are upgraded",
+            )
         if output.is_json:
             output.json({"format": storage_format})
         else:
@@ -70,6 +76,22 @@ def run_upgrade(args: argparse.Namespace) -> Exit:
         return Exit.OK
 
     return run(args, action, is_write=True)
+
+
+async def _endpoints_that_cannot_pack(client: Client) -> list[str]:
+    """A member of 0.6.0 accepts the upgrade, but only switches the storage format. It is recognized by
+    lacking the estimate, which takes no time once the format is switched."""
+    import asyncio
+
+    from kvstore.client import RequestRefused
+
+    endpoints = client.endpoints
+    answers = await asyncio.gather(*map(client.storage_estimate, endpoints), return_exceptions=True)
+    return [
+        endpoint
+        for endpoint, answer in zip(endpoints, answers, strict=True)
+        if isinstance(answer, RequestRefused) and answer.code == "UNIMPLEMENTED"
+    ]
 
 
 async def _has_space(args: argparse.Namespace, client: Client) -> bool:

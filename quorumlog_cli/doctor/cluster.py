@@ -581,7 +581,7 @@ def _old_storage_format(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "",
             "the cluster has the old storage format, which is slower with large values",
-            "Once you are sure that you will not downgrade to release 0.5.0 or earlier: "
+            "Once you are sure that you will not downgrade to release 0.6.0 or earlier: "
             "quorumlog storage upgrade",
             Section.STORAGE_FORMAT,
             is_urgent=False,

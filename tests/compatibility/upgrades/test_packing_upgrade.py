@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import sys
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 from coordinator.storage import keys, packing
 from coordinator.storage.format_record import Format
 from kvstore.client import Client, RequestRefused
+from tests.cli.helpers import quorumlog
 from tests.soak.in_flight import Participant
 from tests.support.cluster.cluster import LocalCluster, wait_until
 from tests.support.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
@@ -117,6 +119,17 @@ async def test_members_can_go_back_until_storage_upgrade(tmp_path: Path) -> None
 
             await wait_until(is_accepted, "the upgrade is accepted", poll_s=0.2)
             await mixed.check_that_old_ones_pause()
+
+
+async def test_the_command_warns_if_a_member_of_0_6_has_answered_it(tmp_path: Path) -> None:
+    with Coordinators(tmp_path / "cluster", size=1) as cluster:
+        Mixed(cluster, cluster, tmp_path)
+        cluster.start()
+        await cluster.finish(60)
+        done = await asyncio.to_thread(
+            quorumlog, "storage", "upgrade", "--timeout=60s", endpoints=cluster.endpoints[0]
+        )
+        assert done.status == 0 and "transactions are not packed yet" in done.stderr
 
 
 async def test_coordinators_on_etcd_can_go_back_until_one_has_the_flag(tmp_path: Path) -> None:
