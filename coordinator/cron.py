@@ -65,7 +65,7 @@ class Times(Protocol):
 
 
 def normalize(text: str) -> str:
-    """Return an expression as it is stored: in a spelling that nodes of release 7a785aa understand, too."""
+    """Return an expression as it is stored: in a spelling that nodes of release 0.3.0 understand, too."""
     words = text.split()
     if len(words) == len(_FIELDS):
         words[-1] = _UNTIL_SUNDAY.sub(r"\1-7", words[-1])

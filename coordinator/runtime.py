@@ -346,7 +346,7 @@ class Runtime:
         self._tools.clock.steady.start(self._tools.unix_ms(), steady and encoding.reading_from(steady.value))
         clock, unix = await self._kv.get(keys.CLOCK), await self._kv.get(keys.CLOCK_UNIX)
         if clock is not None:
-            age_ms = 0  # release c5f6273 does not store when it wrote the clock
+            age_ms = 0  # release 0.2.0 does not store when it wrote the clock
             if unix is not None and unix.revision == clock.revision:
                 age_ms = self._tools.unix_ms() - encoding.decode(unix.value)
             self._tools.clock.observe(encoding.decode(clock.value), age_ms)

@@ -1,4 +1,4 @@
-"""The protocol of workers with the library of release 7a785aa: one request for each write."""
+"""The protocol of workers with the library of release 0.3.0: one request for each write."""
 
 from __future__ import annotations
 

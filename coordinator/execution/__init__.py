@@ -9,5 +9,5 @@ calls               a runner's calls in flight
 outcomes            what a call changes in its transaction, and the backoff before a retry
 retention           removes finished transactions
 trimming            frees space in a full etcd, where retention cannot run
-model_index         repairs an index after an upgrade from release c5f6273
+model_index         repairs an index after an upgrade from release 0.2.0
 """

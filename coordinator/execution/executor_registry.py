@@ -14,7 +14,7 @@ A registration is a lease, which heartbeats renew (`coordinator.execution.member
 A node that was only stalled finds that it has been fenced, and rejoins under a new number. The executor that
 has been registered longest is the *primary*: it also advances the clock and removes old transactions.
 
-Release c5f6273 has a single executor, which overwrites the same key with its own name. That empties the
+Release 0.2.0 has a single executor, which overwrites the same key with its own name. That empties the
 registry, and so fences all others.
 """
 
@@ -42,11 +42,11 @@ class ExecutorRegistry:
     epoch: int = 0
     """Grows with each change. Participants can tell by it which of two calls is the later one."""
     node: str = ""
-    """The name of the primary, or of the single executor of release c5f6273."""
+    """The name of the primary, or of the single executor of release 0.2.0."""
     executors: Mapping[int, str] = field(default_factory=dict)
-    """The executors' names by their numbers, the primary first. Empty if release c5f6273 wrote the key."""
+    """The executors' names by their numbers, the primary first. Empty if release 0.2.0 wrote the key."""
     supports_xa: bool = False
-    """False if release c5f6273 wrote the key."""
+    """False if release 0.2.0 wrote the key."""
 
     @classmethod
     def read(cls, item: Item | Change) -> ExecutorRegistry:
@@ -58,7 +58,7 @@ class ExecutorRegistry:
 
     @property
     def is_open(self) -> bool:
-        """Whether any node may join, because no executor of release c5f6273 holds the key."""
+        """Whether any node may join, because no executor of release 0.2.0 holds the key."""
         return bool(self.executors) or not self.node
 
     @property
@@ -87,7 +87,7 @@ class ExecutorRegistry:
     def value(self, epoch: int, executors: Mapping[int, str]) -> bytes:
         """Encode the registry after a change.
 
-        Nodes of release c5f6273 read `node`, `epoch` and `ahead`, which says that the executor understands
+        Nodes of release 0.2.0 read `node`, `epoch` and `ahead`, which says that the executor understands
         write-ahead intents. `xa` says that it can execute XA transactions.
         """
         fields: dict[str, Any] = {"node": next(iter(executors.values()), ""), "epoch": epoch}

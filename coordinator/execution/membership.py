@@ -26,7 +26,7 @@ IDLE_AFTER_S: Final = 3.0
 """Heartbeats go on for this long after the last work. Otherwise, if short transactions arrive one at a time,
 the failure of an executor would never be detected."""
 TAKEOVER_MS: Final = 5_000
-"""An executor of release c5f6273 is replaced if it has not advanced the clock for this long."""
+"""An executor of release 0.2.0 is replaced if it has not advanced the clock for this long."""
 LOG_INTERVAL_S: Final = 10.0
 """Failed writes are retried several times a second, and logged only this often."""
 JOIN_POLL_S: Final = 0.1

@@ -1,11 +1,11 @@
-"""Repairs the index of transactions by model. This is needed because of release c5f6273.
+"""Repairs the index of transactions by model. This is needed because of release 0.2.0.
 
 That release does not know the index. Its nodes create transactions without an entry, and its executor removes
 transactions without deleting their entries. Therefore:
 
 * Any write to a transaction that has no entry adds one (`coordinator.storage.records`).
 * The key `models` holds the epoch in which the index is known to be complete. Each change of the executor
-  registry carries this forward to the new epoch. An executor of c5f6273 does not, so after it the two epochs
+  registry carries this forward to the new epoch. An executor of 0.2.0 does not, so after it the two epochs
   differ. The primary executor then compares the index with the status index, and corrects it.
 
 Until that is done, searches by model do not use this index. A new cluster has no key `models` either, so its

@@ -10,7 +10,7 @@ Most are short forms of the attributes in `coordinator.transaction`. These diffe
     listed     in a request: its transaction was created with an entry in the model index
 
 Each state has a format version, `v`: the lowest that can express it. A node leaves a transaction alone if its
-version is too high. Release c5f6273 knows only version 1.
+version is too high. Release 0.2.0 knows only version 1.
 """
 
 from __future__ import annotations
@@ -46,18 +46,18 @@ from quorumlog._protocol.trace_context import TRACEPARENT, read_trace, trace_fie
 
 VERSION: Final = 6
 V_PLAIN: Final = 1
-"""A state that holds all its calls. Release c5f6273 can read only this version."""
+"""A state that holds all its calls. Release 0.2.0 can read only this version."""
 V_CALL_LOG: Final = 2
 """The state of a long transaction, whose calls are stored as a log (`coordinator.storage.call_log`)."""
 V_NEW_CALLS: Final = 3
-"""An unfinished transaction with calls that release c5f6273 does not know: XA, `then`, or calls with a
+"""An unfinished transaction with calls that release 0.2.0 does not know: XA, `then`, or calls with a
 check-back, a redirect or a conflict. It may have a call log. An executor of that release leaves it to the
 next one."""
 V_WORKFLOW: Final = 4
-"""A workflow (`coordinator.storage.workflows`), even a finished one: an executor of release c5f6273 would
+"""A workflow (`coordinator.storage.workflows`), even a finished one: an executor of release 0.2.0 would
 remove its result too early."""
 V_JOURNAL: Final = 5
-"""An unfinished workflow with a journal (`coordinator.storage.journals`). A node of release 7a785aa would
+"""An unfinished workflow with a journal (`coordinator.storage.journals`). A node of release 0.3.0 would
 hand it to a worker without its steps."""
 V_CALLS: Final = 6
 """The same, with entries of `FORMAT_CALLS`. A node of release 0.4.0 would hand it to a worker that cannot
@@ -298,7 +298,7 @@ def outcome(state: bytes) -> TransactionOutcome:
 
 
 def _is_stopped(state: Mapping[str, Any]) -> bool:
-    """Return whether an operator has stopped a transaction. In the tombstones of releases up to 7a785aa, only
+    """Return whether an operator has stopped a transaction. In the tombstones of releases up to 0.3.0, only
     the reason says so."""
     return bool(state.get("stopped", "calls" not in state and state["reason"] == STOPPED_REASON))
 
@@ -348,7 +348,7 @@ def transaction_from(
 
 
 def _service_in_call(request: Mapping[str, Any]) -> str:
-    """Return the service of a workflow that release 7a785aa has created; "" for one of DTM's clients."""
+    """Return the service of a workflow that release 0.3.0 has created; "" for one of DTM's clients."""
     try:
         call = decode(request["custom_data"].encode())
         return str(call["service"]) if "arguments" in call else ""

@@ -72,7 +72,7 @@ async def digest_of_sent_event(kv: KV, service: str, gid: str, name: str) -> byt
         return None
     if item.value != workflows.RECEIVED:
         return event_digest(encoding.decode(item.value)["data"])
-    # Release 7a785aa also marks an event as received when the wait for it has timed out.
+    # Release 0.3.0 also marks an event as received when the wait for it has timed out.
     for _, outcome, *_ in await workflows.steps(kv, gid):
         if (outcome.kind, outcome.name) == ("event", name) and outcome.data != "[]":
             return event_digest(json.dumps(json.loads(outcome.data)[0]))

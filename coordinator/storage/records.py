@@ -118,7 +118,7 @@ class Stored:
                 if puts.pop(outdated, None) is None:  # otherwise it was never stored
                     deletes.append(outdated)
         log, head, deleted_ranges = None, None, []
-        # Release c5f6273 cannot read a call log, so only an executor starts one, and the last write ends it.
+        # Release 0.2.0 cannot read a call log, so only an executor starts one, and the last write ends it.
         is_long = len(transaction.branches) > STEPS_IN_STATE and not transaction.status.is_final
         needs_log = is_long and bool(executor or self.log)
         state = state_fields(transaction, timeline, has_log=needs_log)
@@ -273,7 +273,7 @@ def _stored(gid: str, revision: int, state: dict[str, Any], asked: Item, parts: 
     results = {gid_of(item.key): item.value.decode() for item in parts if item.key.startswith(result_prefix)}
     transaction = transaction_from(gid, state, request, branches, results)
     known = indexes(transaction)
-    if "listed" not in request:  # release c5f6273 created it: the next write adds the missing entry
+    if "listed" not in request:  # release 0.2.0 created it: the next write adds the missing entry
         del known[model_entry(transaction)]
     return Stored(
         transaction,

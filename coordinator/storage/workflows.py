@@ -3,7 +3,7 @@
     quorumlog/tx/service/NAME/run/GID            the state of an unfinished workflow
     quorumlog/tx/service/NAME/queue/FUNCTION     with limits: which of its workflows have a slot
     quorumlog/tx/service/NAME/process/ID         the lease of a worker, which its heartbeats renew
-    quorumlog/tx/lock/NAME/KEY/GID               a workflow holds or awaits a lock. Release 7a785aa would take
+    quorumlog/tx/lock/NAME/KEY/GID               a workflow holds or awaits a lock. Release 0.3.0 would take
                                                  such a key below `service/` for a lease
     quorumlog/tx/schedule/NAME                   when a workflow begins by itself
 
@@ -172,7 +172,7 @@ class Queue:
     begun: tuple[int, ...] = ()
     """When those of the last minute began, by the coordinator's clock."""
     written: tuple[int, ...] = ()
-    """When `begun` was updated, by that clock and by the steady one. Release 7a785aa drops this."""
+    """When `begun` was updated, by that clock and by the steady one. Release 0.3.0 drops this."""
 
     def encode(self) -> bytes:
         return encoding.encode(self)

@@ -116,7 +116,7 @@ class Service:
         return sorted(filter(self.is_alive, self.heartbeats))
 
     def functions_of(self, worker: str) -> Functions | None:
-        """Return what a worker has announced; None for one of release 7a785aa, which takes any workflow."""
+        """Return what a worker has announced; None for one of release 0.3.0, which takes any workflow."""
         return self.heartbeats[worker].functions if worker in self.heartbeats else None
 
     def format_of(self, worker: str) -> int:
@@ -157,7 +157,7 @@ class Service:
         return run.is_stopped or (bool(workers) and all(worker in run.tried for worker in workers))
 
     def _may_run(self, worker: str, run: Run) -> bool:
-        """Release 7a785aa announces no functions, stores none with a workflow, and reads no journal."""
+        """Release 0.3.0 announces no functions, stores none with a workflow, and reads no journal."""
         functions = self.functions_of(worker)
         if run.format > self.format_of(worker):
             return False

@@ -21,7 +21,7 @@ class Heartbeat(NamedTuple):
     """How long the worker may be silent; 0 if it has shut down."""
     seen_s: float
     functions: Functions | None = None
-    """None if it announces none, like a worker of release 7a785aa. Then it may get any workflow."""
+    """None if it announces none, like a worker of release 0.3.0. Then it may get any workflow."""
     host: str = ""
     format: int = FORMAT_STEPS
     """The newest format of journals that it reads."""

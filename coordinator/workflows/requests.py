@@ -165,7 +165,7 @@ class Workflows:
         is_same = known.digest in (transaction.digest, request.digest or None)
         is_own = stored.was_removed or (known.service == worker.service and workflows.call_of(known))
         if known.model == "workflow" and is_same and is_own and known.status.is_final:
-            # A tombstone of release 7a785aa has no service, but the digest covers it.
+            # A tombstone of release 0.3.0 has no service, but the digest covers it.
             return Ended(known, await workflows.result(self.tools.kv, stored))
         if known.model == "workflow" and (is_same or known.custom_data == transaction.custom_data):
             return None

@@ -90,7 +90,7 @@ class _Check:
         self._shown: dict[tuple[bytes, bytes], tuple[int, Operation | None]] = {}
         """The revision at which each value was first read, and the call that read it (None for a state)."""
         for operation in history.operations:
-            self._note(operation)
+            self._record(operation)
         self._range_deletes.sort(key=lambda one: -one[2])
 
     def run(self, states: Sequence[State]) -> Iterator[Violation]:
@@ -105,48 +105,48 @@ class _Check:
 
     # Collecting the writes
 
-    def _note(self, operation: Operation) -> None:
+    def _record(self, operation: Operation) -> None:
         request, result = operation.request, operation.result
         if operation.outcome == "ok" and result is not None:
             if self._highest is None or operation.revision > self._highest.revision:
                 self._highest = operation
             if not isinstance(request, Txn):
-                self._note_part(operation, request, result)
+                self._record_part(operation, request, result)
                 return
             assert isinstance(result, TxnResult)
             taken, other = request.success, request.failure
             if not result.succeeded:
                 taken, other = other, taken
             for op, part in zip(taken, result.results, strict=True):
-                self._note_part(operation, op, part)
-            self._note_values(operation, other, "not-taken")
+                self._record_part(operation, op, part)
+            self._record_values(operation, other, "not-taken")
             return
         parts = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
         if operation.outcome == "fail":
-            self._note_values(operation, parts, "refused")
+            self._record_values(operation, parts, "refused")
             return
-        self._note_values(operation, parts, "possible")
+        self._record_values(operation, parts, "possible")
         self._unknown_deletes += [op for op in parts if isinstance(op, Delete)]
 
-    def _note_values(self, operation: Operation, parts: Sequence[object], fate: Fate) -> None:
+    def _record_values(self, operation: Operation, parts: Sequence[object], fate: Fate) -> None:
         for op in parts:
             if isinstance(op, Put):
                 writers = self._writers[op.key, op.value]
                 writers.by_fate.setdefault(fate, operation)
                 writers.count += fate in ("taken", "possible")
 
-    def _note_part(self, operation: Operation, op: object, result: Result) -> None:
+    def _record_part(self, operation: Operation, op: object, result: Result) -> None:
         """Record what an acknowledged put or delete did."""
         if isinstance(op, Put):
-            self._note_values(operation, (op,), "taken")
-            self._note_last(op.key, _Last(operation.revision, operation, op.value, op.lease))
+            self._record_values(operation, (op,), "taken")
+            self._record_last(op.key, _Last(operation.revision, operation, op.value, op.lease))
         elif isinstance(op, Delete) and is_mutation(op, result):
             if op.range_end:
                 self._range_deletes.append((operation, op, operation.revision))
             else:
-                self._note_last(op.key, _Last(operation.revision, operation, None))
+                self._record_last(op.key, _Last(operation.revision, operation, None))
 
-    def _note_last(self, key: bytes, last: _Last) -> None:
+    def _record_last(self, key: bytes, last: _Last) -> None:
         before = self._last.get(key)
         if before is None or last.revision >= before.revision:
             self._last[key] = last

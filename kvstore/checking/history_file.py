@@ -320,9 +320,9 @@ class _Reader:
                     return  # torn: the writer was killed
                 raise
             if not self._has_header:
-                self._take_header(fields)
+                self._read_header(fields)
             else:
-                self._take_event(fields, number)
+                self._read_event(fields, number)
             fields.end()
         except Fault as fault:
             where = f", field {fault.field!r}" if fault.field else ""
@@ -336,7 +336,7 @@ class _Reader:
         self._history.operations.sort(key=lambda operation: operation.call_ns)
         return self._history
 
-    def _take_header(self, fields: Fields) -> None:
+    def _read_header(self, fields: Fields) -> None:
         if fields.text("format", "") != FORMAT:
             raise Fault("format", f'the first line of a history has "format":"{FORMAT}"')
         version = fields.number("version")
@@ -345,19 +345,19 @@ class _Reader:
         self._history.first_revision = fields.number("first_revision", default=1)
         self._has_header = True
 
-    def _take_event(self, fields: Fields, line: int) -> None:
+    def _read_event(self, fields: Fields, line: int) -> None:
         kind = fields.text("type")
         if kind == "invoke":
-            self._take_call(fields, line)
+            self._read_call(fields, line)
         elif kind in ("ok", "fail", "info"):
-            self._take_end(kind, fields)
+            self._read_end(kind, fields)
         elif kind == "mark":
             at_ns = fields.number("t", low=_NUMBER_MIN)
             self._history.marks.append(Mark(at_ns, fields.text("text"), fields.text("node", "")))
         elif kind == "watch":
-            self._take_watch(fields)
+            self._read_watch(fields)
         elif kind == "events":
-            self._take_reply(fields, line)
+            self._read_reply(fields, line)
         elif kind == "initial":
             kv = _kv(fields.object("kv"))
             if self._by_id:
@@ -367,7 +367,7 @@ class _Reader:
         else:
             raise Fault("type", "is not one of invoke, ok, fail, info, watch, events, mark, initial")
 
-    def _take_call(self, fields: Fields, line: int) -> None:
+    def _read_call(self, fields: Fields, line: int) -> None:
         number = fields.number("id", low=_NUMBER_MIN)
         self._check_new(number)
         if len(self._by_id) >= OPERATIONS_MAX:
@@ -387,13 +387,13 @@ class _Reader:
         if number in self._by_id or number in self._watches:
             raise Fault("id", f"{number} is the id of an earlier call")
 
-    def _take_watch(self, fields: Fields) -> None:
+    def _read_watch(self, fields: Fields) -> None:
         number = fields.number("id", low=_NUMBER_MIN)
         self._check_new(number)
         key, range_end = fields.data("key"), fields.data("range_end", b"")
         self._watches[number] = Watch(key, range_end, fields.number("start_revision", low=1))
 
-    def _take_reply(self, fields: Fields, line: int) -> None:
+    def _read_reply(self, fields: Fields, line: int) -> None:
         number = fields.number("id", low=_NUMBER_MIN)
         if number not in self._watches:
             raise Fault("id", f"there is no watch {number} before this")
@@ -409,7 +409,7 @@ class _Reader:
             Operation(number, number, node, request, at_ns, at_ns, "ok", revision, result, line=line)
         )
 
-    def _take_end(self, kind: str, fields: Fields) -> None:
+    def _read_end(self, kind: str, fields: Fields) -> None:
         number = fields.number("id", low=_NUMBER_MIN)
         operation = self._by_id.get(number)
         if operation is None:

@@ -1,4 +1,4 @@
-"""Adapts the requests of workers with the library of release 7a785aa to the state machine.
+"""Adapts the requests of workers with the library of release 0.3.0 to the state machine.
 
 Those workers run only workflows without a journal. They store one key for each outcome, and fetch events from
 a mailbox. Their claim is the revision of the key `run`, so nothing may rewrite that key while they are to go
