@@ -9,6 +9,7 @@ ping or part of another stream, and the connection would break before the reques
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -17,7 +18,6 @@ from typing import Final, NamedTuple
 import hpack
 import httptools
 
-from ngrpc.compression import CompressionError, decompress
 from quorumlog_cli.testing.requests import Request
 
 MESSAGE_BYTES_MAX: Final = 64 << 20
@@ -30,6 +30,7 @@ _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _CONTINUATION = 0, 1, 3, 4, 9
 _END_STREAM, _END_HEADERS, _PADDED, _PRIORITY = 0x1, 0x4, 0x8, 0x20
 _PRIORITY_BYTES: Final = 5
 _GRPC_PREFIX_BYTES: Final = 5
+_GZIP_OR_DEFLATE: Final = zlib.MAX_WBITS | 32
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
@@ -201,8 +202,8 @@ def _take_messages(stream_id: int, stream: _Stream) -> Iterator[Sent]:
         del buffer[:end]
         body = content[_GRPC_PREFIX_BYTES:]
         if content[0]:
-            with suppress(CompressionError):
-                body = decompress(body, headers.get(b"grpc-encoding"), MESSAGE_BYTES_MAX)
+            with suppress(zlib.error):  # not ngrpc.compression, which needs the compiled modules
+                body = zlib.decompressobj(_GZIP_OR_DEFLATE).decompress(body, MESSAGE_BYTES_MAX)
         path = headers.get(b":path", b"").decode(errors="replace")
         yield Sent(Request("", path, body), stream_id, content, stream.headers)
 
