@@ -46,8 +46,8 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line(
         "markers",
-        "quorumlog_everywhere(budget_s, timeout_s, raises, share_nodes): runs the test again with each "
-        "fault at each of its requests to quorumlog_cluster",
+        "quorumlog_everywhere(budget_s, timeout_s, raises, share_nodes, user, password): runs the test "
+        "again with each fault at each of its requests to quorumlog_cluster",
     )
     if text := config.getoption("quorumlog_case"):
         from quorumlog_cli.testing.search.cases import Case

@@ -7,7 +7,7 @@ import pytest
 
 from quorumlog_cli.testing.requests import Request
 from quorumlog_cli.testing.search import search as module
-from quorumlog_cli.testing.search.cases import KINDS, Case, Event, cases_at
+from quorumlog_cli.testing.search.cases import KINDS, Case, Event, cases_at, keys_of
 from quorumlog_cli.testing.search.search import Options, Run, Search
 
 PUT = Request("POST", "/v3/kv/put", b"{}")
@@ -69,6 +69,7 @@ def test_the_budget_bounds_the_runs(monkeypatch):
         ({"events": []}, "sent no request"),
         ({"is_injected": False}, "did not make the requests"),
         ({"timeout_s": 3}, "leases of a few seconds"),
+        ({"events": [Event(PUT, {b"": 1}, lease_ttl_s=None)]}, "user and password"),
         ({"errors": dict.fromkeys(range(1, 8), OSError()), "raises": OSError}, "ended early"),
     ],
 )
@@ -95,13 +96,22 @@ def test_a_case_names_a_key_only_if_it_recurs():
     assert by_key.is_at(first[1]) and by_key.is_at(again[0]) and not by_key.is_at(first[0])
 
 
+def test_a_request_to_the_coordinator_is_named_by_its_path_since_workers_poll_meanwhile():
+    request = Request("POST", "/v1/workflows/start", b"{}")
+    events = [Event(request, dict(zip(keys_of(request), [7, 1], strict=True)))]
+    case, _ = next(cases_at(events, events, size=3, timeout_s=60))
+    assert str(case) == "other:/v1/workflows/start:1:lost-response"
+
+
 @pytest.mark.parametrize("text", ["txn", "get:1:lost-request", "txn:0:lost-request", "txn:1:lost"])
 def test_wrong_cases(text):
     with pytest.raises(ValueError, match="such as txn:balance:2:lost-response"):
         Case.parse(text)
 
 
-@pytest.mark.parametrize("options", [{"budget_s": 0}, {"timeout_s": "1"}, {"raises": [OSError]}])
+@pytest.mark.parametrize(
+    "options", [{"budget_s": 0}, {"timeout_s": "1"}, {"raises": [OSError]}, {"user": "root"}]
+)
 def test_wrong_options(options):
     with pytest.raises(ValueError, match=next(iter(options))):
         Options(**options)

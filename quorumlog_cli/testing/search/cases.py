@@ -18,6 +18,7 @@ GRACE_S: Final = 1.0
 """How long a fault lasts after the election or the expiry that it causes, so that other clients can act."""
 
 TTL_TOO_LONG: Final = "the leases would take over half of timeout_s to expire"
+LEASES_HIDDEN: Final = "authentication hides the leases"
 
 
 class Event(NamedTuple):
@@ -26,8 +27,9 @@ class Event(NamedTuple):
     request: Request
     numbers: Mapping[bytes, int]
     """By key: it is the first, second or a later request with its operation and that key. b"" is any key."""
-    lease_ttl_s: int = 0
-    """How long the leases of its client would take to expire. Known only in a run without faults."""
+    lease_ttl_s: int | None = 0
+    """In a run without faults: how long the leases of its client would take to expire. None if the search
+    is not allowed to see them."""
 
 
 class Case(NamedTuple):
@@ -65,6 +67,12 @@ def is_searched(request: Request) -> bool:
     return not request.is_probe and request.operation != "lease_keep_alive"
 
 
+def keys_of(request: Request) -> list[bytes]:
+    """Return the keys by which a case can name a request. For `OTHER`, its path serves as one."""
+    keys = [request.path.encode()] if request.operation == OTHER else [each.key for each in request.keys]
+    return list(dict.fromkeys([b"", *keys]))
+
+
 def cases_at(
     events: Sequence[Event], again: Sequence[Event], *, size: int, timeout_s: float
 ) -> Iterator[tuple[Case, str]]:
@@ -79,8 +87,14 @@ def cases_at(
             key = next((key for key in event.numbers if key and (operation, key) in recurring), b"")
             if kind == "isolated leader" and size < 3:
                 reason = "an election needs three nodes"
-            elif kind == "late request" and not event.lease_ttl_s:
-                reason = "there was no lease to expire"
-            elif kind == "late request" and event.lease_ttl_s > timeout_s / 2:
-                reason = TTL_TOO_LONG
+            elif kind == "late request":
+                reason = _why_not_late(event.lease_ttl_s, timeout_s)
             yield Case(operation, key, event.numbers[key], kind), reason
+
+
+def _why_not_late(lease_ttl_s: int | None, timeout_s: float) -> str:
+    if lease_ttl_s is None:
+        return LEASES_HIDDEN
+    if not lease_ttl_s:
+        return "there was no lease to expire"
+    return TTL_TOO_LONG if lease_ttl_s > timeout_s / 2 else ""

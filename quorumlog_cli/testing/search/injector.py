@@ -13,7 +13,7 @@ from quorumlog_cli.testing import control
 from quorumlog_cli.testing.cluster import LocalCluster
 from quorumlog_cli.testing.exchanges import Conversation, Exchange, Interceptor
 from quorumlog_cli.testing.requests import OTHER, Request
-from quorumlog_cli.testing.search.cases import GRACE_S, Case, Event, is_searched
+from quorumlog_cli.testing.search.cases import GRACE_S, Case, Event, is_searched, keys_of
 from quorumlog_cli.testing.search.late import LateRequest, leases_of_client
 
 EVENTS_MAX: Final = 10_000
@@ -37,6 +37,7 @@ class Injector(Interceptor):
         """Whether the test function is running. Its fixtures meet no faults."""
         self._counts: Counter[tuple[str, bytes]] = Counter()
         self._named_leases: WeakKeyDictionary[Conversation, set[int]] = WeakKeyDictionary()
+        self._has_granted_lease = False
         self._unanswerable: dict[Exchange, Event] = {}
         self._late: LateRequest | None = None
         self._lasting: asyncio.Task[None] | None = None
@@ -68,12 +69,15 @@ class Injector(Interceptor):
             self._late.before_request(exchange)
         if not self.is_armed or self.exemptions or not is_searched(request):
             return
-        keys = dict.fromkeys([b"", *(each.key for each in request.keys)])
+        keys = keys_of(request)
         self._counts.update((request.operation, key) for key in keys)
         event = Event(request, {key: self._counts[request.operation, key] for key in keys})
         if self._case is None:
             leases = await leases_of_client(self._store, named)
-            event = event._replace(lease_ttl_s=sum(lease.ttl_s for lease in leases))
+            if leases is not None:
+                event = event._replace(lease_ttl_s=sum(lease.ttl_s for lease in leases))
+            elif self._has_granted_lease:
+                event = event._replace(lease_ttl_s=None)
         if len(self.events) < EVENTS_MAX:
             self.events.append(event)
         if self._case is not None and self._case.is_at(event):
@@ -83,6 +87,7 @@ class Injector(Interceptor):
         if event := self._unanswerable.pop(exchange, None):
             self.injected_at = event
             exchange.conversation.reset()
+        self._has_granted_lease |= exchange.request.operation == "lease_grant"
         if self._late is not None:
             await self._late.before_response(exchange)
 

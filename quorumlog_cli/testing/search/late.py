@@ -17,14 +17,14 @@ import math
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
-from kvstore.client import Client, ClientError, LeaseStatus
+from kvstore.client import Client, ClientError, LeaseStatus, RequestRefused
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.testing.exchanges import Exchange
 from quorumlog_cli.testing.search.cases import GRACE_S
 
 
-async def leases_of_client(store: Client, named: Collection[int]) -> list[LeaseStatus]:
-    """Return the client's leases, in the order in which they are to expire."""
+async def leases_of_client(store: Client, named: Collection[int]) -> list[LeaseStatus] | None:
+    """Return the client's leases, in the order in which they are to expire. None if access is refused."""
 
     async def first_revision(lease: LeaseStatus) -> float:
         found = [await store.get(key) for key in lease.keys[:1]]
@@ -35,7 +35,9 @@ async def leases_of_client(store: Client, named: Collection[int]) -> list[LeaseS
         own = [each for each in alive if each in named] or alive
         leases = [lease for each in own if (lease := await store.lease_status(each, keys=True))]
         revisions = {lease.id: await first_revision(lease) for lease in leases}
-    except ClientError:  # the test has turned on authentication
+    except RequestRefused:
+        return None
+    except ClientError:  # the test has a fault of its own
         return []
     return sorted(leases, key=lambda lease: revisions[lease.id])
 

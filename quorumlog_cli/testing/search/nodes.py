@@ -14,7 +14,8 @@ class SharedNodes:
     store: Client
     """For the search itself, on the cluster's event loop. It bypasses the client links."""
 
-    def __init__(self) -> None:
+    def __init__(self, user: str, password: str) -> None:
+        self._user, self._password = user, password
         self._cluster: LocalCluster | None = None
         self._stack = ExitStack()
 
@@ -30,7 +31,8 @@ class SharedNodes:
                 self.close()
         if self._cluster is None:
             self._cluster = cluster = self._stack.enter_context(start())
-            store = Client([node.direct.endpoint for node in cluster.nodes])
+            endpoints = [node.direct.endpoint for node in cluster.nodes]
+            store = Client(endpoints, user=self._user, password=self._password)
             self.store = cluster._run(cluster._resources.enter_async_context(store))
         self._cluster.move_leader(self._cluster.nodes[0])
         return self._cluster

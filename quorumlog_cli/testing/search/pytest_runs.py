@@ -61,7 +61,7 @@ class PytestRuns:
     def __init__(self, item: pytest.Item, options: Options) -> None:
         self._item = item
         self._options = options
-        self._nodes = SharedNodes()
+        self._nodes = SharedNodes(options.user, options.password)
         self._is_first = True
         self._now = _Progress()
 
@@ -118,8 +118,9 @@ class PytestRuns:
         item = self._item
         self._now = now = _Progress(case)
         item._report_sections.clear()
-        if not self._is_first and vars(item).pop("_instance", None) is not None:
-            vars(item)["_obj"] = None  # a method gets a new instance of its class
+        if not self._is_first and isinstance(item.parent, pytest.Class):  # a method gets a new instance
+            vars(item).pop("_instance", None)  # older versions of pytest keep it only in the bound method
+            vars(item)["_obj"] = None
         # With its parent as the next item, only the test's own fixtures are torn down.
         reports = runtestprotocol(item, log=False, nextitem=cast(pytest.Item, item.parent))
         self._is_first = False

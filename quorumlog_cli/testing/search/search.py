@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
 from kvstore.checking.describe import shown
-from quorumlog_cli.testing.search.cases import TTL_TOO_LONG, Case, Event, cases_at
+from quorumlog_cli.testing.search.cases import LEASES_HIDDEN, TTL_TOO_LONG, Case, Event, cases_at
 
 Report = TypeVar("Report")
 
@@ -20,6 +20,12 @@ LINES_AFTER_MAX: Final = 20
 _NO_BUDGET: Final = "the budget was spent"
 _NOT_REACHED: Final = "the fault did not occur, since the requests differed from those of the first run"
 _AFTER_FAILURE: Final = "an earlier case had failed"
+_REMEDIES: Final = {
+    _NO_BUDGET: "raise budget_s, or shorten the test",
+    TTL_TOO_LONG: "use leases of a few seconds, or raise timeout_s",
+    LEASES_HIDDEN: "pass root's user and password to the marker, so that it can see the leases",
+}
+"""For the reasons to leave out a case that deserve a warning."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,12 +36,16 @@ class Options:
     timeout_s: float = 60.0
     raises: type[BaseException] | tuple[type[BaseException], ...] = ()
     share_nodes: bool = True
+    user: str = ""
+    password: str = field(default="", repr=False)
 
     def __post_init__(self) -> None:
         for name in "budget_s", "timeout_s":
             value = getattr(self, name)
             if not isinstance(value, int | float) or not value > 0:
                 raise ValueError(f"{name} must be a positive number of seconds, not {value!r}")
+        if bool(self.user) != bool(self.password):
+            raise ValueError("pass both user and password, or neither")
         kinds: tuple[Any, ...] = self.raises if isinstance(self.raises, tuple) else (self.raises,)
         if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
             raise ValueError(f"raises must be an exception class, or a tuple of them, not {self.raises!r}")
@@ -143,12 +153,9 @@ class Search(Generic[Report]):
 
     def shortfall(self) -> str:
         """Return why a search without a failure proves less than it seems to; "" if it does not."""
-        if cases := self._left_out.get(_NO_BUDGET):
-            return f"the search left out {_cases(len(cases))}: raise budget_s, or shorten the test"
-        if cases := self._left_out.get(TTL_TOO_LONG):
-            return (
-                f"the search left out {_cases(len(cases))}: use leases of a few seconds, or raise timeout_s"
-            )
+        for reason, remedy in _REMEDIES.items():
+            if cases := self._left_out.get(reason):
+                return f"the search left out {_cases(len(cases))}: {remedy}"
         if not self._cases_run and self._left_out.get(_NOT_REACHED):
             return "the search injected no fault: the test did not make the requests that its cases name"
         if not self._cases_run:

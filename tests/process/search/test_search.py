@@ -60,7 +60,7 @@ def test_the_corrected_program_passes(run, program):
 
 def test_a_late_request_arrives_although_its_client_has_given_up(run):
     output = run("holders.py", "--quorumlog-case=put:1:late-request", "--quorumlog-strict")
-    assert "2 passed" in output, output
+    assert "3 passed" in output, output
 
 
 def test_the_habits_of_other_tests_also_under_xdist(run, tmp_path):

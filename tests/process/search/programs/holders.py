@@ -1,4 +1,4 @@
-"""Lock holders that give up before their late request arrives. Each test asserts that it does arrive."""
+"""Holders of leases, most of which give up before their late request arrives. It must arrive anyway."""
 
 import asyncio
 import json
@@ -11,6 +11,8 @@ import pytest
 from kvstore.client import LeaseLost
 
 pytestmark = [pytest.mark.quorumlog_cluster(size=1), pytest.mark.quorumlog_everywhere]
+
+ROOT = {"user": "root", "password": "secret"}
 
 
 @pytest.mark.asyncio
@@ -41,3 +43,15 @@ def test_json(quorumlog_cluster):
         urlopen(f"{quorumlog_cluster.nodes[0].client_url}/v3/kv/put", body, timeout=0.5)  # noqa: S310  # on loopback
     with quorumlog_cluster.without_faults():
         assert client.get("late") and client.lease_status(lease_id) is None
+
+
+@pytest.mark.asyncio
+@pytest.mark.quorumlog_everywhere(timeout_s=120, **ROOT)
+async def test_authentication(quorumlog_cluster):
+    async with quorumlog_cluster.async_client(timeout_s=60, **ROOT) as client:
+        await client.auth.user_add(**ROOT)
+        await client.auth.user_grant_role("root", "root")
+        await client.auth.enable()
+        lease_id = await client.lease_grant(15)
+        await client.put("late", "")
+        assert await client.lease_status(lease_id) is None
