@@ -15,6 +15,8 @@ import pytest
 from hypothesis import strategies
 from xdist.scheduler import LoadScopeScheduling
 
+from tests.support.ports import releasing_blocks
+
 if TYPE_CHECKING:
     from tests.support.servers import Process
 
@@ -105,6 +107,18 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
 def seeded_jitter(request: pytest.FixtureRequest) -> None:
     """Backoffs take their jitter from `random`. Unseeded, a test on virtual time would not be repeatable."""
     random.seed(request.node.nodeid)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def port_blocks_of_the_session() -> Iterator[None]:
+    with releasing_blocks():
+        yield
+
+
+@pytest.fixture(autouse=True)
+def port_blocks_of_the_test() -> Iterator[None]:
+    with releasing_blocks():
+        yield
 
 
 @pytest.fixture(scope="session")

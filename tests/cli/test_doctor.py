@@ -396,6 +396,7 @@ def test_the_manual_has_each_section_and_each_section_its_state() -> None:
         "Two histories",
         "Scarce resources",
         "A disk is nearly full",  # details of "No space for new writes"
+        "Garbage",  # likewise
         "A disk cannot keep up",  # details of "Writes are slow"
     }
     assert "The majority is lost for good" in explained

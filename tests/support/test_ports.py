@@ -39,3 +39,11 @@ def test_a_port_that_is_taken_is_passed_over() -> None:
     with socket.create_server(("127.0.0.1", first + 1)):
         assert [ports.is_free(port) for port in range(first, first + 3)] == [True, False, True]
     assert ports.is_free(first + 1)
+
+
+def test_a_block_is_released_after_its_test() -> None:
+    with ports.releasing_blocks():
+        ports.port_block()
+        [*_, claim] = ports._claims
+        assert claim.fileno() >= 0
+    assert claim.fileno() == -1

@@ -435,6 +435,7 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
         answer = client.call(method, request)
         assert told(answer) == ("UNAVAILABLE", "rpc not supported for learner"), method
     assert not isinstance(client.call("/quorumlogpb.Ack/Get", ack_pb2.AckGetRequest()), Failure)
+    assert not isinstance(client.call("/quorumlogpb.Storage/Estimate", b""), Failure)
     [kv] = client.call("KV/Range", RangeRequest(key=b"k", serializable=True)).kvs
     assert kv.value == b"v"
     assert client.call("Maintenance/Status", StatusRequest()).isLearner
@@ -454,7 +455,7 @@ def test_every_method_is_tried_as_a_learner(three: LocalServer) -> None:
         *("MoveLeader", "Snapshot", "Get", "Set", "SetLabels", "ConfirmWrite"),
         *("LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"),
         *("Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"),
-        *("Open", "Enable", "Upgrade"),
+        *("Open", "Enable", "Upgrade", "Estimate"),
         *("Watch", "Authenticate", *AUTH_METHODS),
     }
 
