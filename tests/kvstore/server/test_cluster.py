@@ -435,7 +435,7 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
         answer = client.call(method, request)
         assert told(answer) == ("UNAVAILABLE", "rpc not supported for learner"), method
     assert not isinstance(client.call("/quorumlogpb.Ack/Get", ack_pb2.AckGetRequest()), Failure)
-    assert not isinstance(client.call("/quorumlogpb.Storage/Estimate", b""), Failure)
+    assert client.channel.unary_unary("/quorumlogpb.Storage/Estimate")(b"", timeout=20)
     [kv] = client.call("KV/Range", RangeRequest(key=b"k", serializable=True)).kvs
     assert kv.value == b"v"
     assert client.call("Maintenance/Status", StatusRequest()).isLearner
