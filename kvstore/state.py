@@ -202,11 +202,14 @@ class State(ABC):
             self._check_usable()
         record = LATEST + key
         delayed = {} if self._delayed is None else self._delayed.pending
+        known = self._database.known_keys
         try:
             if record in delayed:
                 stored = delayed[record]
+            elif known is not None and known.is_complete and known.head(record) is None:
+                return None  # LevelDB would search every level, and compact the tables that it often searches
             else:
-                known = self._database.known_keys if self._db.files.sizes else None
+                known = known if self._db.files.sizes else None
                 stored = (known and known.stub(record)) or self._db.raw.get(record, verify_checksums=True)
             if stored is not None and stored >= STUB_MIN:
                 stored = self._db.whole(record, stored)

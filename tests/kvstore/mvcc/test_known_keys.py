@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from random import Random
 
 import pytest
@@ -90,6 +91,22 @@ def test_a_new_key_asks_the_database_nothing():
     known = known_keys(is_empty=True)
     overlay = Overlay(None, revision=1, known_keys=known)
     assert overlay.get(LATEST + b"new") is None
+
+
+def test_a_get_of_a_missing_key_asks_the_database_nothing(store, monkeypatch):
+    """Such gets would make LevelDB compact its tables, and each new transaction has some."""
+    fill(store, PutRequest(key=b"deleted"))
+    fill(store, DeleteRangeRequest(key=b"deleted"))
+    monkeypatch.setattr(store._db, "raw", None)
+    assert [store.get_nowait(key) for key in (b"new", b"deleted")] == [None, None]
+    monkeypatch.undo()
+
+
+def test_a_get_finds_a_key_that_the_index_has_not_loaded(tmp_path):
+    with closing(Store(str(tmp_path))) as store:
+        fill(store, PutRequest(key=b"old"))
+    with closing(Store(str(tmp_path))) as store:
+        assert not store._database.known_keys.is_complete and store.get_nowait(b"old") is not None
 
 
 class Asked(dict):
