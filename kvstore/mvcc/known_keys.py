@@ -39,6 +39,9 @@ INDEX_BYTES_MAX: Final = 1024 * 1024 * 1024
 at 20 transactions a second (ADR 0049)."""
 SMALL_INDEX_BYTES: Final = 512 * 1024 * 1024
 """An index may have this size however little memory there is."""
+MEMORY_SHARE: Final = 3
+"""The limit is the memory divided by this. The allocator adds a quarter to the index, and a member under load
+may need 1.2 GiB for caches and buffers. All that fits into the 2 GiB of deploy/kubernetes.yaml."""
 
 compiled = load_known_keys()
 
@@ -55,8 +58,8 @@ def known_keys(*, is_empty: bool) -> KnownKeys | None:
 
 
 def index_limit_bytes() -> int:
-    """Return the size at which the index is dropped: half of the memory, within the two bounds above."""
-    return min(max(memory_limit_bytes() // 2, SMALL_INDEX_BYTES), INDEX_BYTES_MAX)
+    """Return the size at which the index is dropped."""
+    return min(max(memory_limit_bytes() // MEMORY_SHARE, SMALL_INDEX_BYTES), INDEX_BYTES_MAX)
 
 
 def learn_slice(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes) -> bytes:

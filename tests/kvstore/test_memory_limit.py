@@ -28,7 +28,7 @@ def test_the_limit_of_a_cgroup(tmp_path, own: str, files: dict[str, str], expect
     assert memory_limit_bytes(tmp_path) == (expected or machine)
 
 
-@pytest.mark.parametrize(("memory_mib", "index_mib"), [(256, 512), (1536, 768), (2048, 1024), (65_536, 1024)])
-def test_the_index_of_keys_may_take_half(monkeypatch, memory_mib: int, index_mib: int) -> None:
+@pytest.mark.parametrize(("memory_mib", "index_mib"), [(256, 512), (2048, 682), (3072, 1024), (65_536, 1024)])
+def test_the_index_of_keys_may_take_a_third(monkeypatch, memory_mib: int, index_mib: int) -> None:
     monkeypatch.setattr(known_keys, "memory_limit_bytes", lambda: memory_mib << 20)
-    assert known_keys.index_limit_bytes() == index_mib << 20
+    assert known_keys.index_limit_bytes() >> 20 == index_mib
