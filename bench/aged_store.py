@@ -26,7 +26,7 @@ from coordinator.storage.records import Stored
 from coordinator.transaction import Attempt, Branch, Call, CallKey, CallStatus, Result, Status, Transaction
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.server.reserved import REPAIR_KEY
-from quorumlog_cli.bench.cpu import cpu_s
+from kvstore.storage.leveldb import TABLE_SUFFIX
 from tests.support.cluster.cluster import HANG_S, ClusterError, patiently
 
 FINISHED_SPAN_MS = 12 * 3_600_000
@@ -35,8 +35,7 @@ DAY_MS = 86_400_000
 PUTS = 128
 """In one txn: the store's default limit."""
 TXNS_IN_FLIGHT = 8
-IDLE_SHARE = 0.05
-SETTLE_S_MAX = 600
+SETTLED_S = 5
 
 
 class Age(NamedTuple):
@@ -136,12 +135,10 @@ class AgedCoordinators(Coordinators):
 
     def _settle(self) -> None:
         """Wait until LevelDB has compacted what was put, which is not the cost of a transaction."""
-        for _ in range(SETTLE_S_MAX):
-            before = [cpu_s(member.pid) for member in self._cluster.members]
-            time.sleep(1)
-            used = (cpu_s(member.pid) - s for member, s in zip(self._cluster.members, before, strict=True))
-            if max(used) < IDLE_SHARE:
-                return
+        before = None
+        while (tables := {*self._cluster.directory.glob(f"*/state/*/*{TABLE_SUFFIX}")}) != before:
+            before = tables
+            time.sleep(SETTLED_S)
 
     async def _check(self) -> None:
         """Raise ClusterError unless the coordinator can read what was put."""

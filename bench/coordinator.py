@@ -85,9 +85,9 @@ def measure(systems: Sequence[System], load: Load, rounds: int) -> dict[str, Any
     first, *others = (system.name for system in systems)
     compared = {other: ratios(measured, first, other) for other in others}
     if AGED in others:
-        compared[AGED]["cpu_of_aged"] = ratio(
-            measured, AGED, first, lambda one: max(one["cpu_us"]["system"], 1)
-        )
+        cpu = ratio(measured, AGED, first, lambda one: max(one["cpu_us"]["system"], 1))
+        overall = _mean_cpu_us(measured, AGED) / _mean_cpu_us(measured, first)
+        compared[AGED]["cpu_of_aged"] = cpu and {**cpu, "overall": round(overall, 3)}
     return {
         "model": load.model,
         "in_flight": load.in_flight,
@@ -95,6 +95,14 @@ def measure(systems: Sequence[System], load: Load, rounds: int) -> dict[str, Any
         "rounds": measured,
         "ratios": compared,
     }
+
+
+def _mean_cpu_us(measured: Sequence[dict[str, Any]], name: str) -> float:
+    """Return the CPU time of a transaction over all rounds. A median would leave out rare compactions."""
+    each = [one["figures"][name] for one in measured]
+    total_us: int = sum(one["cpu_us"]["system"] * one["ok"] for one in each)
+    count: int = sum(one["ok"] for one in each)
+    return max(total_us, 1) / max(count, 1)
 
 
 def table(points: Sequence[dict[str, Any]]) -> str:
@@ -296,7 +304,7 @@ def text(points: Sequence[dict[str, Any]]) -> str:
         "medians of all rounds; ratio: median of quorumlog's rate divided by this system's in each round"
     )
     ageing = [
-        f"{point['model']}, {point['in_flight']} in flight: the aged store takes {cpu['median']:.2f} times"
+        f"{point['model']}, {point['in_flight']} in flight: the aged store takes {cpu['overall']:.2f} times"
         f" the CPU time of the empty one (rounds: {cpu['min']:.2f} to {cpu['max']:.2f})"
         for point in points
         if (cpu := point["ratios"].get(AGED, {}).get("cpu_of_aged"))

@@ -19,6 +19,9 @@ from quorumlog_cli.bench.http1 import Connection, post, status
 
 GID = b"0" * 16
 """Stands for the transaction id in the prebuilt requests. Real ids have the same length."""
+SCATTER = 0x9E3779B97F4A7C15
+"""Spreads the ids as evenly as UUIDs, which costs a large store more than ascending ones. It is odd, so no
+two are equal."""
 
 TOO_EARLY = 425
 """The transaction is still running after the coordinator has waited some seconds. The client retries."""
@@ -87,7 +90,7 @@ class Client:
 
     async def run(self, number: int) -> None:
         """Run the transaction with this number. Raises Failed, ConnectionError."""
-        gid = b"%016d" % number
+        gid = b"%016x" % (number * SCATTER % 2**64)
         pair = self._idle.popleft()
         try:
             for request in self._requests:

@@ -9,6 +9,7 @@ from collections import Counter
 from io import StringIO
 from itertools import count, islice
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -78,7 +79,11 @@ async def send(model: str, transactions: int, *answers: str) -> list[tuple[str, 
 
 async def test_even_a_single_client_uses_all_coordinators_in_turn() -> None:
     asked = await send("saga", 3)
-    assert asked == [(name, "/api/dtmsvr/submit", f"{number:016}") for number, name in enumerate("aba")]
+    assert [each[:2] for each in asked] == [(name, "/api/dtmsvr/submit") for name in "aba"]
+
+
+async def test_ids_are_spread_like_random_ones() -> None:
+    assert len({gid[0] for _, _, gid in await send("saga", 8)}) == 8
 
 
 async def test_a_transaction_with_several_requests_stays_with_its_coordinator() -> None:
@@ -160,6 +165,17 @@ def test_costs_are_those_of_one_transaction() -> None:
     after = {"generator": 1.0004, "participant": 2.0002, "n1": 3.002, "n2": 4.004, "n3": 5.001}
     each = {"generator": 100, "participant": 50, "n1": 500, "n2": 1000, "n3": 250}
     assert costs(before, after, 4) == {"system": 1750, "busiest": 1000, **each}
+
+
+def test_the_cost_of_age_includes_a_rare_compaction() -> None:
+    def system(name: str, *cpu_us: int) -> Any:
+        common = {"ok": 10, "throughput_per_s": 1, "latency_us": {"p50": 1, "p99": 1}}
+        rounds = iter({**common, "cpu_us": {"system": us}} for us in cpu_us)
+        return SimpleNamespace(name=name, version="", remarks="", measure=lambda _: next(rounds))
+
+    systems = [system("quorumlog", 100, 100, 100), system("aged", 100, 400, 100)]
+    cpu = coordinator.measure(systems, Load("saga", 1, 10, 1), 3)["ratios"]["aged"]["cpu_of_aged"]
+    assert (cpu["median"], cpu["overall"]) == (1, 2)
 
 
 def test_a_transaction_that_never_ends_is_an_error() -> None:
