@@ -6,6 +6,9 @@ Sagas and workflows of three steps with 1 KB of data take turns. Transactions, t
 Raft log are each kept for a thirtieth of the run. The first third is a warm-up, and the medians of the last
 third are compared with those of the second. Exit status 1 if a transaction fails, or a figure has grown by
 more than `--factor`.
+
+The warm-up needs about 10,000 transactions. Until then a member's caches fill, above all the 64 MiB of the
+newest log entries, so a much shorter run fails with growing memory.
 """
 
 from __future__ import annotations
