@@ -201,6 +201,9 @@ LEADER_TRANSFER_TIMEOUT = Fault(
 # Our own: etcd has no text for these.
 INVALID_COMPARE_OPTION = _invalid("invalid compare option")
 """A comparison or target that this release does not know. etcd treats an unknown comparison as true."""
+UNSUPPORTED_RANGE_STREAM = Fault(
+    Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders or revision filters: use Range"
+)
 RESPONSE_TOO_LARGE = Fault(
     Code.RESOURCE_EXHAUSTED, "etcdserver: response is too large, use limit or a smaller range"
 )

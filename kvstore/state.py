@@ -263,13 +263,18 @@ class State(ABC):
         return response
 
     async def range(
-        self, request: RangeRequest, share: AnswerShare | None = None, hidden: Span | None = None
+        self,
+        request: RangeRequest,
+        share: AnswerShare | None = None,
+        hidden: Span | None = None,
+        page_bytes: int = 0,
     ) -> RangeResult:
         """Answer a range, as of now or as of request.revision. Raises ApiError.
 
         `share`: the response's share of the memory budget for responses. `hidden`: keys to skip.
+        `page_bytes`: lets a request with a limit end early, with `more`, at this size or for lack of memory.
         """
-        return await self.read(lambda view: range_over(view, request, self._pages, share, hidden))
+        return await self.read(lambda view: range_over(view, request, self._pages, share, hidden, page_bytes))
 
     async def scan(
         self, start: bytes, stop: bytes, limit: int = 0, *, backwards: bool = False

@@ -17,6 +17,7 @@ from kvstore.errors import (
     KEY_NOT_PROVIDED,
     LEASE_PROVIDED,
     TOO_MANY_OPS,
+    UNSUPPORTED_RANGE_STREAM,
     VALUE_PROVIDED,
 )
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
@@ -37,6 +38,13 @@ def check_range(request: RangeRequest) -> None:
         raise INVALID_SORT_OPTION.error()
 
 
+def check_range_stream(request: RangeRequest) -> None:
+    check_range(request)
+    is_in_key_order = request.sort_target == RangeRequest.KEY and request.sort_order != RangeRequest.DESCEND
+    if not is_in_key_order or _has_filter(request):
+        raise UNSUPPORTED_RANGE_STREAM.error()
+
+
 def is_plain_get(request: RangeRequest) -> bool:
     """True if `request` asks for the newest version of one key, and for nothing else."""
     return not (
@@ -44,7 +52,13 @@ def is_plain_get(request: RangeRequest) -> bool:
         or request.revision > 0
         or request.keys_only
         or request.count_only
-        or request.min_mod_revision
+        or _has_filter(request)
+    )
+
+
+def _has_filter(request: RangeRequest) -> bool:
+    return bool(
+        request.min_mod_revision
         or request.max_mod_revision
         or request.min_create_revision
         or request.max_create_revision

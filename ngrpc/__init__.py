@@ -10,6 +10,8 @@ grpcio does not have these:
     of a list, that may be a function that tests a name.
   * Load shedding: with `handler._replace(shed=shed)`, calls that would time out on a congested connection
     fail at once with RESOURCE_EXHAUSTED. `shed()` returns the details and a tuple of trailing metadata.
+  * Backpressure: a large response is refused if its client has too many others unread. `has_room_for` tells
+    that in advance, and `reserve_room` waits until the client has caught up.
   * Messages without an extra event loop iteration: `take_each` receives them, and `call.write_nowait(bytes)`
     sends one while `call.has_room`. After `write_through(call)`, a bulk writer waits only for its peer.
   * HTTP/1.1 on the same port: `server(http1=factory)`, with an `http_server.HttpServer` or an
@@ -26,6 +28,7 @@ From top to bottom:
     server_call, client_call    one call on each side; `call` is their common part
     link                        a connection on a socket, with keepalive and timeouts
     backlog                     decides which calls a congested connection refuses
+    send_budget                 limits the memory of large responses
     _http2.pyx                  HTTP/2 and gRPC's message framing, without sockets; compiled
     ports, listener, peer       bind addresses, accept connections, and tell who has connected
     names, racing               resolve host names, and try their addresses
@@ -76,7 +79,7 @@ if TYPE_CHECKING:
         unary_stream_rpc_method_handler,
         unary_unary_rpc_method_handler,
     )
-    from ngrpc.server_call import ServerContext
+    from ngrpc.server_call import ServerContext, has_room_for, reserve_room
     from ngrpc.serving import Server, server
     from ngrpc.status import AbortError, AioRpcError, BaseError, RpcError, StatusCode, UsageError
     from ngrpc.tls import channel_credentials, server_credentials
@@ -106,8 +109,10 @@ __all__ = [
     "StatusCode",
     "UsageError",
     "channel_credentials",
+    "has_room_for",
     "insecure_channel",
     "method_handlers_generic_handler",
+    "reserve_room",
     "secure_channel",
     "server",
     "server_credentials",

@@ -38,6 +38,7 @@ cdef class Connection:
     cdef readonly Py_ssize_t held_bytes
     """Received data in memory: headers, messages that were not taken, and parts of messages."""
     cdef readonly Py_ssize_t unsent_bytes
+    cdef Py_ssize_t unbudgeted_bytes  # the part of them that no send budget covers
     cdef readonly Py_ssize_t queued_bytes
     """On a server: what nghttp2 has allocated since the connection began, for frames to send, open streams, and
     known headers."""
@@ -106,7 +107,11 @@ cdef class Connection:
     def __dealloc__(self):
         if self.session is not NULL:
             self._end_session()
-            self.memory.used_bytes -= self.held_bytes + self.unsent_bytes
+            self.memory.used_bytes -= self.held_bytes + self.unbudgeted_bytes
+
+    cdef inline void _count_unbudgeted(self, Py_ssize_t size) noexcept:
+        self.unbudgeted_bytes += size
+        self.memory.used_bytes += size
 
     cdef inline void _count_queued(self, Py_ssize_t size) noexcept:
         self.queued_bytes += size
@@ -126,7 +131,7 @@ cdef class Connection:
     @property
     def is_full(self):
         """Whether too much data is in memory to begin anything new."""
-        cdef Py_ssize_t size = self.held_bytes + self.unsent_bytes + self.queued_bytes
+        cdef Py_ssize_t size = self.held_bytes + self.unbudgeted_bytes + self.queued_bytes
         return size > self.held_bytes_max or not self.memory.allows(size)
 
     @property

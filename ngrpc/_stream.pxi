@@ -59,7 +59,7 @@ cdef class Stream:
     cdef Py_ssize_t prefix_bytes  # of each message to send
     cdef _Pairs request  # a client's headers, until they are given to nghttp2
     cdef _Pairs last_words  # a server's trailers, unless they are those of OK
-    cdef bint is_listed, is_deferred, is_trailing, is_reset, is_started
+    cdef bint is_listed, is_deferred, is_trailing, is_reset, is_started, is_budgeted
 
     def __init__(self):
         raise TypeError("a Stream is made by its Connection")
@@ -101,6 +101,12 @@ cdef class Stream:
         self._note_unsent(size)
         self._provide()
         self.connection._note_output()
+
+    def set_budgeted(self, bint is_budgeted):
+        """Say whether a send budget covers the unsent data, which then does not count toward `is_full`."""
+        if is_budgeted != self.is_budgeted:
+            self.is_budgeted = is_budgeted
+            self.connection._count_unbudgeted(-self.unsent_bytes if is_budgeted else self.unsent_bytes)
 
     def begin(self, list headers):
         """On a server: send the response's headers, which are `headers` and gRPC's own."""
@@ -203,7 +209,8 @@ cdef class Stream:
             self.connection.queued_count += <int>(self.unsent_bytes + size > 0) - <int>(self.unsent_bytes > 0)
         self.unsent_bytes += size
         self.connection.unsent_bytes += size
-        self.connection.memory.used_bytes += size
+        if not self.is_budgeted:
+            self.connection._count_unbudgeted(size)
 
     cdef void _note_frame(self, Py_ssize_t size) noexcept:
         """Account for a DATA frame that a server has filled."""

@@ -14,8 +14,9 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from ngrpc import _http2
-from ngrpc.call import EOF, UNSENT_BYTES_MAX, Call
-from ngrpc.server_call import ServerContext, status_headers
+from ngrpc.call import EOF, UNSENT_BYTES_MAX
+from ngrpc.send_budget import UNREAD
+from ngrpc.server_call import ServerCall, ServerContext, status_headers
 from ngrpc.status import CODES, Metadata, StatusCode, number_of
 
 if TYPE_CHECKING:
@@ -35,11 +36,9 @@ def _ok_trailers(metadata: Metadata) -> list[tuple[bytes, bytes]]:
     return status_headers(StatusCode.OK, "", metadata)
 
 
-class DirectCall(Call):
+class DirectCall(ServerCall):
     """A call that waits for `answer` or `fail`. After it is over, both do nothing."""
 
-    _link: ServerLink
-    _stream: _http2.Stream
     _sending: asyncio.Task[None] | None = None
 
     def __init__(
@@ -76,20 +75,17 @@ class DirectCall(Call):
 
     def answer(self, response: bytes, trailing_metadata: Metadata = ()) -> None:
         """Send the response, with the status OK."""
-        if self.is_over:
+        if self.is_over or self._sending is not None:
             return
         trailers = _ok_trailers(tuple(trailing_metadata)) if trailing_metadata else None
-        if len(response) > UNSENT_BYTES_MAX:
-            if self._link.http2.is_full:
-                text = "too much data on this connection waits for the client to read it"
-                self.fail(StatusCode.RESOURCE_EXHAUSTED, text)
-            elif self._sending is None:
-                self._stream.send(response)  # now, so that it counts toward the limit for the next response
-                self._sending = self._link.loop.create_task(self._finish_when_sent(trailers))
-            return
-        self._stream.send(response)
-        self._stream.finish(trailers)
-        self._end(StatusCode.OK)
+        if len(response) <= UNSENT_BYTES_MAX:
+            self._stream.send(response)
+            self._stream.finish(trailers)
+            self._end(StatusCode.OK)
+        elif self._send_response(response):
+            self._sending = self._link.loop.create_task(self._finish_when_sent(trailers))
+        else:
+            self.fail(StatusCode.RESOURCE_EXHAUSTED, UNREAD)
 
     def fail(self, code: Any, details: str, trailing_metadata: Metadata = ()) -> None:
         """End the call with an error."""
@@ -113,6 +109,8 @@ class DirectCall(Call):
             return
         self.is_over = True
         self._stream.call = None
+        if self._budget is not None:
+            self._budget.release(self._stream)
         self._link.server.forget_call()
         if self.when_over is not None:
             self.when_over(code)

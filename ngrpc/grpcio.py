@@ -76,6 +76,15 @@ def write_through(call: Any) -> None:
     """Stands in for ngrpc.call.write_through. With grpcio, each write takes an event loop iteration."""
 
 
+def has_room_for(call: Any, size_bytes: int) -> bool:
+    """Stands in for ngrpc.server_call.has_room_for. grpcio does not limit unsent responses."""
+    return True
+
+
+async def reserve_room(context: Any, size_bytes: int) -> None:
+    """Stands in for ngrpc.server_call.reserve_room."""
+
+
 _process_id = 0
 """The process that made the first channel."""
 

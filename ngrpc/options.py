@@ -13,7 +13,8 @@ These are the names and defaults:
     grpc.max_concurrent_streams          1024       concurrent calls on a connection
     grpc.max_metadata_size               16384      bytes of a call's headers
     ngrpc.max_connection_bytes           67108864   bytes in memory for a connection: received, unsent, and in
-                                                    the queue of nghttp2
+                                                    the queue of nghttp2. Large responses have separate
+                                                    budgets of this size: see send_budget.py
     ngrpc.max_server_bytes               268435456  the same for all connections of a server
     ngrpc.max_connections                0          0: as many as the limit of descriptors allows
     ngrpc.spare_descriptors              0          descriptors kept for files and other connections; 0: a

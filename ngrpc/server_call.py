@@ -13,6 +13,7 @@ from ngrpc.call import EOF, UNSENT_BYTES_MAX, Call, Messages, convert
 from ngrpc.compression import ENCODINGS, Compression, CompressionError, compress
 from ngrpc.metadata import from_headers, to_headers
 from ngrpc.peer import Identities
+from ngrpc.send_budget import UNREAD, Kind, SendBudget
 from ngrpc.status import CODES, AbortError, Metadata, StatusCode, UsageError, message_header, number_of
 
 if TYPE_CHECKING:
@@ -26,8 +27,6 @@ _TASK_NAME: Final = "ngrpc call"
 _PREFIX_BYTES: Final = 5
 """gRPC's framing of each message."""
 
-_UNREAD: Final = "too much data on this connection waits for the client to read it"
-
 
 class _Status:
     """The status that a handler has set in advance."""
@@ -40,11 +39,45 @@ class _Status:
         self.trailing: Metadata = ()
 
 
-class ServerContext(Call, Identities):
-    """The context of a call, which the handler gets with the request. Runs the handler in a task."""
+class ServerCall(Call):
+    """A call at a server, with or without a task."""
 
     _link: ServerLink
     _stream: _http2.Stream
+    _budget: SendBudget | None = None
+    """Where the call has reserved room for its response."""
+
+    def _send_response(self, data: bytes) -> bool:
+        """Queue a unary response. Return False if there is no room for it."""
+        if len(data) > UNSENT_BYTES_MAX:
+            if not has_room_for(self, len(data)):
+                return False
+            self._budget = self._budget or self._link.send_budget(Kind.of_unary(len(data)))
+            self._budget.reserve_nowait(self._stream, len(data))
+        self._stream.send(data)
+        return True
+
+
+def has_room_for(call: ServerCall, size_bytes: int) -> bool:
+    """Return whether a unary response of this size would be sent, and not refused."""
+    if size_bytes <= UNSENT_BYTES_MAX or call._budget is not None:
+        return True
+    return call._link.send_budget(Kind.of_unary(size_bytes)).has_room
+
+
+async def reserve_room(context: ServerContext, size_bytes: int) -> None:
+    """Wait until the connection has room for a response of about this size, or for one message of a stream at
+    a time. The room is reserved until the call ends. Call this once at most."""
+    if context._budget is not None:
+        raise UsageError("the call has reserved room already")
+    kind = Kind.BULK if context._handler.response_streaming else Kind.of_unary(size_bytes)
+    context._budget = context._link.send_budget(kind)
+    await context._budget.reserve(context._stream, size_bytes)
+
+
+class ServerContext(ServerCall, Identities):
+    """The context of a call, which the handler gets with the request. Runs the handler in a task."""
+
     _status: _Status | None = None
     _is_next_plain = False
     _cause: StatusCode | None = None
@@ -85,7 +118,17 @@ class ServerContext(Call, Identities):
         if self._stream.is_answered or self._stream.is_closed:
             raise UsageError("the call is over")
         data = convert(self._handler.response_serializer, message)
-        await self._send(data if not self._compression else self._compressed(data))
+        if self._compression:
+            data = self._compressed(data)
+        if len(data) <= UNSENT_BYTES_MAX or self._budget is not None:
+            await self._send(data)
+            return
+        budget = self._link.send_budget(Kind.STREAMED)
+        budget.reserve_nowait(self._stream, len(data))
+        try:
+            await self._send(data)
+        finally:
+            budget.release(self._stream)
 
     def write_nowait(self, message: bytes) -> bool:
         """Send a serialized message if `write` would do so without waiting. Return whether it was sent."""
@@ -219,10 +262,8 @@ class ServerContext(Call, Identities):
         data = convert(self._handler.response_serializer, response)
         if self._compression:
             data = self._compressed(data)
-        if len(data) > UNSENT_BYTES_MAX and self._link.http2.is_full:
-            self._finish(StatusCode.RESOURCE_EXHAUSTED, _UNREAD, ())
-        else:
-            self._stream.send(data)
+        if not self._send_response(data):
+            self._finish(StatusCode.RESOURCE_EXHAUSTED, UNREAD, ())
 
     async def _answer_many(self, handler: Any) -> None:
         """Run a handler that receives or sends many messages."""
@@ -233,6 +274,7 @@ class ServerContext(Call, Identities):
             request = self._only_request()
         if not handler.response_streaming:
             self._answer_once(await handler.stream_unary(request, self))
+            await self._wait_until_sent()
             return
         behaviour = handler.stream_stream if handler.request_streaming else handler.unary_stream
         responses = behaviour(request, self)
@@ -310,7 +352,9 @@ class ServerContext(Call, Identities):
         self._stream.finish(status_headers(code, details, trailing))
 
     def _release(self) -> None:
-        """Release everything: the count of calls, the timer, and a reference cycle."""
+        """Release everything: the count of calls, the reserved room, the timer, and a reference cycle."""
+        if self._budget is not None:
+            self._budget.release(self._stream)
         self._link.server.forget_call()
         if self._timer is not None:
             self._timer.cancel()

@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import logging
 import ssl
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, cast
@@ -27,6 +28,7 @@ from ngrpc.options import Settings
 from ngrpc.peer import address_of, auth_context_of
 from ngrpc.plain_request import PlainRequest
 from ngrpc.ports import Ports
+from ngrpc.send_budget import UNREAD, Kind, SendBudget
 from ngrpc.server_call import ServerContext, status_headers
 from ngrpc.status import CODES, Metadata, StatusCode
 
@@ -112,6 +114,8 @@ class Server:
         self.calls_max = calls_max
         self.compression = compression
         self.memory = _http2.Memory(settings.common_bytes_max)
+        self.reserved_bytes: Counter[Kind] = Counter()
+        """The sum of the send budgets' reservations."""
         self.links: dict[ServerLink, None] = {}
         """The connections, in the order in which `_make_room` checks them."""
         self._past_traffic = Traffic(0, 0)
@@ -281,6 +285,7 @@ class ServerLink(Link):
         self.server = server
         self._plain_headers: list[tuple[bytes, bytes]] | None = None
         self._backlog: Backlog | None = None
+        self._send_budgets: dict[Kind, SendBudget] = {}
         self.http2.on_bdp_ping = partial(self.loop.call_later, BDP_ACK_DELAY_S, self.http2.ack_bdp_ping)
         self.closed: asyncio.Future[None] = self.loop.create_future()
 
@@ -338,9 +343,10 @@ class ServerLink(Link):
                 return
         if server.calls_max is not None and server.call_count >= server.calls_max:
             self._refuse(stream, StatusCode.RESOURCE_EXHAUSTED, "Concurrent RPC limit exceeded!")
-        elif self.http2.is_full:
-            text = "too much data on this connection waits for the client to read it"
-            self._refuse(stream, StatusCode.RESOURCE_EXHAUSTED, text)
+        elif self.http2.is_full or (
+            handler.response_streaming and not self.send_budget(Kind.STREAMED).has_room
+        ):
+            self._refuse(stream, StatusCode.RESOURCE_EXHAUSTED, UNREAD)
         elif timeout_s == 0:
             self._refuse(stream, StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
         elif (shed := getattr(handler, "shed", None)) and self.would_time_out(timeout_s):
@@ -377,6 +383,11 @@ class ServerLink(Link):
             self._backlog = None
             return False
         return timeout_s is not None and self._backlog.refuses(timeout_s, now_s)
+
+    def send_budget(self, kind: Kind) -> SendBudget:
+        if kind not in self._send_budgets:
+            self._send_budgets[kind] = SendBudget(kind, self._settings, self.server.reserved_bytes)
+        return self._send_budgets[kind]
 
     def is_idle(self) -> bool:
         """Whether it has no calls, and received nothing for a while."""

@@ -1,17 +1,15 @@
 """A memory budget for all responses together, while they are built and sent.
 
 Each response has its own limit (`kvstore.mvcc.ranges`), but a few dozen below it would still fill the
-machine's memory. So each takes a share of `AnswerMemory` as it grows, and releases it when it is sent. A
-request that finds the budget exhausted is refused, and the client may retry. Small responses are not counted
-and never refused.
+machine's memory. So each takes a share of `AnswerMemory` as it grows, and releases it when it is sent. When
+the budget is exhausted, a page ends early. Another read is refused, and the client may retry. Small responses
+are not counted and never refused.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Final
-
-from kvstore.errors import TOO_MANY_REQUESTS
 
 MIB: Final = 1024 * 1024
 
@@ -21,6 +19,10 @@ twice its size while it is joined into one message."""
 
 SMALL_BYTES: Final = 256 * 1024
 """Responses up to this size are not counted."""
+
+MEDIUM_BYTES: Final = 4 * MIB
+HEADROOM_BYTES: Final = 64 * MIB
+"""Responses of up to `MEDIUM_BYTES` may exceed the budget by this, since large pages can take all of it."""
 
 
 class AnswerMemory:
@@ -44,18 +46,20 @@ class AnswerShare:
         self._size_bytes = 0
         self._taken_bytes = 0
 
-    def grow(self, size_bytes: int) -> None:
-        """Reserve `size_bytes` more. Raises TOO_MANY_REQUESTS if the budget is exhausted."""
+    def try_grow(self, size_bytes: int) -> bool:
+        """Reserve `size_bytes` more. Return False if the budget is exhausted."""
         self._size_bytes += size_bytes
         if self._size_bytes <= SMALL_BYTES:
-            return
+            return True
         memory, wanted = self._memory, self._size_bytes - self._taken_bytes
-        if memory.taken_bytes + wanted > ANSWERS_BYTES_MAX:
-            raise TOO_MANY_REQUESTS.error()
+        headroom_bytes = HEADROOM_BYTES if self._size_bytes <= MEDIUM_BYTES else 0
+        if memory.taken_bytes + wanted > ANSWERS_BYTES_MAX + headroom_bytes:
+            return False
         if not self._taken_bytes:
             self._when_sent(self._release)
         memory.taken_bytes += wanted
         self._taken_bytes += wanted
+        return True
 
     def _release(self) -> None:
         self._memory.taken_bytes -= self._taken_bytes

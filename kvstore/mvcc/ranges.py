@@ -6,6 +6,9 @@ The rules are those of etcd 3.5, including its quirks, since clients rely on the
 * With filters or an explicit order, every key is read and the limit is applied afterwards. An order of NONE
   with a target other than KEY sorts ascending, but only the first limit + 1 keys in key order.
 * Equal sort values stay in key order, ascending or descending. (etcd leaves their order open.)
+
+Unlike in etcd, a response has a size limit. A *page*, which is a Range request with a `limit`, ends early at
+that size, with `more`. Any other read fails there.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from heapq import merge
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeAlias
 
-from kvstore.errors import COMPACTED, FUTURE_REVISION, RESPONSE_TOO_LARGE
+from kvstore.errors import COMPACTED, FUTURE_REVISION, RESPONSE_TOO_LARGE, TOO_MANY_REQUESTS
 from kvstore.extensions import load_apply
 from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.history import (
@@ -28,7 +31,6 @@ from kvstore.mvcc.history import (
 )
 from kvstore.mvcc.keys import (
     HEADER_BYTES,
-    LATEST,
     REVISION_BYTES,
     Span,
     index_key,
@@ -100,12 +102,14 @@ def range_over(
     pages: PageCache | None = None,
     share: AnswerShare | None = None,
     hidden: Span | None = None,
+    page_bytes: int = 0,
 ) -> Sliced[RangeResult]:
     """Answer `request` from `view`. Raises ApiError.
 
     `share`: a read's share of the memory budget for responses. A read may be refused when that budget is
     exhausted, but a command that is being applied may not.
     `hidden`: keys to treat as if they did not exist.
+    `page_bytes`: if not 0, the request is a page, which ends before it exceeds this size or its share.
     """
     check_revision(view, request.revision)
     span = request_span(request.key, request.range_end)
@@ -126,7 +130,11 @@ def range_over(
     sorts = order != RangeRequest.NONE
     by_value = sorts and target == RangeRequest.VALUE
     # "The newest of a million keys" must not collect a million values to keep one.
-    late_values = sorts and not by_value and limit > 0 and not revision and not request.keys_only
+    late_values = sorts and not by_value and limit > 0 and not request.keys_only
+    if page_bytes:
+        cut_first = cut_first or not sorts
+    elif revision:  # a txn must fail as too large wherever it does on members of earlier releases
+        late_values = False
     headers_only = late_values or (request.keys_only and not by_value)
     fetch = limit + 1 if cut_first and limit else 0
     scanned = view.without_values() if headers_only else view
@@ -137,20 +145,22 @@ def range_over(
     if request.count_only:
         return RangeResult([], (yield from _total(view, parts, revision, pages)), False, view.revision)
     found = chain.from_iterable([part.items for part in parts])
-    items, count = yield from _collect(found, fetch, headers_only, wanted, share)
-    if fetch and len(items) == fetch and span.end is not None:
+    items, count, is_short = yield from _collect(
+        found, share, 0 if sorts else page_bytes, fetch, headers_only, wanted
+    )
+    if is_short or (fetch and len(items) == fetch and span.end is not None):
         count = yield from _total(view, parts, revision, pages)
     if sorts:
         items = yield from _sort(items, target, order == RangeRequest.DESCEND, limit + 1 if limit else 0)
-    more = bool(limit) and len(items) > limit
+    more = is_short or (bool(limit) and len(items) > limit)
     if more:
         del items[limit:]
-        if fetch and not sorts and not span.overlaps(hidden):
-            pages.record_count(
-                revision or view.revision, Span(items[-1][0] + b"\x00", span.end), count - limit
-            )
+        if not sorts and wanted is None and not span.overlaps(hidden):
+            rest = Span(items[-1][0] + b"\x00", span.end)
+            pages.record_count(revision or view.revision, rest, count - len(items))
     if late_values:
-        items = yield from _with_values(view, items, share)
+        items, _, is_short = yield from _collect(_with_values(view, items, revision), share, page_bytes)
+        more = more or is_short
     elif request.keys_only and by_value:
         items = [(key, stored[:HEADER_BYTES]) for key, stored in items]
     return RangeResult(items, count, more, view.revision)
@@ -200,14 +210,17 @@ def _find(view: View, span: Span, revision: int, limit: int, pages: PageCache) -
 
 def _collect(
     candidates: Iterator[Item | None],
-    fetch: int,
-    headers_only: bool,
-    wanted: Callable[[bytes], bool] | None,
     share: AnswerShare | None,
-) -> Sliced[tuple[list[Item], int]]:
-    """Return the first `fetch` (0: all) items that are `wanted`, and how many candidates that took."""
+    page_bytes: int,
+    fetch: int = 0,
+    headers_only: bool = False,
+    wanted: Callable[[bytes], bool] | None = None,
+) -> Sliced[tuple[list[Item], int, bool]]:
+    """Return the first `fetch` (0: all) items that are `wanted`, how many candidates that took, and whether
+    a page has ended early. Such a page has at least one item, and is followed by another."""
     items: list[Item] = []
     count = collected = shared = worked = 0
+    bytes_max = page_bytes or RESPONSE_BYTES_MAX
     for found in candidates:
         if found is None:
             yield
@@ -217,21 +230,26 @@ def _collect(
         worked += len(stored) + RECORD_COST_BYTES
         if worked >= SLICE_BYTES:
             worked = 0
-            if share is not None:
-                share.grow(collected - shared)
-                shared = collected
+            if share is not None and not share.try_grow(collected - shared):
+                if not page_bytes:
+                    raise TOO_MANY_REQUESTS.error()
+                bytes_max = collected
+            shared = collected
             yield
         if wanted is not None and not wanted(stored):
             continue
         if headers_only:
             stored = stored[:HEADER_BYTES]
         collected += len(key) + len(stored) + ITEM_BYTES
-        if collected > RESPONSE_BYTES_MAX:
-            raise RESPONSE_TOO_LARGE.error()
+        if collected > bytes_max:
+            if not page_bytes:
+                raise RESPONSE_TOO_LARGE.error()
+            if items:
+                return items, count, True
         items.append((key, stored))
         if len(items) == fetch:
             break
-    return items, count
+    return items, count, False
 
 
 def _stored(view: View, span: Span, revision: int) -> Iterator[Item | None]:
@@ -329,25 +347,12 @@ def _sort(items: list[Item], target: int, descending: bool, wanted_max: int) -> 
         yield
 
 
-def _with_values(view: View, items: list[Item], share: AnswerShare | None) -> Sliced[list[Item]]:
-    """Return `items`, of which only the headers were kept, with their values."""
-    result: list[Item] = []
-    worked = collected = shared = 0
+def _with_values(view: View, items: list[Item], revision: int) -> Iterator[Item]:
+    """Yield `items`, of which only the headers were kept, with their values as of `revision` (0: now)."""
     for key, _ in items:
-        stored = view.get(LATEST + key)
+        stored = lookup(view, key, revision)
         assert stored is not None, "a key vanished from a view"
-        result.append((key, stored))
-        collected += len(key) + len(stored) + ITEM_BYTES
-        worked += len(stored) + RECORD_COST_BYTES
-        if collected > RESPONSE_BYTES_MAX:
-            raise RESPONSE_TOO_LARGE.error()
-        if worked >= SLICE_BYTES:
-            worked = 0
-            if share is not None:
-                share.grow(collected - shared)
-                shared = collected
-            yield
-    return result
+        yield key, stored
 
 
 # -- answering ----------------------------------------------------------------------------------------

@@ -128,6 +128,7 @@ def _leases(lease_id: int) -> list[int]:
 _SERVICES: Final[dict[str, dict[str, Rule | Required | None]]] = {
     "etcdserverpb.KV": {
         "Range": range_rule,
+        "RangeStream": range_rule,
         "Put": put_rule,
         "DeleteRange": _delete,
         "Txn": _txn,

@@ -13,6 +13,9 @@ Reply: TypeAlias = Message | bytes
 """A message, or bytes if it was serialized incrementally because doing it in one go would block the event
 loop."""
 
+BULK_REPLY_BYTES = 1024 * 1024
+"""With the largest value added, this is still below the 4 MiB that gRPC's clients accept by default."""
+
 APPLIED_KEY = "quorumlog-applied"
 RETRYABLE_KEY = "quorumlog-retryable"
 PROBE_KEY = "quorumlog-probe"
@@ -84,6 +87,10 @@ class DirectCall(Protocol):
 
     def answer(self, reply: bytes, trailers: Trailers = ()) -> None: ...
 
+    def has_room_for(self, reply: bytes) -> bool:
+        """Return False if the client must first read earlier replies. The ordinary handler waits for that."""
+        ...
+
     def fail(self, failure: ApiError) -> None: ...
 
     def fall_back(self, waited_s: float) -> None:
@@ -110,6 +117,8 @@ class Method(NamedTuple):
     """A server that stops answers it until the connections close."""
     counted_as: str = ""
     """The path of another method, under which metrics count this one's calls."""
+    is_read: Callable[[bytes], bool] = lambda _: False
+    """Whether a serialized request changes nothing, so that it may be handled again."""
 
 
 class StreamMethod(NamedTuple):
@@ -120,7 +129,7 @@ class StreamMethod(NamedTuple):
     handler: Callable[[Any, Call], AsyncGenerator[Reply, None]]
     is_endless: bool = False
     is_bulk: bool = False
-    """Its handler sends much, and yields to the event loop by itself."""
+    """Its handler sends much, in replies of about `BULK_REPLY_BYTES`, and yields to the loop by itself."""
 
 
 class BidiMethod(NamedTuple):

@@ -20,6 +20,7 @@ from kvstore.errors import (
 )
 from kvstore.server.calls import (
     APPLIED_KEY,
+    BULK_REPLY_BYTES,
     AnyMethod,
     BidiMethod,
     Method,
@@ -29,6 +30,7 @@ from kvstore.server.calls import (
 from kvstore.server.direct import allows_fast_path
 from kvstore.server.dispatch import answer, answer_bidi, answer_stream, why_unimplemented
 from kvstore.server.gate import Calls, Gate, counted_path
+from kvstore.server.grpc_health import health_handlers
 
 if TYPE_CHECKING:
     from ngrpc.direct_call import DirectCall
@@ -38,10 +40,6 @@ logger = logging.getLogger(__name__)
 RECEIVE_SLACK_BYTES = 512 * 1024
 """Accepted above max_request_bytes (as in etcd). So the API refuses a request that is slightly too large,
 with etcd's message, and gRPC only a much larger one."""
-
-HEALTH_CHECK = "/grpc.health.v1.Health/Check"
-HEALTH_SERVING = b"\x08\x01"
-HEALTH_NOT_SERVING = b"\x08\x02"
 
 CLOSE_GRACE_S = 0.2
 """The grace period for sending responses that are ready when the server closes."""
@@ -105,13 +103,14 @@ def _keepalive_ms(seconds: float) -> int:
 class GrpcCall:
     """A request, as the services see it. Implements kvstore.Call."""
 
-    __slots__ = ("_context", "_metadata", "request_bytes")
+    __slots__ = ("_context", "_metadata", "_when_sent", "request_bytes")
 
     def __init__(self, request_bytes: bytes, context: Any) -> None:
         self.request_bytes = request_bytes
         self._context = context
         self._metadata: Any = None
         """Cached, since grpcio rebuilds it at every access."""
+        self._when_sent: list[Callable[[], None]] = []
 
     def time_left_s(self) -> float | None:
         left: float | None = self._context.time_remaining()
@@ -133,7 +132,14 @@ class GrpcCall:
         self._context.set_trailing_metadata(trailers)
 
     def when_sent(self, callback: Callable[[], None]) -> None:
-        self._context.add_done_callback(lambda _: callback())
+        if not self._when_sent:
+            self._context.add_done_callback(lambda _: self.release_reply())
+        self._when_sent.append(callback)
+
+    def release_reply(self) -> None:
+        """Report that the reply was sent, or discarded."""
+        while self._when_sent:
+            self._when_sent.pop()()
 
     def _received(self) -> Any:
         if self._metadata is None:
@@ -168,6 +174,9 @@ class GrpcDirectCall:
 
     def answer(self, reply: bytes, trailers: Trailers = ()) -> None:
         self._call.answer(reply, trailers)
+
+    def has_room_for(self, reply: bytes) -> bool:
+        return ngrpc.has_room_for(self._call, len(reply))
 
     def fail(self, failure: ApiError) -> None:
         self._call.fail(_STATUS[failure.code], failure.message, error_trailers(failure))
@@ -272,7 +281,7 @@ class Handlers(ngrpc.GenericRpcHandler):
             path: _handler(method, gate.calls[counted_path(method)], gate, stalled_write_s)
             for path, method in methods.items()
         }
-        self._by_path[HEALTH_CHECK] = _health(gate)
+        self._by_path |= health_handlers(gate)
 
     def service(self, handler_call_details: Any) -> Any:
         path: str = handler_call_details.method
@@ -298,7 +307,15 @@ def _unary(method: Method, calls: Calls, gate: Gate) -> Any:
         with calls:
             try:
                 gate.admit(method)
-                return await answer_one(method, GrpcCall(request, context))
+                call = GrpcCall(request, context)
+                reply = await answer_one(method, call)
+                if ngrpc.has_room_for(context, size_bytes := len(reply)) or not method.is_read(request):
+                    return reply
+                # The client is behind. Hold no memory while it catches up, and then read again.
+                del reply
+                call.release_reply()
+                await ngrpc.reserve_room(context, size_bytes)
+                return await answer_one(method, call)
             except ApiError as error:
                 failure = error.with_traceback(None)  # see `_abort`
             except asyncio.CancelledError:
@@ -334,9 +351,10 @@ _NO_END: Final = nullcontext()
 
 def _stream(method: StreamMethod, calls: Calls, gate: Gate, stalled_write_s: float) -> Any:
     async def behaviour(request: bytes, context: Any) -> None:
-        if method.is_bulk:
-            ngrpc.write_through(context)
         async with _streaming(calls, gate, context), gate.until_closed() if method.is_endless else _NO_END:
+            if method.is_bulk:
+                ngrpc.write_through(context)
+                await ngrpc.reserve_room(context, BULK_REPLY_BYTES)
             await _write_all(answer_stream(method, GrpcCall(request, context)), context, stalled_write_s)
 
     return ngrpc.unary_stream_rpc_method_handler(behaviour)
@@ -399,17 +417,6 @@ def _unimplemented(path: str) -> Any:
         await context.abort(ngrpc.StatusCode.UNIMPLEMENTED, why_unimplemented(path))
 
     return ngrpc.stream_stream_rpc_method_handler(behaviour)
-
-
-def _health(gate: Gate) -> Any:
-    """Implement grpc.health.v1 for the server as a whole: the service "", whose request is empty."""
-
-    async def behaviour(request: bytes, context: Any) -> bytes:
-        if request:
-            await context.abort(ngrpc.StatusCode.NOT_FOUND, "unknown service")
-        return HEALTH_NOT_SERVING if gate.is_closed else HEALTH_SERVING
-
-    return ngrpc.unary_unary_rpc_method_handler(behaviour)
 
 
 GrpcDoor = GrpcServer

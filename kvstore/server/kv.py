@@ -1,4 +1,4 @@
-"""etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact; and the same writes in quorumlogpb.Sessions.
+"""etcdserverpb.KV, and its writes in quorumlogpb.Sessions.
 
 Small requests usually take the fast path in direct.py instead.
 """
@@ -6,7 +6,8 @@ Small requests usually take the fast path in direct.py instead.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import sys
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -17,7 +18,7 @@ from kvstore.commands import CommandKind
 from kvstore.errors import COMPACTED, ApiError
 from kvstore.mvcc.deletes import DeferredDelete
 from kvstore.mvcc.keys import request_span
-from kvstore.mvcc.ranges import encode_items
+from kvstore.mvcc.ranges import RESPONSE_BYTES_MAX, encode_items, encoded_items
 from kvstore.pb.rpc_pb2 import (
     CompactionRequest,
     CompactionResponse,
@@ -27,12 +28,13 @@ from kvstore.pb.rpc_pb2 import (
     PutResponse,
     RangeRequest,
     RangeResponse,
+    RangeStreamResponse,
     TxnRequest,
     TxnResponse,
 )
 from kvstore.server import sessions
 from kvstore.server.ack_metadata import ACK_KEY, LEADER_ACKED, refuse_ack_options
-from kvstore.server.calls import Call, Method, Reply
+from kvstore.server.calls import BULK_REPLY_BYTES, AnyMethod, Call, Method, Reply, StreamMethod
 from kvstore.server.context import ApiContext
 from kvstore.server.direct import DirectKv, get_now
 from kvstore.slices import Sliced, run_sliced
@@ -41,6 +43,7 @@ from kvstore.validation import (
     check_delete_range,
     check_put,
     check_range,
+    check_range_stream,
     check_txn,
     is_plain_get,
     is_read_only,
@@ -50,15 +53,25 @@ from kvstore.validation import (
 THREADED_JOIN_BYTES: Final = 4 * 1024 * 1024
 """A response of this size is joined in a thread, where `bytes.join` releases the GIL."""
 
+STREAM_PAGE_KEYS: Final = 2048
+"""The most keys in a message of RangeStream, which is encoded without yielding to the event loop."""
+
 
 class KvService:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._direct = DirectKv(context)
 
-    def methods(self) -> list[Method]:
+    def methods(self) -> list[AnyMethod]:
         return [
-            Method("/etcdserverpb.KV/Range", RangeRequest, self.range, direct=self._direct.get),
+            Method(
+                "/etcdserverpb.KV/Range",
+                RangeRequest,
+                self.range,
+                direct=self._direct.get,
+                is_read=lambda _: True,
+            ),
+            StreamMethod("/etcdserverpb.KV/RangeStream", RangeRequest, self.range_stream, is_bulk=True),
             *self._writes("Put", CommandKind.PUT, PutRequest, self.put),
             *self._writes("DeleteRange", CommandKind.DELETE_RANGE, DeleteRangeRequest, self.delete_range),
             *self._writes("Txn", CommandKind.TXN, TxnRequest, self.txn),
@@ -78,19 +91,24 @@ class KvService:
             self._context.admit(call)
             return write(request, call, sessions.tag_of(self._context, call.request_bytes, call))
 
+        def is_read(request: bytes) -> bool:
+            return kind == CommandKind.TXN and is_read_only(TxnRequest.FromString(request))
+
         path, direct = f"/etcdserverpb.KV/{name}", self._direct
         return (
-            Method(path, request_type, write, direct=partial(direct.write, kind)),
+            Method(path, request_type, write, direct=partial(direct.write, kind), is_read=is_read),
             Method(
                 sessions.PATH + name,
                 request_type,
                 in_session,
                 direct=partial(direct.write_in_session, kind),
                 counted_as=path,
+                is_read=is_read,
             ),
         )
 
-    async def range(self, request: RangeRequest, call: Call) -> Reply:
+    async def _begin_read(self, request: RangeRequest, call: Call) -> None:
+        """Check a read, and wait until the state is recent enough for it."""
         context = self._context
         context.admit(call, for_learners=request.serializable)
         if call.metadata_under(ACK_KEY):
@@ -100,6 +118,10 @@ class KvService:
             await context.read_barrier(call)
         if hints := context.hints():
             call.set_trailers(hints)
+
+    async def range(self, request: RangeRequest, call: Call) -> Reply:
+        context = self._context
+        await self._begin_read(request, call)
         if is_plain_get(request):
             with suppress(ValueUnavailable):  # `store.range` waits for its repair
                 return context.encoded_header(context.store.revision) + get_now(context, request.key)
@@ -107,7 +129,8 @@ class KvService:
         if not request_span(request.key, request.range_end).overlaps(hidden):
             if context.store.looks_small(request) and (reply := await run_sliced(self._small_range(request))):
                 return reply
-        result = await context.store.range(request, context.share_for(call), hidden)
+        page_bytes = RESPONSE_BYTES_MAX if request.limit > 0 else 0
+        result = await context.store.range(request, context.share_for(call), hidden, page_bytes)
         response = RangeResponse(count=result.count, more=result.more)
         context.fill_header(response.header, result.revision)
         parts = [response.SerializeToString()]
@@ -115,6 +138,36 @@ class KvService:
         if sum(map(len, parts)) >= THREADED_JOIN_BYTES:
             return await asyncio.to_thread(b"".join, parts)
         return b"".join(parts)
+
+    async def range_stream(self, request: RangeRequest, call: Call) -> AsyncGenerator[Reply, None]:
+        """Answer as `range` does, in pages of one revision. Only the last has the header, `count` and `more`.
+
+        Nothing is pinned while the client reads. So a compaction can end the stream, as in etcd.
+        """
+        context = self._context
+        check_range_stream(request)
+        await self._begin_read(request, call)
+        keys_left = request.limit if request.limit > 0 else sys.maxsize
+        first = None
+        while True:
+            request.limit = min(keys_left, STREAM_PAGE_KEYS)
+            hidden = context.access.hidden_from(call)
+            page = await context.store.range(request, hidden=hidden, page_bytes=BULK_REPLY_BYTES)
+            first = first or page._replace(items=[])
+            keys_left -= len(page.items)
+            reply = RangeStreamResponse()
+            response = reply.range_response
+            response.MergeFromString(encoded_items(page.items))
+            if not (page.more and keys_left):
+                break
+            yield reply
+            await asyncio.sleep(0)
+            request.key = page.items[-1][0] + b"\x00"
+            if request.revision <= 0:
+                request.revision = first.revision
+        response.count, response.more = first.count, page.more
+        context.fill_header(response.header, first.revision)
+        yield reply
 
     def _small_range(self, request: RangeRequest) -> Sliced[bytes | None]:
         """Answer at once if possible. As sliced work, a burst of these shares the loop with all else."""

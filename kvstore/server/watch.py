@@ -123,14 +123,19 @@ class WatchService:
                 if kind == "create_request":
                     await self._create(request.create_request, stream, call)
                 elif kind == "cancel_request":
-                    watcher = stream.watchers.get(request.cancel_request.watch_id)
-                    if watcher is not None:
-                        self._hub.remove(watcher)
-                        self._send(stream, WatchResponse(watch_id=watcher.id, canceled=True))
+                    self._cancel(request.cancel_request.watch_id, stream)
                 elif kind == "progress_request":
                     self._hub.request_progress(stream)
         except Exception as error:
             stream.fail(error)
+
+    def _cancel(self, watch_id: int, stream: WatchStream) -> None:
+        """End a watch, and confirm that. As in etcd, an unknown id gets no response."""
+        was_compacted = stream.forget_compacted(watch_id)
+        if (watcher := stream.watchers.get(watch_id)) is not None:
+            self._hub.remove(watcher)
+        if watcher is not None or was_compacted:
+            self._send(stream, WatchResponse(watch_id=watch_id, canceled=True))
 
     def _send(self, stream: WatchStream, message: WatchResponse) -> None:
         stream.send(self._context.store.revision, message)
@@ -145,7 +150,7 @@ class WatchService:
         elif request.watch_id and request.watch_id in stream.watchers:
             refusal = DUPLICATE_ID
         elif request.start_revision < 0:
-            refusal = COMPACTED.message.removeprefix("etcdserver: ")
+            refusal = COMPACTED.message
         elif self._hub.watcher_count >= WATCHERS_MAX:
             if not stream.watchers:
                 raise TOO_MANY_WATCHES.error()  # so that its client tries another member

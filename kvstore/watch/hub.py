@@ -420,6 +420,7 @@ class WatchHub:
         """Cancel a watch, and tell its client to resume from the revision `begin`, or from a later one that
         it needs."""
         self.remove(watcher)
+        watcher.stream.remember_compacted(watcher.id)
         canceled = WatchResponse(
             watch_id=watcher.id,
             canceled=True,

@@ -32,6 +32,9 @@ ALL_WAITING_BYTES_MAX: Final = 64 * MIB
 REPLY_BYTES: Final = 128
 """The memory overhead of a reply, besides its events."""
 
+COMPACTED_IDS_MAX: Final = 1024
+"""A stream remembers so many watches that ended as compacted. Most clients never cancel them."""
+
 _FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 
@@ -78,6 +81,7 @@ class WatchStream:
         self._failure: Exception | None = None
         self._is_over = False
         self._next_id = 0
+        self._compacted_ids: dict[int, bool] = {}
 
     def free_id(self) -> int:
         """Return an id for a watch whose client has chosen none."""
@@ -85,6 +89,16 @@ class WatchStream:
             self._next_id += 1
         self._next_id += 1
         return self._next_id - 1
+
+    def remember_compacted(self, watch_id: int) -> None:
+        """Record that a watch ended as compacted. Its client may still cancel it, and wait for a response."""
+        self._compacted_ids[watch_id] = True
+        if len(self._compacted_ids) > COMPACTED_IDS_MAX:
+            del self._compacted_ids[next(iter(self._compacted_ids))]
+
+    def forget_compacted(self, watch_id: int) -> bool:
+        """Undo `remember_compacted`, and return whether the id was known."""
+        return self._compacted_ids.pop(watch_id, False)
 
     @property
     def has_room(self) -> bool:

@@ -8,6 +8,7 @@ The other modules here have further metrics, and monitor.py puts all together.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
@@ -223,12 +224,11 @@ def _space(context: ApiContext) -> Iterator[Metric]:
         "Members that are out of space. While there are any, new writes are refused.",
         len(context.shortages),
     )
-    if context.settings.quota_backend_bytes:
-        yield gauge(
-            "etcd_server_quota_backend_bytes",
-            "Storage quota in bytes.",
-            context.settings.quota_backend_bytes,
-        )
+    yield gauge(
+        "etcd_server_quota_backend_bytes",
+        "Storage quota in bytes; +Inf if there is none.",
+        context.settings.quota_backend_bytes or math.inf,
+    )
 
 
 def _network(node: Node) -> Iterator[Metric]:

@@ -14,15 +14,22 @@ from tests.ngrpc.wire import REQUEST
 class Client:
     """An HTTP/2 client on a socket that sends whatever it is told."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, **limits: int) -> None:
         self.reader = reader
         self.writer = writer
-        self.http2 = Connection(True, window_bytes=MIB, connection_window_bytes=16 * MIB)
+        self.http2 = Connection(True, window_bytes=MIB, connection_window_bytes=16 * MIB, **limits)
 
     def open(self, path: bytes, *headers: tuple[bytes, bytes]) -> Stream:
         return self.http2.open(
             [(name, path if name == b":path" else value) for name, value in REQUEST] + [*headers]
         )
+
+    def call(self, path: bytes, request: bytes) -> Stream:
+        """Open a stream with its only request."""
+        stream = self.open(path)
+        stream.send(request)
+        stream.finish()
+        return stream
 
     async def send(self) -> None:
         """Send all output without reading answers."""
@@ -44,9 +51,9 @@ class Client:
 
 
 @asynccontextmanager
-async def client_of(port: int) -> AsyncIterator[Client]:
+async def client_of(port: int, **limits: int) -> AsyncIterator[Client]:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
-        yield Client(reader, writer)
+        yield Client(reader, writer, **limits)
     finally:
         writer.transport.abort()

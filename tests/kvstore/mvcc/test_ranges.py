@@ -143,6 +143,20 @@ async def test_an_answer_has_a_limit(store: Store, monkeypatch: pytest.MonkeyPat
     assert store.get_nowait(b"x") is None
 
 
+@pytest.mark.parametrize("revision", [0, 10])
+@pytest.mark.parametrize(
+    "options", [{}, {"min_mod_revision": 4}, {"sort_order": 2}, {"sort_order": 2, "sort_target": 3}]
+)
+async def test_a_page_ends_at_its_size_limit(store: Store, monkeypatch, revision, options) -> None:
+    fill(store, *(PutRequest(key=b"%d" % (i % 9), value=b"%02d" % i * 45_000) for i in range(12)))
+    request = everything(limit=100, revision=revision, **options)
+    whole = await store.range(request)
+    monkeypatch.setattr(ranges, "RESPONSE_BYTES_MAX", 300_000)
+    for page_bytes, length in ((300_000, 3), (1, 1)):
+        page = await store.range(request, page_bytes=page_bytes)
+        assert page == whole._replace(items=whole.items[:length], more=True)
+
+
 async def test_the_ranges_of_a_txn_share_the_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a limit for each range, one request with a hundred scans could fill the memory of every member."""
     monkeypatch.setattr(ranges, "RESPONSE_BYTES_MAX", 10_000)

@@ -398,6 +398,7 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
     three.replica.is_learner = True
     for method, request in (
         ("KV/Range", RangeRequest(key=b"k")),
+        ("KV/RangeStream", RangeRequest(key=b"k")),
         ("KV/Put", PutRequest(key=b"k")),
         ("KV/DeleteRange", DeleteRangeRequest(key=b"k")),
         ("KV/Txn", TxnRequest()),
@@ -456,7 +457,7 @@ def test_every_method_is_tried_as_a_learner(three: LocalServer) -> None:
         *("LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"),
         *("Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"),
         *("Open", "Enable", "Upgrade", "Estimate"),
-        *("Watch", "Authenticate", *AUTH_METHODS),
+        *("RangeStream", "Watch", "Authenticate", *AUTH_METHODS),
     }
 
 

@@ -243,6 +243,9 @@ class Waiting:
     def __init__(self) -> None:
         self.answers: list[bytes] = []
 
+    def has_room_for(self, reply: bytes) -> bool:
+        return True
+
     def time_left_s(self) -> None:
         return None
 

@@ -307,6 +307,17 @@ def test_health(client: Client) -> None:
     assert caught.value.code() == grpc.StatusCode.NOT_FOUND
 
 
+def test_a_health_watch_reports_that_the_server_drains(server: LocalServer, client: Client) -> None:
+    async def drain() -> None:
+        server.grpc_server.refuse()
+
+    watch = client.channel.unary_stream("/grpc.health.v1.Health/Watch")
+    known, unknown = watch(b"", timeout=20), watch(b"\x0a\x01x", timeout=20)
+    assert (next(known), next(unknown)) == (b"\x08\x01", b"\x08\x03")
+    server.run(drain())
+    assert list(known) == list(unknown) == list(watch(b"", timeout=20)) == [b"\x08\x02"]
+
+
 def test_a_draining_server_says_that_nothing_was_applied(server: LocalServer, client: Client) -> None:
     """Requests under way are still answered."""
     server.run(_clear(server.replica.change_gate))

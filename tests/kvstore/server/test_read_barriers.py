@@ -49,6 +49,9 @@ class DirectCall(LocalCall):
     def answer(self, reply: bytes, trailers: Any = ()) -> None:
         self.reply.set_result(reply)
 
+    def has_room_for(self, reply):
+        return True
+
     def fall_back(self, waited_s: float) -> None:
         """A range also leaves the barrier this way, if the store has no compiled part."""
         self.reply.set_result(b"")

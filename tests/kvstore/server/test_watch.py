@@ -56,6 +56,11 @@ def test_an_idle_watch_gets_progress_notifications(
     assert (told.watch_id, told.header.revision, len(told.events)) == (1, 2, 0)
 
 
+def test_a_negative_revision_is_refused_in_etcds_words(watch: WatchClient) -> None:
+    refused = watch.begin(b"a", start_revision=-1)
+    assert refused.cancel_reason == "etcdserver: mvcc: required revision has been compacted"
+
+
 def test_progress_waits_for_all_watches_and_for_a_leader(
     server: LocalServer, client: Client, watch: WatchClient
 ) -> None:

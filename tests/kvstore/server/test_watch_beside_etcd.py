@@ -196,6 +196,8 @@ def a_start_in_compacted_history(system: System, watch: WatchClient) -> Any:
     now = system.put(b"b")
     system.compact(now)
     refused = begin(watch, b"a", b"f", start_revision=now - 2), told(watch.next())
+    watch.cancel(refused[1].watch_id)
+    refused += (told(watch.next()),)
     created = begin(watch, b"a", b"f", start_revision=refused[1].compact_revision)
     system.put(END)
     return refused, created, read(watch)

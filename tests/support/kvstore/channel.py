@@ -199,6 +199,9 @@ class _ServerCall:
     def fail(self, code, details, trailers=()):
         self._finish(code, details, trailers)
 
+    def has_room_for(self, reply):
+        return True
+
     def fall_back(self, waited_s):
         self.when_over = None
         self._task = self._server.run(self._handle())

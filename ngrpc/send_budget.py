@@ -1,0 +1,92 @@
+"""Memory budgets for large responses that clients have yet to read.
+
+Requests and small responses share the limit of their connection, beyond which new calls are refused. Large
+responses are counted here instead, so that they never cause the refusal of a small call. Each `Kind` has a
+budget of its own, so that a value of 100 KB does not wait for a list of 100 MB.
+
+Without room in its budget, a unary response is refused, and so is a new streaming call. A handler gets
+backpressure instead if it calls `reserve_room` before it builds its response.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from enum import Enum, auto
+from typing import Final
+
+from ngrpc._http2 import Stream
+from ngrpc.options import MIB, Settings
+
+BULK_BYTES: Final = 4 * MIB
+"""gRPC's default limit for a message. Only clients that expect bulk data accept more."""
+
+UNREAD: Final = "too much data on this connection waits for the client to read it"
+
+
+class Kind(Enum):
+    UNARY = auto()
+    """A unary response of up to `BULK_BYTES`."""
+    BULK = auto()
+    """A larger one, or a stream that has reserved room for its messages."""
+    STREAMED = auto()
+    """A message of any other stream."""
+
+    @classmethod
+    def of_unary(cls, size_bytes: int) -> Kind:
+        return cls.UNARY if size_bytes <= BULK_BYTES else cls.BULK
+
+
+class SendBudget:
+    """The budget of one connection for one kind of response."""
+
+    def __init__(self, kind: Kind, settings: Settings, server_bytes: Counter[Kind]) -> None:
+        """`server_bytes`: what all connections of the server have reserved."""
+        self._kind = kind
+        self._settings = settings
+        self._server_bytes = server_bytes
+        self._used_bytes = 0
+        self._reserved: dict[Stream, int] = {}
+        self._waiting: dict[Stream, tuple[int, asyncio.Event]] = {}
+        """In the order of arrival. The limit of concurrent streams bounds their number."""
+
+    @property
+    def has_room(self) -> bool:
+        """Whether another response may be added now, whatever its size."""
+        return not self._waiting and self._is_within_limits()
+
+    def reserve_nowait(self, stream: Stream, size_bytes: int) -> None:
+        """Count the unsent data of `stream` as `size_bytes`, even if there is no room."""
+        self._count(size_bytes - self._reserved.get(stream, 0))
+        self._reserved[stream] = size_bytes
+        stream.set_budgeted(True)
+
+    async def reserve(self, stream: Stream, size_bytes: int) -> None:
+        """Wait for room, and reserve it. The caller must `release` it, even if this is cancelled."""
+        granted = asyncio.Event()
+        self._waiting[stream] = size_bytes, granted
+        self._grant()
+        await granted.wait()
+
+    def release(self, stream: Stream) -> None:
+        self._waiting.pop(stream, None)
+        self._count(-self._reserved.pop(stream, 0))
+        stream.set_budgeted(False)
+        self._grant()
+
+    def _is_within_limits(self) -> bool:
+        """A connection may have a quarter of what is free at the server, and always one response. So a call
+        waits only for its own client."""
+        free_bytes = self._settings.common_bytes_max - self._server_bytes[self._kind]
+        return not self._reserved or self._used_bytes < min(self._settings.held_bytes_max, free_bytes // 4)
+
+    def _grant(self) -> None:
+        while self._waiting and self._is_within_limits():
+            stream = next(iter(self._waiting))
+            size_bytes, granted = self._waiting.pop(stream)
+            self.reserve_nowait(stream, size_bytes)
+            granted.set()
+
+    def _count(self, size_bytes: int) -> None:
+        self._used_bytes += size_bytes
+        self._server_bytes[self._kind] += size_bytes
