@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.text.words import plain, split_list, split_pair
@@ -209,6 +209,9 @@ def run_set(args: argparse.Namespace) -> Exit:
         is_met = await _is_met(client, now) if now.is_on else None
         if output.is_json:
             output.json({**_settings_json(now), "state": state, "met": is_met})
+        elif output.is_terminal and now.is_on:  # scripts may parse the single line below
+            for sentence in explain_policy(now, state, is_met):
+                output.line(sentence)
         else:
             met = {None: "", True: "; met now", False: "; not met now"}[is_met]
             output.line(f"{_policy_text(now)}; {state}{met}" if now.is_on else _policy_text(now))
@@ -461,6 +464,27 @@ def _policy_text(settings: AckSettings) -> str:
         f"members are up, recover hold {settings.recover_hold_ms} "
         f"ms{', learners count' if settings.counts_learners else ''}"
     )
+
+
+def explain_policy(settings: AckSettings, state: str, is_met: bool | None) -> Iterator[str]:
+    """Say in sentences what a policy does to a write."""
+    awaited = [f"the rule {rule}" for rule in settings.rules or ()]
+    if settings.replicas:
+        awaited.insert(0, f"{settings.replicas} replica{'s' * (settings.replicas > 1)} besides the leader")
+    member = "A voter or learner" if settings.counts_learners else "A voter"
+    stage = "has applied the write" if settings.stage == "applied" else "has the write on disk"
+    yield f"Each write waits for {' and '.join(awaited)}. {member} counts once it {stage}."
+    if settings.wait_point == "before_apply":
+        yield "Until then, nobody can read the write."
+    when = f"After {settings.wait_timeout_ms} ms"
+    if not settings.wait_no_replica:
+        when += ", or at once if too few members are up"
+    if settings.on_timeout == "degrade":
+        yield f"{when}, a majority is enough, until the policy has held for {settings.recover_hold_ms} ms."
+    else:
+        yield f"{when}, the client gets an error. That does not undo the write."
+    met = {None: "", True: ", and the policy is met now", False: ", and the policy is not met now"}[is_met]
+    yield f"The state is `{state}`{met}."
 
 
 def _status_json(status: AckStatus) -> dict[str, Any]:

@@ -13,6 +13,7 @@ import pytest
 import raft
 from kvstore import ApiSettings, publish_member
 from kvstore.client import AckSettings, Client, RequestRefused
+from quorumlog_cli.commands.ack import explain_policy
 from quorumlog_cli.console.ack_options import REPLICAS_MAX
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.main import main
@@ -72,6 +73,24 @@ def test_the_policy_can_be_set_shown_and_removed(server: LocalServer, endpoint: 
     assert found["policy"]["rules"] == ["zone=dr:1", "zone:2"] and found["state"] == "sync"
     assert found["counters"][endpoint]["yes_tx"] == 41 and not found["members"][0]["is_heard"]
     assert ok(quorumlog("ack", "set", "--off", endpoints=endpoint)) == "off: a majority is enough\n"
+
+
+def test_a_policy_is_explained_in_sentences() -> None:
+    usual = AckSettings(replicas=2, wait_timeout_ms=3000, wait_no_replica=True)
+    assert list(explain_policy(usual, "sync", True)) == [
+        "Each write waits for 2 replicas besides the leader. A voter counts once it has the write on disk.",
+        "After 3000 ms, the client gets an error. That does not undo the write.",
+        "The state is `sync`, and the policy is met now.",
+    ]
+    other = AckSettings(
+        replicas=1, stage="applied", on_timeout="degrade", wait_timeout_ms=700, recover_hold_ms=5000
+    )
+    assert list(explain_policy(other, "degraded", None)) == [
+        "Each write waits for 1 replica besides the leader. A voter counts once it has applied the write.",
+        "After 700 ms, or at once if too few members are up, a majority is enough, until the policy has held "
+        "for 5000 ms.",
+        "The state is `degraded`.",
+    ]
 
 
 def test_a_policy_that_is_off_has_no_state_to_show(endpoint: str) -> None:
