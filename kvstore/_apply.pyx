@@ -550,14 +550,14 @@ def check_write(uint8_t kind, bytes request not None, int ops_max, bytes reserve
 
 def fill_batch(batch, dict records, known_keys):
     """See kvstore.store."""
-    cdef object put = batch.put, note_write = None if known_keys is None else known_keys.note_write
+    cdef object put = batch.put, record_write = None if known_keys is None else known_keys.record_write
     cdef Py_ssize_t size = 0
     cdef bytes record, value
     cdef uint8_t family
     for record, value in records.items():
         family = PyBytes_AS_STRING(record)[0]
-        if note_write is not None and (family == 99 or (family == 109 and record.startswith(b"mlease"))):  # c, m
-            if not note_write(record, value):
+        if record_write is not None and (family == 99 or (family == 109 and record.startswith(b"mlease"))):  # c, m
+            if not record_write(record, value):
                 continue  # it has come and gone within this batch
         size += len(record)
         if value is None:

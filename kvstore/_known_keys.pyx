@@ -123,7 +123,7 @@ cdef class KnownKeys:
         self._cache(record, stored)
         return stored
 
-    def note_write(self, bytes record not None, bytes stored):
+    def record_write(self, bytes record not None, bytes stored):
         cdef Place place
         self._cache(record, stored)
         if stored is not None:

@@ -47,10 +47,10 @@ class Past:
         if len(before) < len(changes):
             yield f"revision {revision} changes a key twice"
         for change in changes:
-            yield from self._take(change, before[change.key])
+            yield from self._check_change(change, before[change.key])
         yield from self._leases_ended(revision, [old for old in before.values() if old is not None])
 
-    def _take(self, change: Change, old: Change | None) -> Iterator[str]:
+    def _check_change(self, change: Change, old: Change | None) -> Iterator[str]:
         if change.value is None:
             if self.keys.pop(change.key, None) is None:
                 yield f"revision {change.revision} deletes {change.key!r}, which was not there"

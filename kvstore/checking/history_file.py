@@ -281,7 +281,7 @@ def read_history(file: BinaryIO, name: str, *, progress: Callable[[int], None] |
     reader = _Reader(name)
     try:
         for number, line in _lines(file, name):
-            reader.take(number, line)
+            reader.read_line(number, line)
             if progress is not None and not number % PROGRESS_LINES:
                 progress(number)
     except UnicodeDecodeError:
@@ -311,7 +311,7 @@ class _Reader:
         self._watches: dict[int, Watch] = {}
         self._has_header = False
 
-    def take(self, number: int, line: bytes) -> None:
+    def read_line(self, number: int, line: bytes) -> None:
         try:
             try:
                 fields = _object_of(line)

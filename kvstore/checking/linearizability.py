@@ -261,7 +261,7 @@ def _linearizable(calls: Sequence[_Call], steps_max: int, value: Value) -> bool 
                 undo.append((free, value, True))
                 done |= free.bit
                 left -= 1
-                _take_out(free)
+                _unlink(free)
             node, arrived = head.next, False
             continue
         steps += 1
@@ -273,7 +273,7 @@ def _linearizable(calls: Sequence[_Call], steps_max: int, value: Value) -> bool 
                 undo.append((node, value, False))
                 done, value = done | node.bit, after
                 left -= node.match is not None
-                _take_out(node)
+                _unlink(node)
                 arrived = True
             else:
                 node = node.next
@@ -318,7 +318,7 @@ def _is_new(seen: dict[tuple[int, Value], list[int]], done: int, unknown: int, v
     return True
 
 
-def _take_out(node: _Node) -> None:
+def _unlink(node: _Node) -> None:
     for one in (node, node.match):
         if one is not None:
             assert one.prev is not None

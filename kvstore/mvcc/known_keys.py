@@ -16,7 +16,7 @@ Unless it is complete, LevelDB is read instead, with the same results. The cache
 last read or written: up to 4,096 of at most 2 KiB, then it is cleared.
 
 A wrong entry would make the members' states diverge. So any code that changes an indexed record in LevelDB
-must call `note_write`. The engine then reports the stubs that it has written. Changes that are still in a
+must call `record_write`. The engine then reports the stubs that it has written. Changes that are still in a
 delayed batch are not reflected here.
 """
 

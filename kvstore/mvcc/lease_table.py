@@ -39,7 +39,7 @@ class LeaseTable:
         """Return all leases. The one with the least time left comes first."""
         return sorted(self._leases, key=lambda lease_id: (self._leases[lease_id].end_ms, lease_id))
 
-    def take(self, record: bytes, value: bytes | None) -> None:
+    def update(self, record: bytes, value: bytes | None) -> None:
         """Update the table from a record of the lease clock or of a lease. `value`: None if it is deleted."""
         if record == META_LEASE_CLOCK:
             self.clock_ms = 0 if value is None else META_NUMBER.unpack(value)[0]

@@ -147,7 +147,7 @@ class KnownKeys(Protocol):
         """Return the value of an indexed record in `db`, without reading `db` if possible."""
         ...
 
-    def note_write(self, record: bytes, stored: bytes | None) -> bool:
+    def record_write(self, record: bytes, stored: bytes | None) -> bool:
         """Record a change. `stored`: None if the record is deleted. Return False if that certainly changes
         nothing."""
         ...

@@ -125,7 +125,7 @@ class Guards:
             async with aclosing(method.handler(checked(requests, renewer), call)) as replies:
                 async for reply in replies:
                     assert isinstance(reply, LeaseKeepAliveResponse)
-                    renewer.note(reply)
+                    renewer.record(reply)
                     yield reply
 
         return method._replace(handler=handler)
@@ -183,7 +183,7 @@ class _Renewer:
         if not await self._access.meets(auth.permissions(self._account.name), required):
             raise PERMISSION_DENIED.error()
 
-    def note(self, response: LeaseKeepAliveResponse) -> None:
+    def record(self, response: LeaseKeepAliveResponse) -> None:
         """Remember a lease that was renewed. Clients do not say when they abandon one, so forget those that
         have ended once they are the majority."""
         leases = self._store.leases

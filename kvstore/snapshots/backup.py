@@ -255,11 +255,11 @@ class SnapshotReader:
         """The offset of the piece that is being read, for error messages."""
         self._digest = hashlib.sha256()
         self._summary: SnapshotSummary | None = None
-        if size_bytes < len(MAGIC) or self._take(len(MAGIC), "the magic number") != MAGIC:
+        if size_bytes < len(MAGIC) or self._read(len(MAGIC), "the magic number") != MAGIC:
             raise SnapshotDamaged(0, "it does not start with the magic number of a quorumlog snapshot")
-        rest = self._take(_HEADER.size - len(MAGIC), "the header")
+        rest = self._read(_HEADER.size - len(MAGIC), "the header")
         fields = MAGIC + rest
-        (crc,) = _CRC.unpack(self._take(_CRC.size, "the header"))
+        (crc,) = _CRC.unpack(self._read(_CRC.size, "the header"))
         _, version, *values = _HEADER.unpack(fields)
         if crc != crc32(fields):
             raise SnapshotDamaged(0, "the header's checksum is wrong")
@@ -301,12 +301,12 @@ class SnapshotReader:
         count = shared_count = 0
         while True:
             begin = self._begin = self._offset
-            length, crc = _CHUNK.unpack(self._take(_CHUNK.size, "the head of a chunk"))
+            length, crc = _CHUNK.unpack(self._read(_CHUNK.size, "the head of a chunk"))
             if not length:
                 break
             if length > CHUNK_BYTES_MAX:
                 raise SnapshotDamaged(begin, f"a chunk of {length} bytes, which exceeds the limit")
-            payload = self._take(length, "a chunk")
+            payload = self._read(length, "a chunk")
             if _chunk_crc(payload) != crc:
                 raise SnapshotDamaged(begin, "the checksum of a chunk is wrong")
             records = _records(payload, begin)
@@ -330,9 +330,9 @@ class SnapshotReader:
 
     def _read_trailer(self, begin: int, count: int) -> bytes:
         """Verify the rest of the file, and return the SHA-256 in its trailer."""
-        (declared,) = _COUNT.unpack(self._take(_COUNT.size, "the trailer"))
+        (declared,) = _COUNT.unpack(self._read(_COUNT.size, "the trailer"))
         found = self._digest.digest()
-        digest = self._take(DIGEST_BYTES, "the trailer")
+        digest = self._read(DIGEST_BYTES, "the trailer")
         if digest != found:
             raise SnapshotDamaged(begin, "the SHA-256 of the file is wrong")
         if declared != count:
@@ -346,12 +346,12 @@ class SnapshotReader:
     def _read_footer(self) -> None:
         self._begin = self._offset
         padding = _padding(self._offset)
-        is_padded = self._take(len(padding), "the footer") == padding
+        is_padded = self._read(len(padding), "the footer") == padding
         found = self._digest.digest()
-        if self._take(DIGEST_BYTES, "the footer") != found or not is_padded:
+        if self._read(DIGEST_BYTES, "the footer") != found or not is_padded:
             raise SnapshotDamaged(self._begin, "what follows the trailer is not a valid footer")
 
-    def _take(self, count: int, what: str) -> bytes:
+    def _read(self, count: int, what: str) -> bytes:
         left = self._size_bytes - self._offset
         data = self._file.read(count) if count <= left else b""
         if len(data) != count:

@@ -84,7 +84,7 @@ class RecordChecks:
         """The sum of the hashes of keys with a `c` record, minus that of keys whose history ends with a
         put."""
 
-    def take(self, records: Sequence[tuple[bytes, bytes]]) -> None:
+    def check(self, records: Sequence[tuple[bytes, bytes]]) -> None:
         """Check the next records. Raises ValueError for one that is invalid or out of order."""
         for key, value in records:
             if key <= self.last:

@@ -130,7 +130,7 @@ class StateSink:
                 raise ValueError("a chunk that does not follow the one before")
             state_format = self._chunks.state_format
             shared = unshare_values(records) if state_format == FORMAT_WITH_VALUE_FILES else []
-            checks.take(records)
+            checks.check(records)
             checks.check_shared(shared)
             leveldb.bulk_load(self._level_db, shared + records, state_format)
 

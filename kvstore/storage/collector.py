@@ -135,7 +135,7 @@ class Collector:
         """Make a thorough collection due."""
         self._is_requested = self._is_thorough = self._engine.has_value_files
 
-    def note_swept(self, size_bytes: int) -> None:
+    def record_swept(self, size_bytes: int) -> None:
         """Record that values of this size have become garbage."""
         self._new_bytes += size_bytes
         self.garbage_bytes += size_bytes
@@ -186,7 +186,7 @@ class Collector:
                 self._is_thorough |= is_thorough
                 return
             planned = set(cuts)
-            moving = move_values(self._engine, cuts, self._damage, self._note_moved)
+            moving = move_values(self._engine, cuts, self._damage, self._record_moved)
             while not await run_in_background(self._until_sync_is_due(moving), LOOP_SHARE):
                 await self._in_thread(self._files.sync)
             await self._retire(cuts)
@@ -225,7 +225,7 @@ class Collector:
                 moved_bytes += cost_bytes
         return cuts
 
-    def _note_moved(self, size_bytes: int) -> None:
+    def _record_moved(self, size_bytes: int) -> None:
         self.garbage_bytes += size_bytes  # the old copies
 
     def _until_sync_is_due(self, moving: Sliced[None]) -> Sliced[bool]:

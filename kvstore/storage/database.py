@@ -230,7 +230,7 @@ def _create_state(path: str) -> Database:
 def _read_leases(db: Any, leases: LeaseTable) -> None:
     for prefix in (META_LEASE_CLOCK, META_LEASE):
         for record, value in db.iterator(prefix=prefix, verify_checksums=True):
-            leases.take(record, value)
+            leases.update(record, value)
 
 
 def read_facts(db: Any, slot: str) -> StateFacts:

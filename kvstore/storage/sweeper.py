@@ -382,7 +382,7 @@ class Sweeper:
     def _account(self, done: SweptSlice) -> None:
         self._unsynced_bytes += done.written_bytes
         if done.garbage_bytes:
-            self._collector.note_swept(done.garbage_bytes)
+            self._collector.record_swept(done.garbage_bytes)
             self._maybe_collect()
         for record, size_bytes in done.removed:
             self._removed_bytes += size_bytes

@@ -122,12 +122,12 @@ class LogWriter:
         log_bytes_max: int,
         pinned_index: LogIndex,
         pinned_bytes_max: int,
-        note: Callable[[], None],
+        save_terms: Callable[[], None],
     ) -> None:
         """Compact the log while it is larger than `log_bytes_max`, but not beyond `flushed_index` or
         `pinned_index`. The latter is ignored while the log is larger than `pinned_bytes_max`. Does nothing if
-        a compaction is in progress: another will follow the next flush. `note` is called first, to save what
-        must outlive the entries."""
+        a compaction is in progress: another will follow the next flush. `save_terms` is called first: the
+        terms must outlive the entries."""
         if self._compacting or self._broken:
             return
         self._compacting = True
@@ -139,7 +139,7 @@ class LogWriter:
                 log.compactable_index(flushed_index, pinned_bytes_max),
             )
             if index:
-                note()
+                save_terms()
                 log.compact(index)
             return bool(index)
 

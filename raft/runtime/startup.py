@@ -114,7 +114,7 @@ def copy_check(config: NodeConfig, directory: DataDirectory, members: Members) -
 
     def record(original: str) -> None:
         try:
-            directory.note_copy(original)
+            directory.record_copy(original)
         except StorageError as error:
             logger.warning("cannot record that this member is a copy: %s", error)
 

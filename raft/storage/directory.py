@@ -349,7 +349,7 @@ class DataDirectory:
             raise self._unwritable(REMOVED_NAME, error) from error
         self.is_removed = True
 
-    def note_copy(self, original: str) -> None:
+    def record_copy(self, original: str) -> None:
         """Durably record that this directory is a copy of that of the member at the address `original`.
         Blocks. Raises StorageError."""
         content = {"incarnation": f"{self.identity.incarnation:x}", "original": original}
@@ -359,7 +359,7 @@ class DataDirectory:
             raise self._unwritable(COPY_NAME, error) from error
 
     def original(self) -> str | None:
-        """Return the address that `note_copy` wrote, unless the directory has got another identity since.
+        """Return the address that `record_copy` wrote, unless the directory has got another identity since.
         Raises StorageError."""
         try:
             content = read_json(self.disk, self.path, COPY_NAME)

@@ -53,7 +53,7 @@ class LastAppend:
             found_s = self._read(starts, last_batch)
             self.time_s = machine_s() if found_s is None else found_s
             """All entries of the log had arrived by this time."""
-            self.note(last_batch, has_entries=False)  # this process may end before it writes a batch
+            self.record(last_batch, has_entries=False)  # this process may end before it writes a batch
         except BaseException:
             self._file.close()
             raise
@@ -66,7 +66,7 @@ class LastAppend:
         is_current = (boot_id, start) == (self._boot_id, starts.previous) and batch >= last_batch
         return float(time_s) if is_current else None
 
-    def note(self, batch: int, *, has_entries: bool) -> None:
+    def record(self, batch: int, *, has_entries: bool) -> None:
         """Record a batch that is about to be written. Raises OSError."""
         if has_entries:
             self.time_s = machine_s()

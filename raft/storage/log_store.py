@@ -479,7 +479,7 @@ class LogStore:
         place = Place(batch, generation, self._offset, self._chain)
         data, chain, placed = encode_batch(parts, place, self._seed)
         if self.last_append is not None:
-            self.last_append.note(batch, has_entries=any(part.type in _NEW_ENTRIES for part in parts))
+            self.last_append.record(batch, has_entries=any(part.type in _NEW_ENTRIES for part in parts))
         file = self._files[generation]
         file.write_at(data, self._offset)
         began_s = perf_counter()

@@ -44,7 +44,7 @@ class PastTerms:
             self._found = max(self._found, self.noted).through(index, log)
         return self._found.through(index, log)
 
-    def note(self, history: TermHistory) -> None:
+    def record(self, history: TermHistory) -> None:
         """Make `history` durable, unless a longer one already is. Blocks; any thread may call it. Raises
         OSError."""
         with self._lock:

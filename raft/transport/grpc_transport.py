@@ -473,7 +473,7 @@ class GrpcTransport:
         return refusal
 
     def _record_outsider(self, kind: OutsiderKind, hello: codec.Handshake) -> None:
-        self._stats.outsiders.note(kind, hello.sender, next(filter(is_address, hello.addresses), ""))
+        self._stats.outsiders.record(kind, hello.sender, next(filter(is_address, hello.addresses), ""))
 
     def _accepted(self, hello: codec.Handshake) -> bytes:
         reply = codec.HandshakeReply(

@@ -157,10 +157,10 @@ class Handshaker:
         reply = await _exchange(call, hello, self._options.handshake_timeout_s)
         self._stats.refusals_received += bool(reply.refusal)
         if reply.refusal == pb.REFUSAL_FOUNDING or _differ(hello.founding, reply.founding):
-            self._stats.outsiders.note(OutsiderKind.OTHER_FOUNDING, peer.node_id, address)
+            self._stats.outsiders.record(OutsiderKind.OTHER_FOUNDING, peer.node_id, address)
             raise OtherFounding(f"{address}: {OTHER_FOUNDING}")
         if reply.refusal == pb.REFUSAL_CLUSTER_ID:
-            self._stats.outsiders.note(OutsiderKind.OTHER_CLUSTER, peer.node_id, address)
+            self._stats.outsiders.record(OutsiderKind.OTHER_CLUSTER, peer.node_id, address)
         if reply.refusal:
             raise _error_of(reply, peer, address)
         if not self._check_peer(peer.node_id, reply.incarnation):

@@ -75,7 +75,7 @@ class Outsiders:
         self._listed_until_s = {each: end_s for each, end_s in self._listed_until_s.items() if end_s > now_s}
         return list(self._listed_until_s)
 
-    def note(self, kind: OutsiderKind, node_id: NodeId, address: str) -> None:
+    def record(self, kind: OutsiderKind, node_id: NodeId, address: str) -> None:
         """Record a handshake, and log it if the outsider is new."""
         self.handshakes[kind] += 1
         outsider, recent = Outsider(kind, node_id, address), self.recent()

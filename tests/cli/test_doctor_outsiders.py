@@ -18,8 +18,8 @@ from tests.cli.observations import MEMBERS, seen
 
 def having_met(kind: OutsiderKind, **status):
     stats = TransportStats()
-    stats.outsiders.note(kind, 2, "old2:2380")
-    stats.outsiders.note(kind, 0xAB, "")
+    stats.outsiders.record(kind, 2, "old2:2380")
+    stats.outsiders.record(kind, 0xAB, "")
     return replace(seen(1, **status), outsiders=reported_outsiders(as_text(list(outsider_metrics(stats)))))
 
 

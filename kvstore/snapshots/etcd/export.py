@@ -111,7 +111,7 @@ def _checked_records(reader: SnapshotReader, on_progress: OnProgress) -> Iterato
     try:
         for shared, records in reader.split_chunks():
             on_progress("converting", reader.fraction_read)
-            checks.take(records)
+            checks.check(records)
             checks.check_shared(shared)
             yield from records
         checks.end_backup(reader.header.revision, reader.header.compact_revision)

@@ -80,7 +80,7 @@ class LogCompaction:
         # If more is written during a snapshot than the snapshot has, the member cannot catch up anyway.
         is_short_of_space = self._bytes_max < self._configured_bytes_max
         pinned_bytes_max = 2 * self._bytes_max + (0 if is_short_of_space else pin.sent_bytes)
-        save_terms = partial(past_terms.note, past_terms.through(flushed_index, self._parts.log))
+        save_terms = partial(past_terms.record, past_terms.through(flushed_index, self._parts.log))
         self._writer.maybe_compact(flushed_index, bytes_max, pin.after_index, pinned_bytes_max, save_terms)
 
     def _flush(self) -> None:

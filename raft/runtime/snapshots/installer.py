@@ -202,7 +202,7 @@ class Installer:
                 notes.note_installing(meta.index, meta.term, meta.membership)
             sink.commit()
             if replaces_log:
-                notes.terms.note(terms)
+                notes.terms.record(terms)
 
         self._worker.submit(switch, self._switched)
 

@@ -135,7 +135,7 @@ def test_a_stream_forgets_leases_that_have_ended(server: Server) -> None:
     renewer = _Renewer(server.store, server.context.access, None)
     renewer._account = server.store.auth.account("ada")
     for lease_id in range(1, 100):
-        renewer.note(pb.LeaseKeepAliveResponse(ID=lease_id, TTL=TTL_S))
+        renewer.record(pb.LeaseKeepAliveResponse(ID=lease_id, TTL=TTL_S))
     assert OWN in renewer._renewed and len(renewer._renewed) <= 6
 
 
@@ -169,14 +169,14 @@ def test_the_setting_allows_only_what_it_names(tmp_path, allowed: str) -> None:
 
 
 async def test_our_client_keeps_its_lease_after_a_change_of_the_password(server: Server, monkeypatch) -> None:
-    renewed, note = asyncio.Queue(), _Renewer.note
+    renewed, note = asyncio.Queue(), _Renewer.record
     loop = asyncio.get_running_loop()
 
     def noted(renewer, response) -> None:
         note(renewer, response)
         loop.call_soon_threadsafe(renewed.put_nowait, response.ID)
 
-    monkeypatch.setattr(_Renewer, "note", noted)
+    monkeypatch.setattr(_Renewer, "record", noted)
     monkeypatch.setattr(client_lease, "RENEWALS_PER_TTL", 100 * TTL_S)
     async with Client(f"127.0.0.1:{server.port}", user="ada", password=PASSWORD) as client:
         with pytest.raises(LeaseLost):

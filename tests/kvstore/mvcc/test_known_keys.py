@@ -37,9 +37,9 @@ def test_the_index_equals_a_sorted_dict(seed, shared_bytes, key_bytes_max):
             record = random.choice(pool)
             if random.random() < put_share:
                 model[record] = random.randbytes(random.choice((0, 8, 32, 50)))
-                assert known.note_write(record, model[record])
+                assert known.record_write(record, model[record])
             else:
-                assert known.note_write(record, None) == (model.pop(record, None) is not None)
+                assert known.record_write(record, None) == (model.pop(record, None) is not None)
             assert known.head(other := random.choice(pool)) == (model[other][:32] if other in model else None)
             if step % 100 == 0:
                 start, stop, limit = random.choice(pool), random.choice(pool), random.choice((1, 200, 2000))
@@ -52,11 +52,11 @@ def test_the_index_equals_a_sorted_dict(seed, shared_bytes, key_bytes_max):
 def test_memory_follows_the_live_keys():
     known = known_keys(is_empty=True)
     for record in (all_records := records(b"queue", 50_000)):
-        known.note_write(record, bytes(32))
+        known.record_write(record, bytes(32))
     full_bytes = known.size_bytes
     for number, record in enumerate(all_records):
         if number % 100:
-            known.note_write(record, None)
+            known.record_write(record, None)
     assert full_bytes < 50_000 * 70 and known.size_bytes < full_bytes / 10
 
 
@@ -124,8 +124,8 @@ class Asked(dict):
 def test_what_was_just_read_or_written_is_not_read_again():
     read, written, deleted = records(b"a", 3)
     db, known = Asked({read: b"1"}), known_keys(is_empty=False)
-    known.note_write(written, b"2")
-    known.note_write(deleted, None)
+    known.record_write(written, b"2")
+    known.record_write(deleted, None)
     for _ in range(2):
         assert [known.read(db, record) for record in (read, written, deleted)] == [b"1", b"2", None]
     assert db.records == [read]
@@ -134,8 +134,8 @@ def test_what_was_just_read_or_written_is_not_read_again():
 def test_a_large_value_is_not_kept_and_replaces_a_small_one():
     [record], large = records(b"a", 1), bytes(2048)
     db, known = Asked({record: large}), known_keys(is_empty=True)
-    known.note_write(record, b"small")
-    known.note_write(record, large)
+    known.record_write(record, b"small")
+    known.record_write(record, large)
     assert [known.read(db, record), known.read(db, record)] == [large, large]
     assert db.records == [record, record]
 
@@ -144,7 +144,7 @@ def test_few_values_are_kept():
     many, value = records(b"a", 5_000), bytes(100)
     db, known = Asked(dict.fromkeys(many, value)), known_keys(is_empty=True)
     for record in many:
-        known.note_write(record, value)
+        known.record_write(record, value)
     assert [known.read(db, many[0]), known.read(db, many[-1])] == [value, value]
     assert db.records == [many[0]]
 

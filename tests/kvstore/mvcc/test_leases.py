@@ -339,10 +339,10 @@ def test_leases_survive_a_restart(store: Store, tmp_path: Path) -> None:
 
 def test_revoked_leases_leave_no_memory_behind() -> None:
     table = LeaseTable()
-    table.take(lease_meta(1), Lease.begun(10, 0).packed())
+    table.update(lease_meta(1), Lease.begun(10, 0).packed())
     for lease_id in range(2, 5 * STALE_ENTRIES_MAX):
-        table.take(lease_meta(lease_id), Lease.begun(TTL_S_MAX, 0).packed())
-        table.take(lease_meta(lease_id), None)
+        table.update(lease_meta(lease_id), Lease.begun(TTL_S_MAX, 0).packed())
+        table.update(lease_meta(lease_id), None)
     assert len(table._expiries) <= STALE_ENTRIES_MAX + 2
-    table.take(META_LEASE_CLOCK, META_NUMBER.pack(11_000))
+    table.update(META_LEASE_CLOCK, META_NUMBER.pack(11_000))
     assert table.over(9) == [1]

@@ -201,7 +201,7 @@ async def test_a_leader_that_is_deposed_meanwhile_ends_no_more_leases(
         assert len(proposed) < 9
         clocked.replica.leader = 0
 
-    clocked.store.leases.take(META_LEASE_CLOCK, META_NUMBER.pack(9000))
+    clocked.store.leases.update(META_LEASE_CLOCK, META_NUMBER.pack(9000))
     monkeypatch.setattr(clocked.replica, "propose", be_deposed)
     clocked.expiry._stopwatch.reset()
     await clocked.expiry.step()

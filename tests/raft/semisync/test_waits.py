@@ -1,4 +1,4 @@
-"""Waiting for the ack policy: each way through acks/waits.py, and verdicts against a plain reading."""
+"""Waiting for the ack policy: each path through raft/semisync/waits.py, compared with a simple model."""
 
 from __future__ import annotations
 

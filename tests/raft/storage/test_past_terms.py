@@ -28,7 +28,7 @@ def disk() -> MemoryDisk:
 def test_what_was_noted_is_there_after_a_power_cut(disk: MemoryDisk):
     terms = PastTerms(disk, "/n")
     assert terms.noted == NO_TERMS
-    terms.note(HISTORY)
+    terms.record(HISTORY)
     assert terms.noted == HISTORY
     disk.crash(Random(1))
     assert PastTerms(disk, "/n").noted == HISTORY
@@ -37,8 +37,8 @@ def test_what_was_noted_is_there_after_a_power_cut(disk: MemoryDisk):
 def test_a_late_note_takes_nothing_back(disk: MemoryDisk):
     """A snapshot has brought later terms, while the log was about to be cut."""
     terms = PastTerms(disk, "/n")
-    terms.note(HISTORY)
-    terms.note(TermHistory(9, HISTORY.starts[:1]))
+    terms.record(HISTORY)
+    terms.record(TermHistory(9, HISTORY.starts[:1]))
     assert terms.noted == PastTerms(disk, "/n").noted == HISTORY
 
 
@@ -57,7 +57,7 @@ def test_the_log_goes_on_where_the_notes_end(disk: MemoryDisk):
     whole = terms.through(9, log)
     assert [start.index for start in whole.starts] == [1, 4, 8]
     assert terms.through(6, log) == TermHistory(6, whole.starts[:2])
-    terms.note(terms.through(6, log))
+    terms.record(terms.through(6, log))
     log.compact(6, voters(1))
     assert PastTerms(disk, "/n").through(9, log) == terms.through(9, log) == whole
 
@@ -66,6 +66,6 @@ def test_the_terms_of_a_snapshot_take_the_place_of_those_that_were_read(disk: Me
     terms = PastTerms(disk, "/n")
     log = MemoryLog([Entry(1, 1, EntryKind.COMMAND, b"")])
     terms.through(1, log)
-    terms.note(HISTORY)
+    terms.record(HISTORY)
     log.replace(SnapshotMeta(HISTORY.last_index, 3, voters(1)))
     assert terms.through(HISTORY.last_index, log) == HISTORY

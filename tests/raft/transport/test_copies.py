@@ -155,10 +155,10 @@ def test_outsiders_are_listed_for_a_while_and_within_a_limit() -> None:
     now_s = 0.0
     outsiders = Outsiders(lambda: now_s)
     for node_id in range(OUTSIDERS_MAX + 5):
-        outsiders.note(OutsiderKind.OTHER_CLUSTER, node_id, "")
+        outsiders.record(OutsiderKind.OTHER_CLUSTER, node_id, "")
     assert len(outsiders.recent()) == OUTSIDERS_MAX
     now_s = 1.0
-    outsiders.note(OutsiderKind.OTHER_CLUSTER, 3, "")
+    outsiders.record(OutsiderKind.OTHER_CLUSTER, 3, "")
     now_s = LISTED_S[OutsiderKind.OTHER_CLUSTER]
     assert [each.node_id for each in outsiders.recent()] == [3]
     assert outsiders.handshakes[OutsiderKind.OTHER_CLUSTER] == OUTSIDERS_MAX + 6

@@ -84,6 +84,6 @@ def read(data: bytes, *, skip_hash_check: bool = False) -> tuple[SnapshotSummary
     with open_reader(io.BytesIO(data), len(data), skip_hash_check=skip_hash_check) as reader:
         records = [record for chunk in reader.chunks() for record in chunk]
     checks = RecordChecks()
-    checks.take(records)
+    checks.check(records)
     checks.end_backup(reader.header.revision, reader.header.compact_revision)
     return reader.summary, dict(records)
