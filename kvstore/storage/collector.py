@@ -117,6 +117,8 @@ class Collector:
         """How much the state may still grow."""
         self.garbage_bytes = 0
         """How much of the files is not live. The sweeper's reports add to it, and each scan corrects it."""
+        self.unscanned_bytes = self._files.size_bytes
+        """What an earlier process has left, until the first scan has found its garbage."""
         self._new_bytes = 0
         """The size of the values that were swept since the last collection began."""
         self._kept_bytes = 0
@@ -203,6 +205,7 @@ class Collector:
         found_bytes = sum(max(size - live.total_bytes[number], 0) for number, size in sizes.items())
         # The scan may or may not have seen what was swept meanwhile.
         self.garbage_bytes = min(max(self.garbage_bytes, found_bytes), found_bytes + self._new_bytes)
+        self.unscanned_bytes = 0
         return sizes, live
 
     def _next_round(self, chosen: list[int], live: LiveValues) -> dict[int, int]:

@@ -228,7 +228,14 @@ class Sweeper:
         pending_bytes = db.unflushed_bytes + COPIES * removed_bytes + int(size_bytes * self._unswept_share())
         is_busy = self._is_reclaiming or self._is_collecting or not self._is_done()
         can_free_space = is_busy or collector.can_free_space or self._can_reclaim(table_bytes)
-        return Usage(size_bytes, collector.garbage_bytes, pending_bytes, can_free_space, table_bytes)
+        return Usage(
+            size_bytes,
+            collector.garbage_bytes,
+            pending_bytes,
+            can_free_space,
+            table_bytes,
+            collector.unscanned_bytes,
+        )
 
     def _unswept_share(self) -> float:
         """Return the share of the history that the sweep has yet to pass. It removes about as much."""

@@ -23,6 +23,8 @@ class Usage(NamedTuple):
     """Whether garbage is being collected, or would be if there were no room."""
     table_bytes: int = 0
     """The part of `size_bytes` that is in tables."""
+    unscanned_bytes: int = 0
+    """After a start, the size of the value files whose garbage is not known yet."""
 
     @property
     def in_use_bytes(self) -> int:

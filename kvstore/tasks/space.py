@@ -235,6 +235,9 @@ class SpaceWatch:
         self._is_critical = space.free_bytes < limits.reserve_bytes * CRITICAL_RESERVES
         if self._is_critical and self._steps_aside:
             usage = usage._replace(can_free_space=False)
+        if usage.unscanned_bytes and not self._has_published(Shortage.QUOTA):
+            # It was within its quota before the restart, so assume that any excess is garbage.
+            usage = usage._replace(pending_bytes=usage.pending_bytes + usage.unscanned_bytes)
         self._usage = usage
         self._own = limits.shortage(limits.discount_garbage(space, usage, self._own), self._own)
         self._context.room.own_bytes = space.free_bytes - limits.reserve_bytes
@@ -243,6 +246,10 @@ class SpaceWatch:
         self._growth_bytes = min(spare_bytes, quota_bytes)
         room_bytes = limits.room_bytes(space, before=self._room.room_bytes)
         self._room = Limit(room_bytes, written_bytes, is_collecting=usage.can_free_space and spare_bytes <= 0)
+
+    def _has_published(self, shortage: Shortage) -> bool:
+        own = self._all_published().get(self._context.replica.node_id)
+        return own is not None and own.shortage == shortage
 
     def _can_step_aside(self, published: Sequence[PublishRequest]) -> bool:
         if self._step_aside is None or not self._room.room_bytes:

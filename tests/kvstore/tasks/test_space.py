@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import closing
 from random import Random
 
 import pytest
@@ -29,7 +30,7 @@ from kvstore.storage.usage import Usage
 from raft import NoQuorum
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, LocalStatus
-from tests.support.kvstore.value_files import with_value_files
+from tests.support.kvstore.value_files import collect, with_value_files
 
 LIMITS = SpaceLimits(reserve_bytes=1000, quota_bytes=5000)
 PLENTY = Space(free_bytes=10_000, state_bytes=10)
@@ -487,3 +488,21 @@ async def test_live_data_can_use_most_of_the_quota_under_updates(member: Member,
     put(range(100, 140))
     while not member.context.shortages:
         await watch.look()
+
+
+@pytest.mark.parametrize("before", [Shortage.NONE, Shortage.QUOTA])
+async def test_a_restart_keeps_the_verdict_on_the_quota_until_the_garbage_is_known(tmp_path, before) -> None:
+    with closing(with_value_files(Store(str(tmp_path)))) as store:
+        fill(store, PutRequest(key=b"large", value=bytes(20_000)))
+        context = Member(store).context
+        await publish_member(context, "n1", ())
+        await change_published(context, shortage=before)
+        store.flush()
+    with closing(Store(str(tmp_path))) as store:
+        member = Member(store)
+        member.space = Space(PLENTY.free_bytes)
+        await member.watch.look()
+        assert bool(member.context.shortages) == bool(before)
+        await collect(store)
+        await member.watch.look()
+        assert not await member.takes_writes()
