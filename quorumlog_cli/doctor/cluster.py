@@ -586,3 +586,11 @@ def _old_storage_format(facts: Facts) -> Iterator[Finding]:
             Section.STORAGE_FORMAT,
             is_urgent=False,
         )
+    elif facts.is_unpacked and set(formats) == {FORMAT_WITH_VALUE_FILES}:
+        yield Finding(
+            "",
+            "finished transactions are not packed, so they take several times the space",
+            "Once no member runs release 0.6.0, and you will not downgrade to it: quorumlog storage upgrade",
+            Section.PACKING,
+            is_urgent=False,
+        )

@@ -8,6 +8,7 @@ import ssl
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from email.utils import parsedate_to_datetime
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Final, NamedTuple
@@ -53,11 +54,11 @@ async def examine(client: Client, timeout_s: float, tls: ssl.SSLContext | None) 
         return Facts(seen)
     unreadable = {key: problem for one in seen for key, problem in one.unreadable.items()}
     unreadable |= await find_unreadable(client)
-    acks = await _acks(client, seen)
+    facts = Facts(_once(seen), members, unreadable=unreadable, acks=await _acks(client, seen))
     try:
-        return Facts(_once(seen), members, *await _transactions(client), unreadable, acks=acks)
+        return await _with_transactions(facts, client)
     except PermissionDenied:
-        return Facts(_once(seen), members, unreadable=unreadable, may_read_records=False, acks=acks)
+        return replace(facts, may_read_records=False)
 
 
 async def _acks(client: Client, seen: Sequence[Observation]) -> AckStatus | None:
@@ -145,9 +146,8 @@ def _numbers(text: str) -> Mapping[str, float]:
     return found
 
 
-async def _transactions(client: Client) -> tuple[int, bool, Sequence[Failing]]:
-    """Return how many transactions need attention, whether all wait because they came from a backup, and the
-    services that fail. Raises PermissionDenied."""
+async def _with_transactions(facts: Facts, client: Client) -> Facts:
+    """Add what the coordinator's records say. Raises PermissionDenied."""
     prefix = keys.ATTENTION
     try:
         found = await client.range(
@@ -160,16 +160,14 @@ async def _transactions(client: Client) -> tuple[int, bool, Sequence[Failing]]:
     except PermissionDenied:
         raise
     except ClientError:
-        return 0, False, ()
-    is_paused = (
-        format_ is not None
-        and is_readable(format_)
-        and Format.decode(format_.value).cluster != f"{found.header.cluster_id:x}"
-    )
+        return facts
+    if format_ is not None and is_readable(format_):
+        cluster, is_packed = Format.decode(format_.value)
+        facts = replace(facts, is_paused=cluster != f"{found.header.cluster_id:x}", is_unpacked=not is_packed)
     reports = Reports()
     for number, heartbeat in enumerate(filter(is_readable, heartbeats.kvs)):
         reports.receive(number, encoding.decode(heartbeat.value)["participants"])
-    return found.count, is_paused, _failing(reports.together())
+    return replace(facts, attention=found.count, failing=_failing(reports.together()))
 
 
 def _failing(participants: Iterable[Participant]) -> Sequence[Failing]:

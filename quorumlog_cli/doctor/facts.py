@@ -88,3 +88,5 @@ class Facts:
     """False if the user lacks the permission to read the coordinator's records."""
     acks: AckStatus | None = None
     """The ack policy, according to the leader if that has answered. None for etcd."""
+    is_unpacked: bool = False
+    """Whether the coordinator stores finished transactions as release 0.6.0 does."""

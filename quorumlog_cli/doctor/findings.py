@@ -49,6 +49,7 @@ class Section(Enum):
     ADDRESS = "operations/members.md", "Change an address"
     UPGRADE = "operations/deploy.md", "Upgrade a cluster"
     STORAGE_FORMAT = "reference/upgrading.md", "The storage format"
+    PACKING = "reference/upgrading.md", "Packed transactions"
 
     @property
     def page(self) -> str:

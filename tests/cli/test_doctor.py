@@ -529,3 +529,9 @@ def test_the_storage_upgrade_is_suggested_once_all_members_know_it(
     found = diagnose(Facts(observed, MEMBERS))
     assert len(found) == is_suggested
     assert all(each.advice.endswith("quorumlog storage upgrade") and not each.is_urgent for each in found)
+
+
+def test_packing_is_suggested_to_a_cluster_that_has_the_newest_storage_format() -> None:
+    observed = [replace(each, status=replace(each.status, storage_format=5)) for each in WELL.seen]
+    [found] = diagnose(Facts(observed, MEMBERS, is_unpacked=True))
+    assert found.advice.endswith("quorumlog storage upgrade") and not found.is_urgent
