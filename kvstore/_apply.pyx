@@ -14,7 +14,7 @@ from libc.string cimport memcmp, memcpy, memset
 
 from kvstore.storage.damage import ValueDamaged
 
-VERSION = 13  # raise it when a function here takes or does something else (kvstore.extensions)
+VERSION = 14  # raise it when a function here takes or does something else (kvstore.extensions)
 
 cdef enum:
     REVISION_BYTES = 16

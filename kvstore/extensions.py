@@ -7,11 +7,11 @@ from typing import Any
 
 
 def load_apply() -> Any:
-    return _load("kvstore._apply", version=13)
+    return _load("kvstore._apply", version=14)
 
 
 def load_known_keys() -> Any:
-    return _load("kvstore._known_keys", version=3)
+    return _load("kvstore._known_keys", version=4)
 
 
 def _load(name: str, *, version: int) -> Any:
