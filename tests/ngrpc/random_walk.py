@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from ngrpc import _http2
 from ngrpc._http2 import Compressed, Connection, ConnectionFault, Stream
-from tests.ngrpc.wire import REQUEST
+from tests.support.http2_client import REQUEST
 
 SIZES = (0, 1, 4, 100, 5_000, 16_384, 70_000, 200_000)
 

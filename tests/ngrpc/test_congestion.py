@@ -9,7 +9,8 @@ import pytest
 
 from ngrpc import _http2
 from ngrpc.serving import ServerLink
-from tests.ngrpc.wire import REQUEST, Wire, taken
+from tests.ngrpc.wire import Wire, taken
+from tests.support.http2_client import REQUEST
 
 KIB = 1024
 ROUND_TRIP_S = 0.1

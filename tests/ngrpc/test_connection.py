@@ -11,7 +11,8 @@ import pytest
 
 from ngrpc import _http2
 from ngrpc._http2 import Compressed, Connection, ConnectionFault, Memory, NotHttp2, Stream
-from tests.ngrpc.wire import REQUEST, Wire, framed, taken
+from tests.ngrpc.wire import Wire, framed, taken
+from tests.support.http2_client import REQUEST
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 

@@ -18,8 +18,8 @@ import ngrpc
 from ngrpc._http2 import Connection, Stream
 from ngrpc.serving import ServerLink
 from tests.ngrpc.conftest import Serve, until
-from tests.ngrpc.http2_client import client_of
-from tests.ngrpc.wire import REQUEST, framed
+from tests.ngrpc.wire import framed
+from tests.support.http2_client import REQUEST, client_of
 
 MIB = 1024 * 1024
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -13,7 +13,7 @@ from ngrpc.http_messages import Request, Response
 from ngrpc.http_server import HttpServer, HttpSettings
 from ngrpc.link import WINDOW_BYTES
 from tests.ngrpc.conftest import Serve, until
-from tests.ngrpc.http2_client import Client, client_of
+from tests.support.http2_client import Client, client_of
 
 BODY_BYTES_MAX = 3 * WINDOW_BYTES
 PREFIX_BYTES = 5

@@ -7,7 +7,7 @@ import pytest
 import ngrpc
 from ngrpc._http2 import CANCEL
 from tests.ngrpc.conftest import until
-from tests.ngrpc.http2_client import client_of
+from tests.support.http2_client import client_of
 
 HUGE = b"12000000"
 """More than the limit of the whole server."""

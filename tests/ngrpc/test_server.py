@@ -18,8 +18,8 @@ from ngrpc._http2 import Connection
 from ngrpc.link import Link
 from tests.ngrpc.calls import caller, echoed
 from tests.ngrpc.conftest import Serve, until
-from tests.ngrpc.wire import REQUEST
 from tests.support.grpc_handlers import Paths
+from tests.support.http2_client import REQUEST
 
 unary = ngrpc.unary_unary_rpc_method_handler
 

@@ -5,15 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ngrpc._http2 import Connection, Stream
-
-REQUEST = [
-    (b":method", b"POST"),
-    (b":scheme", b"http"),
-    (b":path", b"/test.Service/Method"),
-    (b":authority", b"localhost"),
-    (b"content-type", b"application/grpc"),
-    (b"te", b"trailers"),
-]
+from tests.support.http2_client import REQUEST
 
 
 def framed(message: bytes, *, is_compressed: bool = False, length: int | None = None) -> bytes:

@@ -19,9 +19,8 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.server import kv
 from kvstore.server.dispatch import answer, answer_stream
-from tests.ngrpc.conftest import until
-from tests.ngrpc.http2_client import client_of
-from tests.support.kvstore.helpers import everything, fill
+from tests.support.http2_client import client_of
+from tests.support.kvstore.helpers import everything, fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalReplica
 
 MIB = 1024 * 1024

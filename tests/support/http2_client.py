@@ -8,7 +8,15 @@ from contextlib import asynccontextmanager
 
 from ngrpc._http2 import Connection, Stream
 from ngrpc.options import MIB
-from tests.ngrpc.wire import REQUEST
+
+REQUEST = [
+    (b":method", b"POST"),
+    (b":scheme", b"http"),
+    (b":path", b"/test.Service/Method"),
+    (b":authority", b"localhost"),
+    (b"content-type", b"application/grpc"),
+    (b"te", b"trailers"),
+]
 
 
 class Client:
