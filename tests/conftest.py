@@ -1,4 +1,4 @@
-"""Settings for all tests: hypothesis, skipped tests, and tests that must not run at the same time."""
+"""Settings for all tests: hypothesis, skipped tests, shards, and shared servers."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ import random
 import signal
 import sys
 from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import hypothesis
 import pytest
 from hypothesis import strategies
-from xdist.scheduler import LoadScopeScheduling
 
+from tests.scheduling import SHARDS, FewClustersAtATime, shard_of
 from tests.support.ports import releasing_blocks
 
 if TYPE_CHECKING:
@@ -46,27 +47,15 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-class FewClustersAtATime(LoadScopeScheduling):
-    """Gives the tests of real processes to two workers. They are in the directories named below.
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shard", type=int, choices=range(SHARDS), help="run only this part of the test files")
 
-    On a small machine, more clusters at the same time would cause elections in each other, and a failure
-    would say nothing about the code. All other tests go to the next free worker.
-    """
 
-    def _split_scope(self, nodeid: str) -> str:
-        directories = nodeid.split("::")[0].split("/")
-        if "databases" in directories:  # one worker starts the servers for all of them
-            return "databases"
-        if {"compatibility", "release"} & set(directories):
-            return "releases"
-        return "processes" if {"process", "lab", "soak"} & set(directories) else nodeid
-
-    def mark_test_complete(self, node: Any, item_index: int, duration: float = 0) -> None:
-        """Also forget the test. Otherwise, xdist searches all earlier tests of the worker each time."""
-        super().mark_test_complete(node, item_index, duration)
-        self.assigned_work[node].pop(self.registered_collections[node][item_index], None)
-        # A worker begins a test when it knows the one after it. With a third one, it need not wait for that.
-        self._reschedule(node)
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    shard = config.getoption("shard")
+    if shard is None or not collection_path.match("test_*.py"):
+        return None
+    return shard_of(collection_path.relative_to(config.rootpath).as_posix()) != shard or None
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -83,8 +72,18 @@ def pytest_collection() -> Generator[None, object, object]:
     hypothesis.given(strategies.none())(lambda _: None)()
     gc.collect()
     gc.freeze()
+    gc.set_threshold(10_000)  # as in a member
     gc.enable()
     return result
+
+
+@pytest.fixture(scope="module", autouse=True)
+def frozen_survivors() -> Iterator[None]:
+    """Exempt what outlives a module from later collections. Many tests collect garbage to find leaks, which
+    would take half a second each by the middle of a run."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(trylast=True)

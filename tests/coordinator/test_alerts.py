@@ -146,6 +146,7 @@ async def test_many_transactions_do_not_hide_an_older_cause(monkeypatch) -> None
         }
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_cause_among_many_transactions_is_found_and_notified_once(monkeypatch) -> None:
     """Even if a pass over all of them takes longer than `RESOLVED_AFTER_MS`."""

@@ -23,7 +23,7 @@ from tests.explorer.walks.trace import parse_setup
 from tests.explorer.walks.trace import replay as replay_walk
 
 TRACES = sorted((Path(__file__).parent / "traces").glob("*.txt"))
-SHORT_RUN_STATES = 5_000
+SHORT_RUN_STATES = 2_000
 
 
 def assert_safe(result):
@@ -132,6 +132,7 @@ class Shadowed(StateSpace):
         return after
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_stored_reactions_are_those_of_a_running_member(name):
     """This fails if copies share something mutable, or if an ignored attribute affects what a member does."""

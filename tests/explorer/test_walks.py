@@ -15,7 +15,7 @@ from tests.explorer.walks.swarm import ALWAYS, FEATURES
 from tests.explorer.walks.trace import minimise
 from tests.explorer.walks.walk import HEAL, walk
 
-SHORT_RUN_SEEDS = 500
+SHORT_RUN_SEEDS = 200
 LONG_RUN_SEEDS = 1000
 SEEDS_IN_A_TEST = 50
 
@@ -35,6 +35,7 @@ def test_further_walks_pass(first, capsys):
     assert_walks_pass(first, capsys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "bug", ["follower-commits-own-tail", "read-joins-running-round", "vote-request-before-sync"]
 )

@@ -66,6 +66,7 @@ async def nodes_once_measuring(process: asyncio.subprocess.Process, directory: P
     return [int(file.read_text().split()[0]) for file in sorted(directory.glob("*/n*/pid"))]
 
 
+@pytest.mark.slow
 @pytest.mark.ours
 async def test_the_command_measures_every_workload_and_leaves_the_users_cluster_alone(
     shared: LocalCluster, tmp_path: Path

@@ -170,6 +170,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_every_prefix_is_replayed_if(name):
     assert [simulate(seed, PROGRAMS[name]).violation for seed in range(3)] == [None] * 3

@@ -29,6 +29,7 @@ EXPECTED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize(("kind", "node"), EXPECTED)
 def test_each_fault_at_each_step(kind, node, step) -> None:

@@ -75,10 +75,11 @@ def ignore(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
     monkeypatch.setattr(Node, "write", write_anyway)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plant",
     [
-        pytest.param(forget_outcomes, marks=pytest.mark.slow),
+        forget_outcomes,
         spare_who_refuses,
         hurry_ahead,
         ignore_the_epoch,

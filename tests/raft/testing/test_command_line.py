@@ -25,6 +25,7 @@ def test_tracing_does_not_change_a_run(capsys: pytest.CaptureFixture[str]) -> No
     assert "is leader in term" in out
 
 
+@pytest.mark.slow
 def test_a_trace_of_nodes_that_start_one_after_the_other(capsys: pytest.CaptureFixture[str]) -> None:
     seeds = (seed for seed in range(SEEDS_MAX) if runtime_profile(seed).older_disks)
     seed = next(seed for seed in seeds if run_runtime_seed(seed, steps=100).counts["late_starts"])
@@ -125,6 +126,7 @@ def test_a_bug_of_the_core_can_be_planted_in_both_kinds_of_nodes() -> None:
     assert {"stale-read", "vote-not-durable", "leads-without-quorum"} <= both
 
 
+@pytest.mark.slow
 def test_runs_of_real_nodes(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--runtime", "--seeds", "2:4", "--steps", "100", "--jobs", "1"]) == 0
     assert "no violation" in capsys.readouterr().out

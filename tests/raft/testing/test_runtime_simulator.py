@@ -30,11 +30,13 @@ def run_under(conditions: Callable[[Profile, Random], Profile], seed: int) -> Re
     return RuntimeSimulation(seed, steps=STEPS, profile=conditions(runtime_profile(seed), Random(seed))).run()
 
 
+@pytest.mark.slow
 def test_members_return_with_older_and_empty_disks() -> None:
     """Some of them also start late."""
     run_until_counted(partial(run_under, disks_are_old), "disks_rolled_back", "disks_emptied", "late_starts")
 
 
+@pytest.mark.slow
 def test_the_first_member_of_a_grown_cluster_may_found_it_anew() -> None:
     """It has an empty disk, or a copy from when it was alone, and stops when it meets the others."""
     run_until_counted(

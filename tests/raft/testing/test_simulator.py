@@ -54,6 +54,7 @@ REACHED_BY_REAL_NODES = (
 """Counters that the seeds of the test below reach with real nodes."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "seed", "steps"),
     [(run_seed, 0, 2000), (run_seed, 1, 2000), (run_runtime_seed, 2, 500), (run_runtime_seed, 3, 500)],

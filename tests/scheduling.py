@@ -1,0 +1,54 @@
+"""Divides the tests among processes.
+
+The short run gives each process a *shard* of the files, so that every file is collected only once. The long
+run uses pytest-xdist, whose workers all collect everything, but balance tests that take minutes.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+from zlib import crc32
+
+from xdist.scheduler import LoadScopeScheduling
+
+SHARDS: Final = 4
+"""More than there are processors, since tests of nodes spend half of their time waiting."""
+
+_SHARD_OF_GROUP: Final = {"databases": 0, "processes": 1, "releases": 2}
+_SHARDS_OF_OTHERS: Final = (0, 0, 1, 1, 2, 2, 2, 3, 3, 3)
+"""The first two get fewer files, since their groups take long."""
+
+
+def serial_group(path: str) -> str | None:
+    """Return the group of a test file, if all files of that group must run in one process.
+
+    The tests of databases share their servers. More than two clusters of real processes at a time would cause
+    elections in each other on a small machine, and a failure would say nothing about the code.
+    """
+    directories = set(path.split("/"))
+    if "databases" in directories:
+        return "databases"
+    if {"compatibility", "release"} & directories:
+        return "releases"
+    return "processes" if {"process", "lab", "soak"} & directories else None
+
+
+def shard_of(path: str) -> int:
+    """Return the shard of a test file, by its path from the top of the tree."""
+    if group := serial_group(path):
+        return _SHARD_OF_GROUP[group]
+    return _SHARDS_OF_OTHERS[crc32(path.encode()) % len(_SHARDS_OF_OTHERS)]
+
+
+class FewClustersAtATime(LoadScopeScheduling):
+    """Gives each serial group to one worker, and every other test to the next free one."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        return serial_group(nodeid.partition("::")[0]) or nodeid
+
+    def mark_test_complete(self, node: Any, item_index: int, duration: float = 0) -> None:
+        """Also forget the test. Otherwise, xdist searches all earlier tests of the worker each time."""
+        super().mark_test_complete(node, item_index, duration)
+        self.assigned_work[node].pop(self.registered_collections[node][item_index], None)
+        # A worker begins a test when it knows the one after it. With a third one, it need not wait for that.
+        self._reschedule(node)
