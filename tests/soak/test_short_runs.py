@@ -41,7 +41,8 @@ async def test_a_round_finds_a_write_lost_in_an_earlier_one(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("model", ["saga", "workflow"])
 async def test_the_space_in_etcd_is_measured(tmp_path: Path, model: str) -> None:
-    arguments = argparse.Namespace(transactions=50, model=model, steps=1, payload_bytes=20_000)
+    """The payload is 20,000 random bytes in hexadecimal, so no compression makes it smaller than that."""
+    arguments = argparse.Namespace(transactions=50, model=model, steps=1, payload_bytes=40_000)
     figures = await etcd_space.measure(arguments, tmp_path)
     assert figures["bytes_of_its_tombstone"] < 20_000 < figures["bytes_of_a_finished_transaction"]
 
