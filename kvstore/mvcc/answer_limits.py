@@ -2,8 +2,8 @@
 
 Each response has its own limit (`kvstore.mvcc.ranges`), but a few dozen below it would still fill the
 machine's memory. So each takes a share of `AnswerMemory` as it grows, and releases it when it is sent. When
-the budget is exhausted, a page ends early. Another read is refused, and the client may retry. Small responses
-are not counted and never refused.
+the budget is exhausted, a page in key order ends early. Another read is refused, and the client may retry.
+Small responses are not counted and never refused.
 """
 
 from __future__ import annotations

@@ -8,7 +8,9 @@ The rules are those of etcd 3.5, including its quirks, since clients rely on the
 * Equal sort values stay in key order, ascending or descending. (etcd leaves their order open.)
 
 Unlike in etcd, a response has a size limit. A *page*, which is a Range request with a `limit`, ends early at
-that size, with `more`. Any other read fails there.
+that size, with `more`. Any other read fails there. A page in key order also ends early if memory is short.
+A sorted one is refused then: released clients ask for the last two waiters of a lock, and take a single key
+to mean that they hold it.
 """
 
 from __future__ import annotations
@@ -109,7 +111,7 @@ def range_over(
     `share`: a read's share of the memory budget for responses. A read may be refused when that budget is
     exhausted, but a command that is being applied may not.
     `hidden`: keys to treat as if they did not exist.
-    `page_bytes`: if not 0, the request is a page, which ends before it exceeds this size or its share.
+    `page_bytes`: if not 0, the request is a page, which ends before it exceeds this size.
     """
     check_revision(view, request.revision)
     span = request_span(request.key, request.range_end)
@@ -231,7 +233,7 @@ def _collect(
         if worked >= SLICE_BYTES:
             worked = 0
             if share is not None and not share.try_grow(collected - shared):
-                if not page_bytes:
+                if not (page_bytes and fetch):  # not a page in key order
                     raise TOO_MANY_REQUESTS.error()
                 bytes_max = collected
             shared = collected

@@ -53,7 +53,7 @@ async def test_reads_that_are_not_sent_yet_hold_their_memory(store: Store) -> No
         await answer(methods[f"/etcdserverpb.KV/{path}"], call)
         return call
 
-    newest = everything(sort_order=RangeRequest.DESCEND, sort_target=RangeRequest.MOD)
+    newest = everything(sort_order=RangeRequest.DESCEND, sort_target=RangeRequest.MOD, limit=6)
     for request in (everything(), newest, TxnRequest(success=[RequestOp(request_range=everything())])):
         first = await read(request)
         with pytest.raises(ApiError, match="too many requests") as caught:
@@ -73,12 +73,11 @@ def test_large_responses_leave_headroom_for_medium_ones() -> None:
     assert granted == [True, False, True, True, False]
 
 
-@pytest.mark.parametrize("order", [RangeRequest.NONE, RangeRequest.DESCEND])
-async def test_pages_get_shorter_while_memory_is_short(store: Store, order) -> None:
-    keys = sorted((b"%d" % i for i in range(6)), reverse=order == RangeRequest.DESCEND)
+async def test_pages_get_shorter_while_memory_is_short(store: Store) -> None:
+    keys = [b"%d" % i for i in range(6)]
     fill(store, *(PutRequest(key=key, value=bytes(LARGE)) for key in keys))
     method = build_methods(ApiContext(store, LocalReplica(store)))["/etcdserverpb.KV/Range"]
-    request = everything(limit=6, sort_order=order).SerializeToString()
+    request = everything(limit=6).SerializeToString()
     pages = [RangeResponse.FromString(await answer(method, LocalCall(request))) for _ in range(5)]
     assert (len(pages[0].kvs), len(pages[-1].kvs)) == (6, 1)
     for page in pages:
