@@ -15,8 +15,6 @@ SHARDS: Final = 4
 """More than there are processors, since tests of nodes spend half of their time waiting."""
 
 _SHARD_OF_GROUP: Final = {"databases": 0, "processes": 1, "releases": 2}
-_SHARDS_OF_OTHERS: Final = (0, 0, 1, 1, 2, 2, 2, 3, 3, 3)
-"""The first two get fewer files, since their groups take long."""
 
 
 def serial_group(path: str) -> str | None:
@@ -37,7 +35,7 @@ def shard_of(path: str) -> int:
     """Return the shard of a test file, by its path from the top of the tree."""
     if group := serial_group(path):
         return _SHARD_OF_GROUP[group]
-    return _SHARDS_OF_OTHERS[crc32(path.encode()) % len(_SHARDS_OF_OTHERS)]
+    return crc32(path.encode()) % SHARDS
 
 
 class FewClustersAtATime(LoadScopeScheduling):
