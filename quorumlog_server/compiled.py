@@ -26,7 +26,7 @@ def missing_modules() -> Mapping[str, str]:
     import ngrpc  # imported late: commands need only the texts above
 
     missing = {} if ngrpc.WHY_GRPCIO is None else {"ngrpc._http2": ngrpc.WHY_GRPCIO}
-    for name in ("raft._flat", "kvstore._apply", "kvstore._known_keys"):
+    for name in ("raft._file_writer", "raft._flat", "kvstore._apply", "kvstore._known_keys"):
         try:
             import_module(name)
         except ModuleNotFoundError:

@@ -4,8 +4,8 @@ The worker writes and syncs one batch, and whatever arrives meanwhile becomes th
 no timer and no batch size: on an idle node it writes an append immediately, and under load the next batch
 accumulates while the last one syncs. After an error it stays busy forever.
 
-The event loop's own thread never writes, even when it is idle. That would save up to a quarter of the CPU
-time of a single write, but a disk that hangs would then also stop heartbeats and reads.
+The event loop's own thread never writes, even when it is idle: a disk that hangs would then also stop
+heartbeats and reads. native_worker.py makes the hand-off to a thread cheap.
 
 The high-water mark has a worker of its own. On a slow disk, its sync would double the latency of a write.
 
@@ -22,12 +22,13 @@ from typing import Any, Protocol
 from raft.core.errors import StorageError
 from raft.core.ready import StorageAppend
 from raft.core.types import LogIndex
+from raft.runtime.native_worker import NativeWorker, StagingLog
 from raft.runtime.stats import NodeStats
-from raft.runtime.worker import Job, Worker
+from raft.runtime.worker import Done, Job, Worker
 from raft.storage.durations import Durations
 
 
-class WritableLog(Protocol):
+class WritableLog(StagingLog, Protocol):
     """What the workers need of raft.storage.log_store.LogStore."""
 
     def write(self, appends: Sequence[StorageAppend]) -> None: ...
@@ -176,6 +177,10 @@ class LogWriter:
 
     def _submit(self, job: Job, done: Callable[[Any], None]) -> None:
         """Run `job` after those before it, then `done` with its result."""
+        self._worker.submit(job, self._begin_job(done))
+
+    def _begin_job(self, done: Callable[[Any], None]) -> Done:
+        """Count a job, and return the callback for its end."""
 
         def did(result: Any, error: BaseException | None) -> None:
             self._jobs_done += 1
@@ -185,14 +190,16 @@ class LogWriter:
                 self._break(error)
 
         self._jobs_begun += 1
-        self._worker.submit(job, did)
+        return did
 
     def _write_next(self) -> None:
         if self._broken:
             return
         batch, self._waiting = self._waiting, []
         self.is_busy = True
-        self._submit(partial(self._log.write, batch), partial(self._wrote, batch, self._clock()))
+        worker, done = self._worker, self._begin_job(partial(self._wrote, batch, self._clock()))
+        if not (isinstance(worker, NativeWorker) and worker.try_write(self._log, batch, done)):
+            worker.submit(partial(self._log.write, batch), done)
 
     def _wrote(self, batch: Sequence[StorageAppend], began_s: float, _: None) -> None:
         if any(append.must_sync for append in batch):

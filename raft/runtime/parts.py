@@ -18,7 +18,7 @@ from raft.core.config import Config
 from raft.core.errors import InvariantViolation, MemberRemoved, StorageError
 from raft.core.raft import Raft
 from raft.core.types import NO_NODE, NodeId
-from raft.runtime import startup
+from raft.runtime import native_worker, startup
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import NodeFactories, RandomBits
 from raft.runtime.membership.first_vote import FirstVote
@@ -27,12 +27,14 @@ from raft.runtime.membership.members import Members, initial_membership
 from raft.runtime.quiet_time import QuietTime
 from raft.runtime.state_check import CheckedMachine
 from raft.runtime.state_machine import StateMachine, use_directory
-from raft.runtime.worker import Worker, run_in
+from raft.runtime.worker import ThreadWorker, Worker, run_in
 from raft.semisync.tracker import AckTracker
 from raft.storage.directory import DataDirectory
+from raft.storage.disk import OsDisk
 from raft.storage.errors import IncarnationMismatch, TooManyPeers
 from raft.storage.last_append import LAST_APPEND_NAME, LastAppend, machine_s
 from raft.storage.log_store import LogStore
+from raft.storage.recovery import open_log
 from raft.transport.address import address_of
 from raft.transport.describe import DescribeService
 from raft.transport.grpc_transport import GrpcTransport
@@ -121,7 +123,8 @@ async def open_parts(
         closing.add(machine.close)
     _keep_lock_from_children(directory, closing)
     name = f"{directory.identity.node_id:x}"
-    log_worker, flush_worker = make_worker(f"raft log {name}"), make_worker(f"raft flush {name}")
+    log_worker = _log_worker(f"raft log {name}", make_worker, directory, factories)
+    flush_worker = make_worker(f"raft flush {name}")
     closing.add(flush_worker.stop)
     closing.add(log_worker.stop)
     run_id = factories.random_bits(64) or 1
@@ -170,6 +173,16 @@ async def open_parts(
     return config, parts
 
 
+def _log_worker(
+    name: str, make_worker: Callable[[str], Worker], directory: DataDirectory, factories: NodeFactories
+) -> Worker:
+    """A native write would bypass a worker, a disk or a log that the caller has replaced."""
+    is_standard = (make_worker, type(directory.disk), factories.open_log) == (ThreadWorker, OsDisk, open_log)
+    if is_standard and native_worker.IS_AVAILABLE:
+        return native_worker.NativeWorker(name)
+    return make_worker(name)
+
+
 def _keep_lock_from_children(directory: DataDirectory, closing: Closing) -> None:
     """Close the lock in children that are forked while the node runs. Earlier ones share it, so that a
     program may open the directory and then daemonize."""
@@ -188,10 +201,10 @@ async def _open_log(
 ) -> LogStore:
     loop = asyncio.get_running_loop()
     begin_s = loop.time()
-    open_log = partial(
+    opening = partial(
         factories.open_log, directory.disk, directory.log_path, directory.identity, config.log_options()
     )
-    log: LogStore = await run_in(worker, open_log)
+    log: LogStore = await run_in(worker, opening)
     closing.add(partial(run_in, worker, log.close))
     await run_in(worker, lambda: startup.finish_install(directory, log, machine.applied_index))
     logger.info(

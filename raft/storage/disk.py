@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 from raft.storage.sync import sync_file, sync_path
 
@@ -40,6 +40,10 @@ class File(Protocol):
         ...
 
     def close(self) -> None: ...
+
+
+FileWrite: TypeAlias = tuple[File, bytes, int]
+"""A file, and the arguments for its `write_at`."""
 
 
 class Disk(Protocol):
@@ -92,6 +96,9 @@ class OsFile:
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
+
+    def fileno(self) -> int:
+        return self._descriptor
 
     def write_at(self, data: bytes, offset: int) -> None:
         written = os.pwrite(self._descriptor, data, offset)

@@ -16,7 +16,7 @@ import time
 from struct import Struct
 from typing import Final
 
-from raft.storage.disk import Disk
+from raft.storage.disk import Disk, FileWrite
 from raft.storage.starts import Starts
 
 LAST_APPEND_NAME: Final = "last-append"
@@ -53,7 +53,8 @@ class LastAppend:
             found_s = self._read(starts, last_batch)
             self.time_s = machine_s() if found_s is None else found_s
             """All entries of the log had arrived by this time."""
-            self.record(last_batch, has_entries=False)  # this process may end before it writes a batch
+            file, data, offset = self.stage(last_batch, has_entries=False)
+            file.write_at(data, offset)  # this process may end before it writes a batch
         except BaseException:
             self._file.close()
             raise
@@ -66,11 +67,11 @@ class LastAppend:
         is_current = (boot_id, start) == (self._boot_id, starts.previous) and batch >= last_batch
         return float(time_s) if is_current else None
 
-    def record(self, batch: int, *, has_entries: bool) -> None:
-        """Record a batch that is about to be written. Raises OSError."""
+    def stage(self, batch: int, *, has_entries: bool) -> FileWrite:
+        """Return the write that must precede that of a batch."""
         if has_entries:
             self.time_s = machine_s()
-        self._file.write_at(_RECORD.pack(self._boot_id, self._start, batch, self.time_s), 0)
+        return self._file, _RECORD.pack(self._boot_id, self._start, batch, self.time_s), 0
 
     def close(self) -> None:
         self._file.close()

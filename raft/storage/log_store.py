@@ -8,6 +8,9 @@ Two threads use a LogStore, and each owns one half of it:
 * The event loop calls `publish` and everything that reads. It owns the positions and the terms of published
   entries. To read entries it calls pread on a file to which the writer only appends.
 
+While the writer thread is idle, the loop may take over its half for one batch, from `stage` to `finish`.
+These do no I/O (raft/runtime/native_worker.py).
+
 A third thread may call `record_high_water`, so that no write waits for its sync. A lock guards that file.
 
 Two queues lead from the writer to the loop: `_placed` says where the writer put the entries, and `_dropped`
@@ -44,10 +47,10 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from time import perf_counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raft.core.config import MIB
 from raft.core.entry_codec import decode_entries
@@ -56,6 +59,7 @@ from raft.core.ready import StorageAppend, StorageAppendDone
 from raft.core.types import (
     ENTRY_OVERHEAD_BYTES,
     Entry,
+    EntryKind,
     HardState,
     LogIndex,
     Membership,
@@ -64,7 +68,7 @@ from raft.core.types import (
     Term,
 )
 from raft.storage.compaction import Dropped, SegmentSpan, SegmentTable, compactable_index
-from raft.storage.disk import Disk, File
+from raft.storage.disk import Disk, File, FileWrite
 from raft.storage.durations import Durations
 from raft.storage.errors import CorruptLog, os_reason
 from raft.storage.high_water import HighWater, Mark
@@ -74,6 +78,7 @@ from raft.storage.record import (
     FORMAT_VERSION,
     FORMAT_VERSION_WITH_KINDS,
     FRAME_BYTES,
+    Batch,
     Identity,
     Part,
     Place,
@@ -107,11 +112,11 @@ BATCH_BYTES_MAX = 1024 * MIB
 """The size limit of a batch. The runtime's limits are far lower. A larger offset would not fit its 32
 bits."""
 
+STAGED_BYTES_MAX = 1 * MIB
+"""Encoding a larger batch would hold up the event loop."""
+
 _DROP_BATCH_BYTES = 2 * FRAME_BYTES + len(encode_hard_state(HardState()))
 """Size of a batch whose record drops something, without the payload of that record."""
-
-_NEW_ENTRIES = (RecordType.ENTRIES, RecordType.SNAPSHOT_MARK)
-"""The records that bring entries into the log, or a snapshot in their place."""
 
 LARGE_BATCH_BYTES = 8 * 1024
 """If batches are this large on average, the next segment is not filled with zeros. That costs each sync a
@@ -146,6 +151,14 @@ class LogOptions:
         ]
         if faults:
             raise ConfigError(faults)
+
+
+class StagedBatch(NamedTuple):
+    """A batch that is encoded, but not written yet."""
+
+    writes: list[FileWrite]
+    """To be done in order. Then the file of the last one must be synced."""
+    encoded: Batch
 
 
 class LogStore:
@@ -252,8 +265,38 @@ class LogStore:
         except OSError as error:
             raise self._fail(error, "written") from error
         except (ValueError, InvariantViolation) as error:
-            self._failure = StorageError(f"the log in {self._directory} was given wrong entries: {error}")
-            raise InvariantViolation(str(error)) from error
+            raise self._refuse(error) from error
+
+    def can_stage(self, appends: Sequence[StorageAppend]) -> bool:
+        """Return whether `appends` only add a few entries to the current segment. Votes, snapshots and new
+        configurations may also change other files."""
+        vote, size = self._synced_state[:2], 0
+        for append in appends:
+            state = append.hard_state
+            if append.snapshot is not None or append.ends_recovery or (state and state[:2] != vote):
+                return False
+            for entry in append.entries:
+                if entry.kind == EntryKind.MEMBERSHIP:
+                    return False
+                size += len(entry.data) + ENTRY_OVERHEAD_BYTES + FRAME_BYTES
+        room = min(self._options.segment_bytes - self._offset - _DROP_BATCH_BYTES, STAGED_BYTES_MAX)
+        return self._offset > 0 and 0 < size <= room and self._is_format_current
+
+    def stage(self, appends: Sequence[StorageAppend]) -> StagedBatch:
+        """Begin a `write` that `can_stage` has allowed. The caller does its I/O, and then calls `finish`."""
+        self._check_usable()
+        try:
+            return self._encode(self._parts_of(appends))
+        except (ValueError, InvariantViolation) as error:
+            raise self._refuse(error) from error
+
+    def finish(self, batch: StagedBatch, result: Callable[[], float]) -> None:
+        """End a staged write. `result` returns how many seconds the sync took, or raises the OSError of the
+        I/O. Raises StorageError like `write`."""
+        try:
+            self._record_synced(batch.encoded, result())
+        except OSError as error:
+            raise self._fail(error, "written") from error
 
     def restore_vote(self, term: Term, voted_for: NodeId) -> None:
         """Write the term and vote that this member gave and the log has lost. Raises OSError."""
@@ -385,6 +428,15 @@ class LogStore:
                 self._allocator.close()
 
     def _write(self, appends: Sequence[StorageAppend]) -> None:
+        vote = self._synced_state[:2]
+        if parts := self._parts_of(appends):
+            is_rotated = self._write_batch(parts)
+            # A new segment is marked at once, too. Without that, nobody would notice if its file disappeared.
+            if is_rotated or self._synced_state[:2] != vote:
+                self._mark_high_water()
+
+    def _parts_of(self, appends: Sequence[StorageAppend]) -> list[Part]:
+        """Accept `appends`, and return their records; none if nothing must be written."""
         parts: list[Part] = []
         group: list[Entry] = []
         state = self._hard_state
@@ -408,16 +460,9 @@ class LogStore:
         before = self._synced_state
         self._hard_state = state
         is_vote_moved = state.term != before.term or state.voted_for != before.voted_for
-        if state != before:
-            if not parts and not must_sync and not is_vote_moved:
-                return
+        if state != before and (parts or must_sync or is_vote_moved):
             parts.append(hard_state_part(state))
-        if not parts:
-            return
-        is_rotated = self._write_batch(parts)
-        # A new segment is marked at once, too. Without that, nobody would notice if its file disappeared.
-        if is_vote_moved or is_rotated:
-            self._mark_high_water()
+        return parts
 
     def _write_mark(self, meta: SnapshotMeta, state: HardState | None) -> None:
         """Durably record that a snapshot replaces the log up to its index, and remove segments no longer
@@ -466,34 +511,43 @@ class LogStore:
         if size > BATCH_BYTES_MAX:
             raise InvariantViolation(f"a batch of {size} bytes, at most {BATCH_BYTES_MAX}")
         self._make_room(size)
-        batch = self._batch + 1
-        generation = self._generation
         is_segment_new = not self._offset
         if is_segment_new:
             self._format_version = self._version_needed
-            header = SegmentHeader(self._format_version, self._identity, generation, batch, self._chain)
+            header = SegmentHeader(
+                self._format_version, self._identity, self._generation, self._batch + 1, self._chain
+            )
             parts = [Part(RecordType.SEGMENT_HEADER, encode_segment_header(header)), *parts]
             if parts[-1].type != RecordType.HARD_STATE:
                 # Each segment has the hard state, so that the segments before it can be dropped.
                 parts.append(hard_state_part(self._hard_state))
-        place = Place(batch, generation, self._offset, self._chain)
-        data, chain, placed = encode_batch(parts, place, self._seed)
-        if self.last_append is not None:
-            self.last_append.record(batch, has_entries=any(part.type in _NEW_ENTRIES for part in parts))
-        file = self._files[generation]
-        file.write_at(data, self._offset)
+        writes, encoded = self._encode(parts)
+        for file, data, offset in writes:
+            file.write_at(data, offset)
         began_s = perf_counter()
-        file.sync_data()
-        self.syncs.add(perf_counter() - began_s)
+        self._files[self._generation].sync_data()
+        self._record_synced(encoded, perf_counter() - began_s)
+        return is_segment_new
+
+    def _encode(self, parts: list[Part]) -> StagedBatch:
+        batch = self._batch + 1
+        encoded = encode_batch(parts, Place(batch, self._generation, self._offset, self._chain), self._seed)
+        writes: list[FileWrite] = [(self._files[self._generation], encoded.data, self._offset)]
+        if self.last_append is not None:
+            has_entries = bool(encoded.placed) or any(part.type == RecordType.SNAPSHOT_MARK for part in parts)
+            writes.insert(0, self.last_append.stage(batch, has_entries=has_entries))
+        return StagedBatch(writes, encoded)
+
+    def _record_synced(self, encoded: Batch, sync_s: float) -> None:
+        data, self._chain, placed = encoded
+        self.syncs.add(sync_s)
         self.synced_bytes += len(data)
-        self._chain = chain
         self._offset += len(data)
-        self._batch = batch
+        self._batch += 1
         self._synced_state = self._hard_state
         firsts = [first_index for first_index, _, _ in placed]
-        self._segments.put(generation, self._offset, firsts, self._written.last_index + 1)
+        self._segments.put(self._generation, self._offset, firsts, self._written.last_index + 1)
         self._placed.extend(placed)
-        return is_segment_new
 
     def _mark_high_water(self) -> None:
         with self._high_water_lock:  # read under the lock, so that a later mark is never an older one
@@ -505,12 +559,17 @@ class LogStore:
         needed = FORMAT_VERSION_WITH_KINDS if self._memberships.has_command_kinds else FORMAT_VERSION
         return max(needed, self._format_version)
 
+    @property
+    def _is_format_current(self) -> bool:
+        """Whether the format of the current segment can hold the present configuration."""
+        return self._format_version >= self._version_needed or not self._memberships.is_any_known
+
     def _make_room(self, size: int) -> None:
         """Begin the next segment if a batch of `size` bytes does not fit into this one, or if this one has an
         older format version that cannot hold the present configuration. On a nearly full disk, let this one
         grow to twice its size first. Raises OSError."""
         has_room = self._offset + size <= self._options.segment_bytes
-        may_hold_it = self._format_version >= self._version_needed or not self._memberships.is_any_known
+        may_hold_it = self._is_format_current
         if not self._offset or (has_room and may_hold_it):
             return
         generation = self._generation + 1
@@ -574,6 +633,10 @@ class LogStore:
     def _check_usable(self) -> None:
         if self._failure is not None:
             raise self._failure
+
+    def _refuse(self, error: Exception) -> InvariantViolation:
+        self._failure = StorageError(f"the log in {self._directory} was given wrong entries: {error}")
+        return InvariantViolation(str(error))
 
     def _fail(self, error: OSError, what: str) -> StorageError:
         path = segment_path(self._directory, self._generation)

@@ -38,6 +38,8 @@ def test_ngrpc_says_that_it_was_not_compiled() -> None:
 @pytest.mark.slow
 def test_the_test_cluster_needs_no_compiled_module() -> None:
     """NGRPC=grpcio does not show this, since the modules can still be imported."""
-    missing = dict.fromkeys(["ngrpc._http2", "raft._flat", "kvstore._apply", "kvstore._known_keys"])
+    missing = dict.fromkeys(
+        ["ngrpc._http2", "raft._file_writer", "raft._flat", "kvstore._apply", "kvstore._known_keys"]
+    )
     script = f"import sys; sys.modules.update({missing}); import quorumlog_cli.testing.search.pytest_runs"
     subprocess.run([sys.executable, "-c", script], check=True)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import threading
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -29,7 +31,7 @@ from raft import (
     StorageError,
 )
 from raft.core import messages as m
-from raft.storage.log_store import LogStore
+from raft.runtime import native_worker
 from raft.transport.memory_network import DROP
 from tests.raft.runtime.workers import HeldWorker
 from tests.support.raft.cluster import Cluster, until
@@ -357,31 +359,33 @@ async def test_exceeding_a_limit_is_an_immediate_error(tmp_path: Path) -> None:
         await asyncio.gather(*futures, *reads)
 
 
+@pytest.mark.skipif(not native_worker.IS_AVAILABLE, reason="it needs Linux and a compiler")
+async def test_ordinary_entries_are_written_without_the_gil(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        node = cluster.nodes[await cluster.leader()]
+        log = node._parts.log
+        log.finish = Mock(wraps=log.finish)
+        for _ in range(10):
+            await add(node)
+        assert log.finish.called
+
+
 # Faults that end a node -----------------------------------------------------------------------------
 
 
-async def test_a_log_that_cannot_be_written_ends_the_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_log_that_cannot_be_written_ends_the_node(tmp_path: Path) -> None:
     """Another sync could report success for lost data (known bug 15)."""
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         node = cluster.nodes[leader]
-        broken = node._parts.log
-        real = LogStore.write
-        error = StorageError("input/output error")
-
-        def write(log: LogStore, appends: Sequence[Any]) -> None:
-            if log is broken:
-                raise error
-            real(log, appends)
-
-        monkeypatch.setattr(LogStore, "write", write)
+        await add(node)
+        log, unsyncable = node._parts.log, os.open(os.devnull, os.O_WRONLY)
+        os.dup2(unsyncable, log._files[log._generation].fileno())
+        os.close(unsyncable)
         with pytest.raises(OutcomeUnknown):
             await add(node, "unknown", timeout_s=30)
-        with pytest.raises(StorageError) as caught:
+        with pytest.raises(StorageError, match="the log could not be written"):
             await node.wait_stopped()
-        assert caught.value is error
         with pytest.raises(Stopping):
             await add(node)
         await node.stop()

@@ -118,6 +118,11 @@ class Failpoints:
             with self._lock:
                 self._armed[name] = (action, int(number or 1))
 
+    @property
+    def needs_log_jobs(self) -> bool:
+        """Whether a failpoint lies between the log's system calls, where the native writer cannot stop."""
+        return any(name.endswith(("-log-write", "-log-sync")) for name in list(self._armed))
+
     def meet(self, name: str) -> None:
         if name not in self._armed:
             return
@@ -174,6 +179,9 @@ def install(failpoints: Failpoints) -> None:
         for class_name in classes:
             holder = getattr(holder, class_name)
         setattr(holder, name, failpoints.wrapped(getattr(holder, name), step))
+    log_store = importlib.import_module("raft.storage.log_store").LogStore
+    can_stage = log_store.can_stage
+    log_store.can_stage = lambda log, appends: not failpoints.needs_log_jobs and can_stage(log, appends)
 
 
 def _listen(failpoints: Failpoints, path: str) -> None:

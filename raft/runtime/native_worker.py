@@ -1,0 +1,115 @@
+"""The log's worker on Linux, which can write and sync a batch without the GIL.
+
+A job in Python takes the GIL from the event loop after each system call, and waits for it while the loop is
+busy. So the loop itself encodes an ordinary batch, and a compiled thread (raft/_file_writer.pyx) makes only
+the system calls. Everything else, such as votes and compactions, remains a job.
+
+A native write begins only while no job is pending, and a job that arrives meanwhile waits for its end.
+So only one thread uses the log at a time, and a crash leaves the same on both paths.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from typing import Any, Final, Protocol
+
+from raft.core.ready import StorageAppend
+from raft.runtime.worker import Done, Job, ThreadWorker, run_in
+from raft.storage.log_store import StagedBatch
+
+_VERSION: Final = 1
+
+
+def _load_file_writer() -> Any:
+    """Return the compiled `FileWriter`; None if it was not built from these sources, or cannot work here."""
+    try:
+        module = import_module("raft._file_writer")
+    except ImportError:
+        return None
+    return module.FileWriter if module.VERSION == _VERSION and hasattr(os, "eventfd") else None
+
+
+_FileWriter: Final = _load_file_writer()
+IS_AVAILABLE: Final = _FileWriter is not None
+
+
+class StagingLog(Protocol):
+    """What a native write needs of raft.storage.log_store.LogStore."""
+
+    def can_stage(self, appends: Sequence[StorageAppend]) -> bool: ...
+
+    def stage(self, appends: Sequence[StorageAppend]) -> StagedBatch: ...
+
+    def finish(self, batch: StagedBatch, result: Callable[[], float]) -> None: ...
+
+
+class NativeWorker:
+    """A Worker that can also write to a log on a real disk. Made on the running loop."""
+
+    def __init__(self, name: str) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._eventfd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._writer = _FileWriter(self._eventfd)
+        self._jobs = ThreadWorker(name)
+        self._unreported_jobs = 0
+        self._writing: tuple[StagingLog, StagedBatch, Done] | None = None
+        self._deferred: list[tuple[Job, Done]] = []
+        """The jobs that wait for the write."""
+        self._stopped: asyncio.Task[None] | None = None
+        self._thread = threading.Thread(target=self._writer.serve, name=f"{name} sync", daemon=True)
+        self._thread.start()
+        self._loop.add_reader(self._eventfd, self._on_signal)
+
+    def submit(self, job: Job, done: Done) -> None:
+        def report(result: Any, error: BaseException | None) -> None:
+            self._unreported_jobs -= 1
+            done(result, error)
+
+        self._unreported_jobs += 1
+        if self._writing is None:
+            self._jobs.submit(job, report)
+        else:
+            self._deferred.append((job, report))
+
+    def try_write(self, log: StagingLog, appends: Sequence[StorageAppend], done: Done) -> bool:
+        """Begin to make `appends` durable, and call `done` afterwards. Return False, and do nothing, if they
+        must be written by a job."""
+        if self._unreported_jobs or self._writing or self._stopped or not log.can_stage(appends):
+            return False
+        try:
+            batch = log.stage(appends)
+            self._writer.submit(batch.writes)
+        except Exception as error:
+            self._loop.call_soon(done, None, error)
+        else:
+            self._writing = log, batch, done
+        return True
+
+    def _on_signal(self) -> None:
+        os.eventfd_read(self._eventfd)
+        assert self._writing is not None
+        (log, batch, done), self._writing = self._writing, None
+        failure = None
+        try:
+            log.finish(batch, self._writer.result)
+        except Exception as error:
+            failure = error
+        while self._deferred:
+            self._jobs.submit(*self._deferred.pop(0))
+        done(None, failure)
+
+    async def stop(self) -> None:
+        if self._stopped is None:
+            self._stopped = self._loop.create_task(self._stop())
+        await asyncio.shield(self._stopped)
+
+    async def _stop(self) -> None:
+        await run_in(self, self._writer.stop)  # as a job, it waits for the write in progress
+        self._thread.join()
+        self._loop.remove_reader(self._eventfd)
+        os.close(self._eventfd)
+        await self._jobs.stop()
