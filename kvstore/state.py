@@ -61,19 +61,21 @@ from kvstore.mvcc.known_keys import learn_slice
 from kvstore.mvcc.pages import PageCache
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted
 from kvstore.mvcc.ranges import RangeResult, check_revision, range_over
-from kvstore.mvcc.stubs import STUB_MIN, head_of, is_stub
+from kvstore.mvcc.stubs import STUB_MIN, head_of
 from kvstore.mvcc.view import KnownKeys, Overlay, SnapshotView
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background, run_sliced
 from kvstore.snapshots import queries
 from kvstore.snapshots.backup import SnapshotHeader, backup_records, snapshot_pieces
+from kvstore.snapshots.bulk_reads import with_values
 from kvstore.snapshots.shared_values import share_values
 from kvstore.snapshots.source import StateSource
 from kvstore.storage import leveldb, plyvel
 from kvstore.storage.damage import Damage, ValueDamaged, ValueId, is_damaged, read_value
 from kvstore.storage.database import Database
 from kvstore.storage.errors import StateCorrupt, StateError, state_failed
+from kvstore.storage.value_files import ValueFiles
 from raft import SnapshotSource
 
 logger = logging.getLogger(__name__)
@@ -439,13 +441,14 @@ class State(ABC):
         `old_format`: write what release 0.5.0 reads, whatever the state's format. `has_footer`: add etcd's.
         """
         awaited: list[ValueId] = []
-        scan = partial(self._backup_records, awaited=awaited)
         with _Reading(self) as view:
+            records = backup_records(view.keeping_stubs())
             if self.format == FORMAT_WITH_VALUE_FILES and not old_format:
-                form, records = self.format, share_values(view, scan)
+                form, records = self.format, share_values(view, records)
             else:
                 form = FORMAT_WITH_AUTH if self.auth.record else FORMAT_WITH_LEASES if self.leases else FORMAT
-                records = kept_deletes.left_out(scan(view))
+                records = kept_deletes.left_out(records)
+            records = self._read_for_backup(view, records, self._db.files, awaited)
             header = SnapshotHeader(
                 form,
                 cluster_id,
@@ -462,10 +465,12 @@ class State(ABC):
                 if awaited:
                     await self.wait_repaired(awaited.pop())
 
-    def _backup_records(self, view: SnapshotView, awaited: list[ValueId]) -> Iterator[Record | None]:
-        """Like `backup_records`, but pause at a damaged value, which is added to `awaited`. Then take it from
+    def _read_for_backup(
+        self, view: SnapshotView, records: Iterator[Record | None], files: ValueFiles, awaited: list[ValueId]
+    ) -> Iterator[Record | None]:
+        """Like `with_values`, but pause at a damaged value, which is added to `awaited`. Then take it from
         the current state, since `view` keeps pointing to the damaged copy."""
-        for item in backup_records(view.keeping_stubs(is_stub)):
+        for item in with_values(records, files):
             if item is not None and item[1] >= STUB_MIN:
                 record, stub = item
                 try:
@@ -484,7 +489,9 @@ class State(ABC):
         """Open a snapshot of the current state to send to another member. Raises ApiError, StateError."""
         self._check_usable()
         database = self._database
-        return StateSource(self._view(), self.format, lambda error: self._read_error(error, database))
+        return StateSource(
+            self._view(), self._db.files, self.format, lambda error: self._read_error(error, database)
+        )
 
     def _full_scan(
         self, view: SnapshotView, work: Generator[Part, None, T], ended: Fault

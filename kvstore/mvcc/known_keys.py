@@ -66,7 +66,7 @@ def learn_slice(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes)
     """Add the first few records in [start, stop) to the index, and return where to continue. `view` must show
     what LevelDB holds right now."""
     worked = 0
-    for record, stored in view.keeping_stubs(is_stub).items(start, stop):
+    for record, stored in view.keeping_stubs().items(start, stop):
         learn = known.learn_stub if is_stub(record, stored) else known.learn
         learn(record, stored)
         worked += len(stored) + RECORD_COST_BYTES

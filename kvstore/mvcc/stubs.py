@@ -11,7 +11,7 @@ The pointer leads to header and value, which together are the whole `c` record.
 from __future__ import annotations
 
 from struct import Struct
-from typing import Final
+from typing import Final, TypeAlias
 
 from kvstore.mvcc.keys import EVENT, EVENT_HEAD_BYTES, LATEST, unpack_event_head
 
@@ -22,6 +22,7 @@ compresses them, and reads many at once."""
 POINTER: Final = Struct(">QQII")
 """The number of the file, offset, length and CRC-32."""
 POINTER_BYTES: Final = POINTER.size
+Pointer: TypeAlias = tuple[int, int, int, int]
 
 FAMILIES: Final = (EVENT, LATEST)
 """The records that hold values."""
@@ -47,7 +48,7 @@ def head_of(record: bytes, value: bytes) -> bytes:
     return (value[0] & 0x7F).to_bytes() + value[1:-POINTER_BYTES]
 
 
-def pointer_of(stub: bytes) -> tuple[int, int, int, int]:
+def pointer_of(stub: bytes) -> Pointer:
     return POINTER.unpack_from(stub, -POINTER_BYTES)
 
 

@@ -232,11 +232,11 @@ class SnapshotView:
         view._pin = view._released = None
         return view
 
-    def keeping_stubs(self, is_kept: Callable[[bytes, bytes], bool]) -> SnapshotView:
-        """Return this view without its index, and with the stubs that `is_kept` chooses in place of their
-        records. It is valid until this one is closed."""
-        view, expand = copy(self), self._expand
-        view._expand = lambda record, value: value if is_kept(record, value) else expand(record, value)
+    def keeping_stubs(self) -> SnapshotView:
+        """Return this view without its index, and with stubs in place of their records. It is valid until
+        this one is closed."""
+        view = copy(self)
+        view._expand = _keep_stub
         view._pin = view._released = view._known_keys = None
         return view
 
@@ -301,7 +301,7 @@ class SnapshotView:
     def _items(self, start: bytes, stop: bytes, expand: Expand) -> Iterator[tuple[bytes, bytes]]:
         index = self._index(start) if _is_indexed(start, stop) else None
         if index is None:
-            return self._stepped(start, stop, expand)
+            return self._stepped(start, stop, None if expand is _keep_stub else expand)
         last = index.records(start, stop, 1, backwards=True)
         return self._indexed(start, last[0], expand) if last else iter(())
 

@@ -8,7 +8,7 @@ in the order in which they were written.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvstore.errors import ApiError, Code
@@ -24,11 +24,12 @@ from kvstore.mvcc.keys import (
     index_prefix,
     key_of_event,
     pack_revision,
+    unpack_event_head,
     unpack_header,
     unpack_revision,
 )
 from kvstore.mvcc.range_tombstones import is_deleted
-from kvstore.mvcc.stubs import LARGE_BYTES_MIN, STUB_MIN, head_of, whole_bytes
+from kvstore.mvcc.stubs import LARGE_BYTES_MIN, STUB_MIN, head_of, make_stub, pointer_of
 from kvstore.mvcc.view import SnapshotView
 
 SHARED_BYTES_MIN: Final = LARGE_BYTES_MIN
@@ -41,6 +42,7 @@ SKIPPED_BYTES_MAX: Final = 512 * 1024
 EVENT_LATEST: Final = b"\x02"
 """The flags of an event that is the latest version of its key. No state has it."""
 
+_STUB_LATEST: Final = make_stub(EVENT_LATEST, b"")
 _PUT: Final = bytes([EVENT_PUT])
 
 FILTER_SLOTS: Final = 1024 * 1024
@@ -64,20 +66,13 @@ class _Superseded:
 
 
 def share_values(
-    view: SnapshotView, scan: Callable[[SnapshotView], Iterable[Record | None]], *, is_complete: bool = True
+    view: SnapshotView, records: Iterable[Record | None], *, is_complete: bool = True
 ) -> Iterator[Record | None]:
-    """Yield the records that `scan` finds in `view` as they are sent, and None at yield points.
+    """Yield the `records` of `view` as they are sent, and None at yield points. Stubs remain stubs.
 
     If the scan `is_complete`, raises ApiError at its end unless the marked events stand for exactly the
     versions that were left out. So a damaged state never yields a copy that silently lacks a key.
     """
-
-    def is_left_out(name: bytes, value: bytes) -> bool:
-        return (
-            name.startswith(LATEST)
-            and whole_bytes(name, value) >= SHARED_BYTES_MIN
-            and not is_deleted(view.range_tombstones, name, value)
-        )
 
     def is_last_event(name: bytes, event: bytes) -> bool:
         if is_complete and not superseded.may_include(name):
@@ -88,22 +83,23 @@ def share_values(
 
     superseded = _Superseded()
     unmatched = skipped_bytes = 0
-    for record in scan(view.keeping_stubs(is_left_out)):
+    for record in records:
         if record is None or (len(record[1]) < SHARED_BYTES_MIN and record[1] < STUB_MIN):
             if record is not None and record[0][:1] == INDEX:
                 superseded.record_index_entry(record[0])
             yield record
             continue
         name, value = record
-        if is_left_out(name, value):
-            unmatched += hash((name, head_of(name, value)[:HEADER_BYTES]))
+        latest = _large_head(view, name, value)
+        if latest and name[:1] == LATEST:
+            unmatched += hash(latest)
             skipped_bytes += max(len(name) + len(value), SHARED_BYTES_MIN)
             if skipped_bytes >= SKIPPED_BYTES_MAX:
                 skipped_bytes = 0
                 yield None
-        elif name.startswith(EVENT) and (latest := _large_head(view, value)) and is_last_event(name, value):
+        elif latest and is_last_event(name, value):
             unmatched -= hash(latest)
-            yield name, EVENT_LATEST + memoryview(value)[1:]
+            yield name, (EVENT_LATEST if value < STUB_MIN else _STUB_LATEST) + value[1:]
         else:
             yield record
     if unmatched and is_complete:
@@ -114,14 +110,18 @@ def share_values(
         )
 
 
-def _large_head(view: SnapshotView, event: bytes) -> Record | None:
-    """If `event` has put a large value that no range tombstone covers, return its `c` record's head."""
-    key = key_of_event(event)
-    header_at = EVENT_HEAD_BYTES + len(key)
-    if len(event) - header_at < SHARED_BYTES_MIN:
+def _large_head(view: SnapshotView, name: bytes, value: bytes) -> Record | None:
+    """If a record or stub has a large value that no range tombstone covers, return its `c` record's head."""
+    if name[:1] == LATEST:
+        header_at, head = 0, (name, head_of(name, value)[:HEADER_BYTES])
+    elif name[:1] == EVENT:
+        header_at = EVENT_HEAD_BYTES + unpack_event_head(value)[1]
+        head = LATEST + value[EVENT_HEAD_BYTES:header_at], value[header_at : header_at + HEADER_BYTES]
+    else:
         return None
-    head = LATEST + key, event[header_at : header_at + HEADER_BYTES]
-    return None if is_deleted(view.range_tombstones, *head) else head
+    if (len(value) - header_at if value < STUB_MIN else pointer_of(value)[2]) < SHARED_BYTES_MIN:
+        return None
+    return None if view.range_tombstones and is_deleted(view.range_tombstones, *head) else head
 
 
 def unshare_values(records: list[Record]) -> list[Record]:

@@ -18,12 +18,15 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES, META_POSITION, POSITION
+from kvstore.mvcc.stubs import STUB_MIN
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES
 from kvstore.snapshots import chunks
+from kvstore.snapshots.bulk_reads import with_values
 from kvstore.snapshots.chunks import is_after, pack_chunk, pack_parts, position_of, split_position, start_of
 from kvstore.snapshots.shared_values import share_values
 from kvstore.storage import plyvel
+from kvstore.storage.value_files import ValueFiles
 from raft import SNAPSHOT_CHUNK_BYTES, SnapshotChunk
 
 
@@ -46,10 +49,15 @@ class StateSource:
     """Implements raft's SnapshotSource. Use it on the loop's thread."""
 
     def __init__(
-        self, view: SnapshotView, state_format: int, read_error: Callable[[Exception], Exception]
+        self,
+        view: SnapshotView,
+        files: ValueFiles,
+        state_format: int,
+        read_error: Callable[[Exception], Exception],
     ) -> None:
         """Take ownership of `view`. `read_error` maps a LevelDB error to the exception to raise."""
         self._view = view
+        self._files = files
         self._format = state_format
         self._read_error = read_error
         self._running: list[Generator[SnapshotChunk, None, None]] = []
@@ -84,10 +92,9 @@ class StateSource:
         cost = 0
         before, offset = split_position(position)
         start, digest = start_of(before)
+        items = self._view.keeping_stubs().everything(start)
         if self._format == FORMAT_WITH_VALUE_FILES:
-            items = share_values(self._view, lambda view: view.everything(start), is_complete=not start)
-        else:
-            items = self._view.everything(start)
+            items = with_values(share_values(self._view, items, is_complete=not start), self._files)
         try:
             for item in items:
                 if item is None:
@@ -97,6 +104,8 @@ class StateSource:
                     if is_after(item[0], digest):
                         digest = b""
                     continue
+                if item[1] >= STUB_MIN:
+                    item = item[0], self._view.expand(*item)
                 item_bytes = len(item[0]) + len(item[1])
                 item_cost = item_bytes + RECORD_COST_BYTES
                 is_in_parts = offset > 0 or item_bytes > chunks.WHOLE_BYTES_MAX

@@ -122,6 +122,7 @@ class Sweeper:
         self._is_space_short = False
         self._room_bytes = math.inf
         self._flushing: asyncio.Future[None] | None = None
+        self._writeback: asyncio.Future[None] | None = None
         self._discard_s = 0.0
         """When to next force a flush, so that LevelDB deletes obsolete tables."""
         self._removed_bytes = 0
@@ -269,6 +270,14 @@ class Sweeper:
         """Start making all writes durable in the background."""
         if self._loop is not None and not self._stopped.is_set():
             self._loop.run_in_executor(self._threads, self._sync).add_done_callback(self._check_result)
+
+    def write_back(self) -> None:
+        """Start syncing the value files in the background, if enough was appended to them."""
+        files = self._db.files
+        if files.is_writeback_due and self._loop is not None and not self._stopped.is_set():
+            if self._writeback is None or self._writeback.done():
+                self._writeback = self._loop.run_in_executor(self._threads, files.sync)
+                self._writeback.add_done_callback(self._check_result)
 
     def collect_soon(self) -> None:
         """Start a thorough collection of the value files in the background."""

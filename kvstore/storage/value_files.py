@@ -14,7 +14,7 @@ import errno
 import os
 import re
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from stat import S_ISLNK
 from threading import Lock
@@ -22,7 +22,7 @@ from typing import Final
 from weakref import WeakSet
 from zlib import crc32
 
-from kvstore.mvcc.stubs import POINTER, POINTER_BYTES, pointer_of
+from kvstore.mvcc.stubs import POINTER, POINTER_BYTES, Pointer, pointer_of
 from kvstore.storage import plyvel
 from kvstore.storage.damage import ValueDamaged, ValueId
 from raft import sync_file, sync_path
@@ -39,6 +39,13 @@ WRITTEN_FILES_MAX = 32
 """Descriptors that stay open until their files are synced. Only a bulk load writes so many between
 flushes."""
 
+GAP_BYTES_MAX = 4096
+"""Reading this much between two values is cheaper than another system call."""
+
+WRITEBACK_BYTES = 4 * 1024 * 1024
+"""Values are synced in the background in portions of this size. Otherwise the kernel or a flush would write
+hundreds of megabytes at once, and the log's syncs would wait behind them."""
+
 _UNREADABLE: Final = (errno.EIO, errno.EBADMSG)
 """How a bad sector shows, or a wrong checksum in a file system that has its own."""
 
@@ -49,6 +56,21 @@ def damaged(record: bytes, stub: bytes, how: str) -> ValueDamaged:
     return ValueDamaged(
         ValueId.of(record, stub), f"the value file {number:06}{SUFFIX} {how} (offset {offset})"
     )
+
+
+def _runs(pointers: Iterable[Pointer]) -> Iterator[list[Pointer]]:
+    """Group the pointers whose values are next to each other in one file."""
+    run: list[Pointer] = []
+    end = 0
+    for pointer in sorted(pointers):
+        number, offset, length, _ = pointer
+        if run and (number != run[0][0] or offset > end + GAP_BYTES_MAX):
+            yield run
+            run = []
+        run.append(pointer)
+        end = offset + length
+    if run:
+        yield run
 
 
 class Pin:
@@ -95,14 +117,33 @@ class ValueFiles:
         """Return what the `stub` of `record` points to. Raises plyvel.Error."""
         number, offset, length, checksum = POINTER.unpack_from(stub, -POINTER_BYTES)
         try:
-            with self._lock:
-                descriptor = self._readers.get(number)
-                stored = os.pread(self._open(number) if descriptor is None else descriptor, length, offset)
+            stored = self._read_at(number, length, offset)
         except OSError as error:
             raise self._read_error(record, stub, error) from error
         if len(stored) != length or crc32(stored) != checksum:
             raise damaged(record, stub, "has a checksum mismatch")
         return stored
+
+    def read_many(self, pointers: Iterable[Pointer]) -> dict[Pointer, memoryview]:
+        """Return those of the values that are intact. Adjacent ones take one read."""
+        values = {}
+        for run in _runs(pointers):
+            (number, start, _, _), (_, last_offset, last_length, _) = run[0], run[-1]
+            try:
+                data = memoryview(self._read_at(number, last_offset + last_length - start, start))
+            except OSError:
+                continue  # `read` reports what matters
+            for pointer in run:
+                _, offset, length, checksum = pointer
+                stored = data[offset - start : offset - start + length]
+                if len(stored) == length and crc32(stored) == checksum:
+                    values[pointer] = stored
+        return values
+
+    def _read_at(self, number: int, length: int, offset: int) -> bytes:
+        with self._lock:
+            descriptor = self._readers.get(number)
+            return os.pread(self._open(number) if descriptor is None else descriptor, length, offset)
 
     def verify(self, record: bytes, stub: bytes) -> None:
         """Raise what `read` would. This has its own descriptor, so no other reader waits for its disk."""
@@ -185,6 +226,10 @@ class ValueFiles:
     @property
     def unsynced_bytes(self) -> int:
         return self.appended_bytes - self._synced_bytes
+
+    @property
+    def is_writeback_due(self) -> bool:
+        return self.unsynced_bytes >= WRITEBACK_BYTES
 
     def sync(self) -> None:
         """Make all values so far durable. Raises plyvel.Error, and then at every later call too: a second

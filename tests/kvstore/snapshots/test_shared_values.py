@@ -188,15 +188,15 @@ def test_a_snapshot_has_one_format(store: Store, other: Store, monkeypatch: pyte
 
 
 async def test_each_value_is_read_once(upgraded: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    found, read = [], ValueFiles.read
+    found, read = [], ValueFiles._read_at
 
-    def counted(files: ValueFiles, record: bytes, stub: bytes) -> bytes:
-        found.append(read(files, record, stub))
+    def counted(files: ValueFiles, *place: int) -> bytes:
+        found.append(read(files, *place))
         return found[-1]
 
-    monkeypatch.setattr(ValueFiles, "read", counted)
+    monkeypatch.setattr(ValueFiles, "_read_at", counted)
     await backup(upgraded)
-    assert len(found) == len(set(found)) > 0
+    assert len(found) == 1 and found[0].count(large(b"live")) == 1
 
 
 @pytest.mark.parametrize("state_format", [2, 5])

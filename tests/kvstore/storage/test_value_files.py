@@ -499,3 +499,28 @@ async def test_no_further_file_is_rewritten_while_a_reader_pins_the_first(store,
     monkeypatch.setattr(collector, "PINNED_POLL_S", 0)
     await store._sweeper._collector.run()
     assert value_bytes(store) == 12 * STORED_BYTES
+
+
+async def test_values_are_synced_in_portions_before_any_flush(store, monkeypatch):
+    monkeypatch.setattr(files_module, "WRITEBACK_BYTES", 3 * STORED_BYTES)
+    store.flush()
+    store.start()
+    for _ in range(2):
+        fill(store, large(0), large(1))
+        store.finish_write()
+        assert store._db.files.unsynced_bytes == 2 * STORED_BYTES
+        fill(store, large(2))
+        store.finish_write()
+        await store._sweeper._writeback
+        assert not store._db.files.unsynced_bytes and store._db.unflushed_bytes
+
+
+async def test_a_failed_background_sync_ends_the_store(store, monkeypatch):
+    monkeypatch.setattr(files_module, "WRITEBACK_BYTES", 1)
+    monkeypatch.setattr(files_module, "sync_file", Mock(side_effect=OSError(errno.EIO, "a bad disk")))
+    store.start()
+    fill(store, large(0))
+    store.finish_write()
+    await until(lambda: store._failure is not None)
+    with pytest.raises(StateFailed, match="a bad disk"):
+        store.flush()
