@@ -28,6 +28,7 @@ from quorumlog_cli.bench.cpu import cpu_s
 
 SCHEMA = "quorumlog-bench-steady/1"
 PHASES = "0:5,100:10,1000:20,1000+backup:15,1000+relist:10,3000:10,0:5,1000+join:20"
+LIGHT_KEYS, LIGHT_PHASES = 14_000, "50:15,200:20,500:20"
 SAMPLING_INTERVAL_S = 2.0
 
 
@@ -54,7 +55,7 @@ def parse_phases(text: str) -> list[Phase]:
     return phases
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = program.new_parser("bench.workloads.steady", __doc__, keys=140_000)
     parser.add_argument(
         "--phases",
@@ -64,7 +65,18 @@ def main(argv: Sequence[str] | None = None) -> int:
         help=f"a long phase is reported minute by minute (default {PHASES})",
     )
     parser.add_argument("--system", choices=(OURS, PEER), help="measure only this one")
-    arguments = parser.parse_args(argv)
+    parser.add_argument(
+        "--light",
+        action="store_true",
+        help=f"a nearly idle cluster: the defaults become --keys {LIGHT_KEYS} --phases {LIGHT_PHASES}",
+    )
+    if parser.parse_args(argv).light:
+        parser.set_defaults(keys=LIGHT_KEYS, phases=LIGHT_PHASES)
+    return parser.parse_args(argv)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    arguments = parse_arguments(argv)
     phases = [Phase("fill", activity="fill"), *arguments.phases]
     points = [{**phase._asdict(), "figures": {}} for phase in phases]
     systems = [arguments.system] if arguments.system else [OURS, PEER]

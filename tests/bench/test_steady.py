@@ -8,7 +8,7 @@ import pytest
 
 from bench.workloads import steady_summary
 from bench.workloads.samples import TIMEOUT_US, summarize
-from bench.workloads.steady import PHASES, Phase, main, parse_phases
+from bench.workloads.steady import PHASES, Phase, main, parse_arguments, parse_phases
 from tests.support.bench_fields import undocumented
 
 
@@ -109,3 +109,9 @@ def test_one_system_has_no_ratios():
     text = text_of("1:120", [figures()], [figures(anonymous_mib=150.0)], systems=["etcd"])
     assert "| 1/s, minute 2 | 50.0 | 150 | 100 | |" in text
     assert "ratio" not in text
+
+
+def test_the_light_load_only_changes_defaults():
+    light = parse_arguments(["--light"])
+    assert light.keys == 14_000 and [phase.rate for phase in light.phases] == [50, 200, 500]
+    assert parse_arguments(["--keys", "7000", "--light"]).keys == 7000
