@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from operator import truediv
 from statistics import median
 
 import pytest
@@ -27,15 +28,23 @@ def ratios_of_workloads() -> list[float]:
 @pytest.mark.parametrize(("page", "heading"), [("README.md", "Speed"), ("README.zh.md", "性能")])
 def test_the_headlines(page: str, heading: str) -> None:
     section = (ROOT / page).read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    results = re.findall(r"^\|.* \| (.*) \|$", section, re.M)[1:]
+    _, table, prose = section.strip().split("\n\n")
+    measures = "write p50", "write p99", "longest stall"
+    pauses = [cells(f"writes to {system}, leader killed") for system in ("quorumlog", "etcd")]
     measured = [
-        [cells(f"write {p} at {rate}/s, ms")[2] for rate in ("1,000", "3,000") for p in ("p50", "p99")],
-        [str(of(ratios_of_workloads())) for of in (median, min)],
-        [cells(f"writes to {system}, leader killed")[0] for system in ("quorumlog", "etcd")],
-        [cells("workflow | 32")[column] for column in (2, 4)],
+        *([ms for each in measures for ms in cells(f"{each}, ms")[at].split(" / ")] for at in (0, 2)),
+        *([ms for each in measures for ms in cells(f"{each} at {n},000/s, ms")[:2]] for n in (1, 3)),
+        [pause[column].removesuffix(" ms") for column in (0, 2) for pause in pauses],
+        [
+            *(str(of(ratios_of_workloads())) for of in (median, min)),
+            str(truediv(*map(float, cells("a backup under load, MiB/s")[1::-1]))),
+            str(truediv(*map(float, cells("a new member catches up, s")[:2]))),
+            *(cells("workflow | 32")[column] for column in (2, 4)),
+        ],
     ]
-    for result, figures in zip(results, measured, strict=True):
-        for text, figure in zip(re.findall(r"\d+\.\d+", result), figures, strict=True):
+    rows = [re.findall(r"[\d.,]+", row.split(" | ", 1)[1]) for row in table.splitlines()[2:]]
+    for texts, figures in zip([*rows, re.findall(r"\d+\.\d+", prose)], measured, strict=True):
+        for text, figure in zip(texts, figures, strict=True):
             assert is_rounded(text, figure), f"{text}, but docs/benchmarks.md has {figure}"
 
 
