@@ -384,8 +384,9 @@ async def test_a_log_that_cannot_be_written_ends_the_node(tmp_path: Path) -> Non
         os.close(unsyncable)
         with pytest.raises(OutcomeUnknown):
             await add(node, "unknown", timeout_s=30)
-        with pytest.raises(StorageError, match="the log could not be written"):
+        with pytest.raises(StorageError, match="the log could not be written") as caught:
             await node.wait_stopped()
+        assert caught.value is log._failure
         with pytest.raises(Stopping):
             await add(node)
         await node.stop()
