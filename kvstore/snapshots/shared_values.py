@@ -43,6 +43,7 @@ EVENT_LATEST: Final = b"\x02"
 """The flags of an event that is the latest version of its key. No state has it."""
 
 _STUB_LATEST: Final = make_stub(EVENT_LATEST, b"")
+"""The same flags in a stub."""
 _PUT: Final = bytes([EVENT_PUT])
 
 FILTER_SLOTS: Final = 1024 * 1024

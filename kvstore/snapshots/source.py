@@ -104,7 +104,7 @@ class StateSource:
                     if is_after(item[0], digest):
                         digest = b""
                     continue
-                if item[1] >= STUB_MIN:
+                if item[1] >= STUB_MIN:  # if the bulk read has left a stub, retry it alone or raise
                     item = item[0], self._view.expand(*item)
                 item_bytes = len(item[0]) + len(item[1])
                 item_cost = item_bytes + RECORD_COST_BYTES

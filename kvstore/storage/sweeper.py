@@ -18,7 +18,7 @@ Until it is compacted, a deleted record remains as a deletion marker, and long r
 until LevelDB has compacted their range.
 
 The sweeper also runs the garbage collector of the value files (kvstore.storage.collector), and the scrub
-(kvstore.storage.scrub).
+(kvstore.storage.scrub). Between flushes, it syncs the value files (`write_back`).
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ WRITTEN_FILES_MAX = 32
 flushes."""
 
 GAP_BYTES_MAX = 4096
-"""Reading this much between two values is cheaper than another system call."""
+"""Values that are at most this far apart in a file are read with one system call."""
 
 WRITEBACK_BYTES = 4 * 1024 * 1024
 """Values are synced in the background in portions of this size. Otherwise the kernel or a flush would write
@@ -132,7 +132,7 @@ class ValueFiles:
             try:
                 data = memoryview(self._read_at(number, last_offset + last_length - start, start))
             except OSError:
-                continue  # `read` reports what matters
+                continue  # the caller retries each missing value with `read`, which raises the error
             for pointer in run:
                 _, offset, length, checksum = pointer
                 stored = data[offset - start : offset - start + length]

@@ -1,6 +1,6 @@
 """The log's worker on Linux, which can write and sync a batch without the GIL.
 
-A job in Python takes the GIL from the event loop after each system call, and waits for it while the loop is
+A worker's job runs in a Python thread. After each system call it needs the GIL, and waits while the loop is
 busy. So the loop itself encodes an ordinary batch, and a compiled thread (raft/_file_writer.pyx) makes only
 the system calls. Everything else, such as votes and compactions, remains a job.
 

@@ -26,7 +26,7 @@ class NodeStats:
     reads_expired: int = 0
 
     log_writes: int = 0
-    """Calls of LogStore.write. Each syncs at most once."""
+    """Batches of appends that were given to the log. Each syncs at most once."""
     log_appends: int = 0
     log_entries: int = 0
     """log_entries / log_writes is the size of a group commit."""

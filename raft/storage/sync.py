@@ -1,4 +1,5 @@
-"""Makes files durable. All syncs of this project go through `sync_file`, except LevelDB's own.
+"""Makes files durable. All syncs of this project go through `sync_file`, except LevelDB's own, and those
+of the log's compiled writer on Linux (raft/_file_writer.pyx).
 
 On macOS, fsync only hands the data to the drive, which may lose or reorder it in a power cut. F_FULLFSYNC
 also flushes the drive's cache. LevelDB uses it there, too.
