@@ -10,6 +10,10 @@ def load_apply() -> Any:
     return _load("kvstore._apply", version=14)
 
 
+def load_gather() -> Any:
+    return _load("kvstore._gather", version=1)
+
+
 def load_known_keys() -> Any:
     return _load("kvstore._known_keys", version=4)
 

@@ -68,7 +68,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background, run_sliced
 from kvstore.snapshots import queries
 from kvstore.snapshots.backup import SnapshotHeader, backup_records, snapshot_pieces
-from kvstore.snapshots.bulk_reads import with_values
+from kvstore.snapshots.records import gather_records, pack_records
 from kvstore.snapshots.shared_values import share_values
 from kvstore.snapshots.source import StateSource
 from kvstore.storage import leveldb, plyvel
@@ -448,7 +448,6 @@ class State(ABC):
             else:
                 form = FORMAT_WITH_AUTH if self.auth.record else FORMAT_WITH_LEASES if self.leases else FORMAT
                 records = kept_deletes.left_out(records)
-            records = self._read_for_backup(view, records, self._db.files, awaited)
             header = SnapshotHeader(
                 form,
                 cluster_id,
@@ -459,31 +458,34 @@ class State(ABC):
                 self.compact_revision,
                 time_ms,
             )
-            pieces = snapshot_pieces(header, records, has_footer=has_footer)
+            pack = partial(self._pack_for_backup, view, self._db.files, awaited)
+            pieces = snapshot_pieces(header, records, has_footer=has_footer, pack=pack)
             for piece in self._full_scan(view, pieces, BACKUP_ENDED):
                 yield piece
                 if awaited:
                     await self.wait_repaired(awaited.pop())
 
-    def _read_for_backup(
-        self, view: SnapshotView, records: Iterator[Record | None], files: ValueFiles, awaited: list[ValueId]
-    ) -> Iterator[Record | None]:
-        """Like `with_values`, but pause at a damaged value, which is added to `awaited`. Then take it from
-        the current state, since `view` keeps pointing to the damaged copy."""
-        for item in with_values(records, files):
-            if item is not None and item[1] >= STUB_MIN:
-                record, stub = item
-                try:
-                    item = record, view.expand(record, stub)
-                except ValueDamaged as error:
-                    if self.is_damaged(error.value):
-                        self.damage.add(error)
-                        awaited.append(error.value)
-                        yield None
-                    if (stored := self._read_value(error.value)) is None:
-                        raise ValueUnavailable(error.value) from error
-                    item = record, head_of(record, stub)[:-HEADER_BYTES] + stored
-            yield item
+    def _pack_for_backup(
+        self, view: SnapshotView, files: ValueFiles, awaited: list[ValueId], records: list[Record]
+    ) -> Iterator[bytes]:
+        """Yield `records` encoded with their values. At a damaged value, add it to `awaited` and pause by
+        yielding b"". Then take it from the current state, since `view` keeps pointing to the damaged copy."""
+        if (packed := gather_records(records, files)) is not None:
+            yield packed
+            return
+        whole = []
+        for record, value in records:
+            try:
+                whole.append((record, view.expand(record, value)))
+            except ValueDamaged as error:
+                if self.is_damaged(error.value):
+                    self.damage.add(error)
+                    awaited.append(error.value)
+                    yield b""
+                if (stored := self._read_value(error.value)) is None:
+                    raise ValueUnavailable(error.value) from error
+                whole.append((record, head_of(record, value)[:-HEADER_BYTES] + stored))
+        yield pack_records(whole)
 
     def open_snapshot(self) -> SnapshotSource:
         """Open a snapshot of the current state to send to another member. Raises ApiError, StateError."""

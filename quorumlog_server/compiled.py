@@ -11,6 +11,15 @@ from functools import cache
 from importlib import import_module
 from typing import Final
 
+MODULES: Final = (
+    "raft._file_writer",
+    "raft._flat",
+    "kvstore._apply",
+    "kvstore._gather",
+    "kvstore._known_keys",
+)
+"""All but that of ngrpc, which reports on its own."""
+
 MISSING_METRIC: Final = "quorumlog_compiled_modules_missing"
 
 CONSEQUENCE: Final = "compiled modules are missing, so requests can take many times the CPU time"
@@ -26,7 +35,7 @@ def missing_modules() -> Mapping[str, str]:
     import ngrpc  # imported late: commands need only the texts above
 
     missing = {} if ngrpc.WHY_GRPCIO is None else {"ngrpc._http2": ngrpc.WHY_GRPCIO}
-    for name in ("raft._file_writer", "raft._flat", "kvstore._apply", "kvstore._known_keys"):
+    for name in MODULES:
         try:
             import_module(name)
         except ModuleNotFoundError:

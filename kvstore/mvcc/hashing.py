@@ -10,7 +10,8 @@ moment.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from kvstore.mvcc.history import event_records, index_records
 from kvstore.mvcc.keys import (

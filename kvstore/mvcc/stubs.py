@@ -13,7 +13,7 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final, TypeAlias
 
-from kvstore.mvcc.keys import EVENT, EVENT_HEAD_BYTES, LATEST, unpack_event_head
+from kvstore.mvcc.keys import EVENT, EVENT_HEAD_BYTES, HEADER_BYTES, LATEST, unpack_event_head
 
 LARGE_BYTES_MIN = 1024
 """Header and value go to a value file from this size on. Smaller ones are cheaper in LevelDB, which
@@ -64,4 +64,6 @@ def file_bytes(record: bytes, value: bytes) -> int:
 
 def whole_bytes(record: bytes, value: bytes) -> int:
     """Return the size that a record has with its value."""
-    return header_offset(record, value) + pointer_of(value)[2] if is_stub(record, value) else len(value)
+    if not is_stub(record, value):
+        return len(value)
+    return len(value) - HEADER_BYTES - POINTER_BYTES + pointer_of(value)[2]

@@ -2,7 +2,7 @@
 
     between members    source.py splits the state into chunks (chunks.py), and sink.py rebuilds it from them
     backups            backup.py has the file format, restore.py builds a new cluster's state from a backup
-    large values       shared_values.py lets both carry each of them once
+    large values       shared_values.py lets both carry each of them once, and records.py reads them in bulk
     etcd's snapshots   etcd/ converts them in both directions, and formats.py opens a file of either kind
 
 Read source.py first.

@@ -34,10 +34,11 @@ checked against the remaining file size before it is used.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from struct import Struct
 from typing import BinaryIO, Final, NamedTuple
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from kvstore.auth.state import without_token_key
 from kvstore.mvcc.history import Record, event_records, index_records
@@ -62,8 +63,10 @@ from kvstore.mvcc.keys import (
     pack_revision,
 )
 from kvstore.mvcc.leases import has_lease
+from kvstore.mvcc.stubs import STUB_MIN, whole_bytes
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES
+from kvstore.snapshots.records import pack_records, unpack_records
 from kvstore.snapshots.shared_values import unshare_values
 
 MAGIC: Final = b"\x89QLSNAP\n"
@@ -74,7 +77,6 @@ VERSION: Final = 2
 _HEADER: Final = Struct(">8sIIQQQQqqQ")
 _CRC: Final = Struct(">I")
 _CHUNK: Final = Struct(">II")
-_PAIR: Final = Struct(">II")
 _COUNT: Final = Struct(">Q")
 DIGEST_BYTES: Final = 32
 SECTOR_BYTES: Final = 512
@@ -179,39 +181,32 @@ def backup_records(view: SnapshotView) -> Iterator[tuple[bytes, bytes] | None]:
 
 
 def snapshot_pieces(
-    header: SnapshotHeader, records: Iterable[tuple[bytes, bytes] | None], *, has_footer: bool = False
+    header: SnapshotHeader,
+    records: Iterable[tuple[bytes, bytes] | None],
+    *,
+    has_footer: bool = False,
+    pack: Callable[[list[Record]], Iterable[bytes]] = lambda batch: [pack_records(batch)],
 ) -> Generator[bytes, None, None]:
     """Yield the backup in pieces: header, chunks, trailer with footer. `records` in ascending order of keys.
 
     None among the records is a yield point, and gives an empty piece. It does not affect the chunks.
 
     `has_footer`: `etcdctl snapshot save` discards a file whose size is not 32 more than a multiple of 512.
+    `pack` yields the payload for a batch of records, and may yield empty ones first to pause. The default
+    does not read the values of stubs.
     """
     piece = _HEADER.pack(MAGIC, header.version, *header)
     piece += _CRC.pack(crc32(piece))
     digest, size_bytes = hashlib.sha256(piece), len(piece)
     yield piece
-    parts: list[bytes] = []
-    count = cost = 0
-    for record in records:
-        if record is None:
-            yield b""
-            continue
-        key, value = record
-        parts += (_PAIR.pack(len(key), len(value)), key, value)
-        count += 1
-        cost += len(key) + len(value) + RECORD_COST_BYTES
-        if cost >= SLICE_BYTES:
-            piece = _chunk(b"".join(parts))
+    count = 0
+    for batch in _batches(records):
+        count += len(batch)
+        for payload in pack(batch):
+            piece = _chunk(payload) if payload else b""
             digest.update(piece)
             size_bytes += len(piece)
             yield piece
-            parts, cost = [], 0
-    if parts:
-        piece = _chunk(b"".join(parts))
-        digest.update(piece)
-        size_bytes += len(piece)
-        yield piece
     end = _CHUNK.pack(0, 0) + _COUNT.pack(count)
     digest.update(end)
     tail = digest.digest()
@@ -220,6 +215,24 @@ def snapshot_pieces(
         digest.update(tail)
         tail += digest.digest()
     yield end + tail
+
+
+def _batches(records: Iterable[Record | None]) -> Iterator[list[Record]]:
+    """Yield the records of each chunk, and an empty list at yield points."""
+    batch: list[Record] = []
+    cost = 0
+    for record in records:
+        if record is None:
+            yield []
+            continue
+        batch.append(record)
+        key, value = record
+        cost += len(key) + (len(value) if value < STUB_MIN else whole_bytes(key, value)) + RECORD_COST_BYTES
+        if cost >= SLICE_BYTES:
+            yield batch
+            batch, cost = [], 0
+    if batch:
+        yield batch
 
 
 def _chunk(payload: bytes) -> bytes:
@@ -309,7 +322,11 @@ class SnapshotReader:
             payload = self._read(length, "a chunk")
             if _chunk_crc(payload) != crc:
                 raise SnapshotDamaged(begin, "the checksum of a chunk is wrong")
-            records = _records(payload, begin)
+            try:
+                records = unpack_records(payload)
+                shared = unshare_values(records) if self.header.version > OLD_VERSION else []
+            except ValueError as error:
+                raise SnapshotDamaged(begin, str(error)) from None
             for key, _ in records:
                 if key <= last:
                     raise SnapshotDamaged(begin, "the records are not in order")
@@ -317,10 +334,6 @@ class SnapshotReader:
                     raise SnapshotDamaged(begin, "it holds a record that no snapshot has")
                 last = key
             count += len(records)
-            try:
-                shared = unshare_values(records) if self.header.version > OLD_VERSION else []
-            except ValueError as error:
-                raise SnapshotDamaged(begin, str(error)) from None
             shared_count += len(shared)
             yield shared, records
         if crc:
@@ -359,19 +372,3 @@ class SnapshotReader:
         self._offset += count
         self._digest.update(data)
         return data
-
-
-def _records(payload: bytes, begin: int) -> list[tuple[bytes, bytes]]:
-    """Split a chunk into records. `begin`: the chunk's offset."""
-    records = []
-    position = 0
-    while position < len(payload):
-        if position + _PAIR.size > len(payload):
-            raise SnapshotDamaged(begin, "a record does not fit its chunk")
-        key_bytes, value_bytes = _PAIR.unpack_from(payload, position)
-        key_end = position + _PAIR.size + key_bytes
-        position = key_end + value_bytes
-        if not key_bytes or position > len(payload):
-            raise SnapshotDamaged(begin, "a record does not fit its chunk")
-        records.append((payload[key_end - key_bytes : key_end], payload[key_end:position]))
-    return records

@@ -1,8 +1,6 @@
 """The format of the chunks in which a snapshot is sent from member to member.
 
-    chunk     format of the records (1 byte), length of the position (4), position, records
-    record    length of the key (4), length of the value (4), key, value
-
+    chunk     format of the records (1 byte), length of the position (4), position, records (records.py)
     part      as a chunk, its first byte with the highest bit set; instead of records an offset (8), and
               the bytes of one record from there on. A record that is too large for a chunk is sent in parts:
               the index escapes the zero bytes of a key, and a key may be as large as a request.
@@ -17,12 +15,13 @@ has each large value once (shared_values.py).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from hashlib import sha256
 from struct import Struct
 from typing import Final
 
 from kvstore.mvcc.keys import FORMAT, FORMAT_WITH_VALUE_FILES, FORMATS_READ
+from kvstore.snapshots.records import LENGTHS, pack_records, unpack_records
 from raft import SNAPSHOT_CHUNK_BYTES_MAX
 
 KEY_IN_POSITION_BYTES_MAX: Final = 64 * 1024
@@ -37,7 +36,6 @@ RECORD_BYTES_MAX: Final = 128 * 1024 * 1024
 configurable request."""
 
 _HEAD: Final = Struct(">BI")
-_PAIR: Final = Struct(">II")
 _OFFSET: Final = Struct(">Q")
 _PART: Final = 0x80
 _WHOLE: Final = b"\x00"
@@ -84,7 +82,7 @@ def pack_parts(
     position: bytes, key: bytes, value: bytes, offset: int, state_format: int
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the parts of a record from `offset` on, each with the position after it."""
-    record = _PAIR.pack(len(key), len(value)) + key + value
+    record = pack_records([(key, value)])
     head = _HEAD.pack(_PART | state_format, len(position)) + position
     while offset < len(record):
         end = offset + PART_BYTES
@@ -93,11 +91,8 @@ def pack_parts(
         offset = end
 
 
-def pack_chunk(position: bytes, records: Iterable[tuple[bytes, bytes]], state_format: int = FORMAT) -> bytes:
-    parts = [_HEAD.pack(state_format, len(position)), position]
-    for key, value in records:
-        parts += (_PAIR.pack(len(key), len(value)), key, value)
-    return b"".join(parts)
+def pack_chunk(position: bytes, packed_records: bytes, state_format: int = FORMAT) -> bytes:
+    return _HEAD.pack(state_format, len(position)) + position + packed_records
 
 
 class ChunkDecoder:
@@ -127,7 +122,7 @@ class ChunkDecoder:
             return position, self._add_part(data, at)
         if self._record:
             raise ValueError("the rest of a record is missing")
-        return position, _records(data, at)
+        return position, unpack_records(data, at)
 
     def _check_format(self, found: int) -> None:
         known = (*FORMATS_READ, FORMAT_WITH_VALUE_FILES)
@@ -142,28 +137,12 @@ class ChunkDecoder:
         if not part or _OFFSET.unpack_from(data, at) != (len(self._record),):
             raise ValueError("a part of a record that does not follow the one before")
         self._record += part
-        if len(self._record) < _PAIR.size:
+        if len(self._record) < LENGTHS.size:
             return []
-        record_bytes = _PAIR.size + sum(_PAIR.unpack_from(self._record))
+        record_bytes = LENGTHS.size + sum(LENGTHS.unpack_from(self._record))
         if record_bytes > RECORD_BYTES_MAX:
             raise ValueError(f"a record of {record_bytes} bytes")
         if len(self._record) < record_bytes:
             return []
         record, self._record = bytes(self._record), bytearray()
-        return _records(record, 0)
-
-
-def _records(data: bytes, at: int) -> list[tuple[bytes, bytes]]:
-    size = len(data)
-    records = []
-    while at < size:
-        if at + _PAIR.size > size:
-            raise ValueError("a record does not fit its chunk")
-        key_bytes, value_bytes = _PAIR.unpack_from(data, at)
-        key_at = at + _PAIR.size
-        value_at = key_at + key_bytes
-        at = value_at + value_bytes
-        if not key_bytes or at > size:
-            raise ValueError("a record does not fit its chunk")
-        records.append((data[key_at:value_at], data[value_at:at]))
-    return records
+        return unpack_records(record)

@@ -18,12 +18,12 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES, META_POSITION, POSITION
-from kvstore.mvcc.stubs import STUB_MIN
+from kvstore.mvcc.stubs import STUB_MIN, whole_bytes
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES
 from kvstore.snapshots import chunks
-from kvstore.snapshots.bulk_reads import with_values
 from kvstore.snapshots.chunks import is_after, pack_chunk, pack_parts, position_of, split_position, start_of
+from kvstore.snapshots.records import gather_records, pack_records
 from kvstore.snapshots.shared_values import share_values
 from kvstore.storage import plyvel
 from kvstore.storage.value_files import ValueFiles
@@ -94,38 +94,44 @@ class StateSource:
         start, digest = start_of(before)
         items = self._view.keeping_stubs().everything(start)
         if self._format == FORMAT_WITH_VALUE_FILES:
-            items = with_values(share_values(self._view, items, is_complete=not start), self._files)
+            items = share_values(self._view, items, is_complete=not start)
         try:
             for item in items:
                 if item is None:
                     yield SnapshotChunk(b"", position)
                     continue
+                key, value = item
                 if digest:
-                    if is_after(item[0], digest):
+                    if is_after(key, digest):
                         digest = b""
                     continue
-                if item[1] >= STUB_MIN:  # if the bulk read has left a stub, retry it alone or raise
-                    item = item[0], self._view.expand(*item)
-                item_bytes = len(item[0]) + len(item[1])
+                item_bytes = len(key) + (len(value) if value < STUB_MIN else whole_bytes(key, value))
                 item_cost = item_bytes + RECORD_COST_BYTES
                 is_in_parts = offset > 0 or item_bytes > chunks.WHOLE_BYTES_MAX
                 if records and (is_in_parts or cost + item_cost > SNAPSHOT_CHUNK_BYTES):
-                    data = pack_chunk(before, records, self._format)
+                    data = self._pack(before, records)
                     position = before = position_of(records[-1][0])
                     records, cost = [], 0
                     yield SnapshotChunk(data, position)
                 if is_in_parts:
-                    for data, position in pack_parts(before, *item, offset, self._format):
+                    value = self._view.expand(key, value)
+                    for data, position in pack_parts(before, key, value, offset, self._format):
                         yield SnapshotChunk(data, position)
                     before, offset = position, 0
                 else:
                     records.append(item)
                     cost += item_cost
             if records:
-                data = pack_chunk(before, records, self._format)
+                data = self._pack(before, records)
                 yield SnapshotChunk(data, position_of(records[-1][0]))
         except (plyvel.Error, RuntimeError) as error:
             raise self._read_error(error) from error
+
+    def _pack(self, position: bytes, records: list[tuple[bytes, bytes]]) -> bytes:
+        packed = gather_records(records, self._files)
+        if packed is None:
+            packed = pack_records((key, self._view.expand(key, value)) for key, value in records)
+        return pack_chunk(position, packed, self._format)
 
     def close(self) -> None:
         self._is_closed = True

@@ -14,15 +14,16 @@ import errno
 import os
 import re
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from stat import S_ISLNK
 from threading import Lock
 from typing import Final
 from weakref import WeakSet
-from zlib import crc32
 
-from kvstore.mvcc.stubs import POINTER, POINTER_BYTES, Pointer, pointer_of
+from zlib_ng.zlib_ng import crc32
+
+from kvstore.mvcc.stubs import POINTER, POINTER_BYTES, pointer_of
 from kvstore.storage import plyvel
 from kvstore.storage.damage import ValueDamaged, ValueId
 from raft import sync_file, sync_path
@@ -39,9 +40,6 @@ WRITTEN_FILES_MAX = 32
 """Descriptors that stay open until their files are synced. Only a bulk load writes so many between
 flushes."""
 
-GAP_BYTES_MAX = 4096
-"""Values that are at most this far apart in a file are read with one system call."""
-
 WRITEBACK_BYTES = 4 * 1024 * 1024
 """Values are synced in the background in portions of this size. Otherwise the kernel or a flush would write
 hundreds of megabytes at once, and the log's syncs would wait behind them."""
@@ -56,21 +54,6 @@ def damaged(record: bytes, stub: bytes, how: str) -> ValueDamaged:
     return ValueDamaged(
         ValueId.of(record, stub), f"the value file {number:06}{SUFFIX} {how} (offset {offset})"
     )
-
-
-def _runs(pointers: Iterable[Pointer]) -> Iterator[list[Pointer]]:
-    """Group the pointers whose values are next to each other in one file."""
-    run: list[Pointer] = []
-    end = 0
-    for pointer in sorted(pointers):
-        number, offset, length, _ = pointer
-        if run and (number != run[0][0] or offset > end + GAP_BYTES_MAX):
-            yield run
-            run = []
-        run.append(pointer)
-        end = offset + length
-    if run:
-        yield run
 
 
 class Pin:
@@ -117,33 +100,20 @@ class ValueFiles:
         """Return what the `stub` of `record` points to. Raises plyvel.Error."""
         number, offset, length, checksum = POINTER.unpack_from(stub, -POINTER_BYTES)
         try:
-            stored = self._read_at(number, length, offset)
+            with self._lock:
+                stored = os.pread(self._reader(number), length, offset)
         except OSError as error:
             raise self._read_error(record, stub, error) from error
         if len(stored) != length or crc32(stored) != checksum:
             raise damaged(record, stub, "has a checksum mismatch")
         return stored
 
-    def read_many(self, pointers: Iterable[Pointer]) -> dict[Pointer, memoryview]:
-        """Return those of the values that are intact. Adjacent ones take one read."""
-        values = {}
-        for run in _runs(pointers):
-            (number, start, _, _), (_, last_offset, last_length, _) = run[0], run[-1]
-            try:
-                data = memoryview(self._read_at(number, last_offset + last_length - start, start))
-            except OSError:
-                continue  # the caller retries each missing value with `read`, which raises the error
-            for pointer in run:
-                _, offset, length, checksum = pointer
-                stored = data[offset - start : offset - start + length]
-                if len(stored) == length and crc32(stored) == checksum:
-                    values[pointer] = stored
-        return values
-
-    def _read_at(self, number: int, length: int, offset: int) -> bytes:
+    @contextmanager
+    def descriptors(self) -> Iterator[Callable[[int], int]]:
+        """Yield a function that returns a descriptor to read the file with a given number, or raises OSError.
+        The descriptor is valid until the next call, or the end of the block."""
         with self._lock:
-            descriptor = self._readers.get(number)
-            return os.pread(self._open(number) if descriptor is None else descriptor, length, offset)
+            yield self._reader
 
     def verify(self, record: bytes, stub: bytes) -> None:
         """Raise what `read` would. This has its own descriptor, so no other reader waits for its disk."""
@@ -170,12 +140,13 @@ class ValueFiles:
             number, offset, length, _ = POINTER.unpack_from(stub, -POINTER_BYTES)
             try:
                 with self._lock:
-                    descriptor = self._readers[number] if number in self._readers else self._open(number)
-                    os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_WILLNEED)
+                    os.posix_fadvise(self._reader(number), offset, length, os.POSIX_FADV_WILLNEED)
             except OSError:
                 return  # `read` reports what matters
 
-    def _open(self, number: int) -> int:
+    def _reader(self, number: int) -> int:
+        if number in self._readers:
+            return self._readers[number]
         if self._is_closed:
             raise RuntimeError("the value files are closed")  # as plyvel does
         if len(self._readers) >= READ_FILES_MAX:

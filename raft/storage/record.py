@@ -40,7 +40,8 @@ import struct
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from raft.core.entry_codec import ENTRY_HEADER_BYTES, encode_entries
 from raft.core.membership_codec import decode_membership

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from enum import IntEnum
 from struct import Struct
 from typing import Any, Final, TypeAlias
-from zlib import crc32
 
 from google.protobuf.message import DecodeError
+from zlib_ng.zlib_ng import crc32
 
 from raft.core.membership_codec import MEMBERSHIP_BYTES_MAX, encode_membership
 from raft.core.term_history import TERMS_MAX, TermHistory, TermStart

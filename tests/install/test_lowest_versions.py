@@ -39,6 +39,7 @@ TESTS = {
     "pyyaml": "tests/server/test_etcd_settings.py",
     "shtab": "tests/cli/test_completion.py",
     "uvloop": "tests/process/test_without_extensions.py",
+    "zlib-ng": "tests/kvstore/snapshots/test_records.py",
 }
 """Tests that make much use of each dependency."""
 

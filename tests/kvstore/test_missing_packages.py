@@ -39,7 +39,14 @@ def test_ngrpc_says_that_it_was_not_compiled() -> None:
 def test_the_test_cluster_needs_no_compiled_module() -> None:
     """NGRPC=grpcio does not show this, since the modules can still be imported."""
     missing = dict.fromkeys(
-        ["ngrpc._http2", "raft._file_writer", "raft._flat", "kvstore._apply", "kvstore._known_keys"]
+        [
+            "ngrpc._http2",
+            "raft._file_writer",
+            "raft._flat",
+            "kvstore._apply",
+            "kvstore._gather",
+            "kvstore._known_keys",
+        ]
     )
     script = f"import sys; sys.modules.update({missing}); import quorumlog_cli.testing.search.pytest_runs"
     subprocess.run([sys.executable, "-c", script], check=True)

@@ -10,7 +10,9 @@ import ngrpc
 from quorumlog_server.compiled import missing_modules
 
 
-@pytest.mark.parametrize("name", ["raft._file_writer", "raft._flat", "kvstore._apply", "kvstore._known_keys"])
+@pytest.mark.parametrize(
+    "name", ["raft._file_writer", "raft._flat", "kvstore._apply", "kvstore._gather", "kvstore._known_keys"]
+)
 def test_a_module_that_was_not_compiled(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setitem(sys.modules, name, None)
     assert missing_modules.__wrapped__()[name] == "it was not compiled"

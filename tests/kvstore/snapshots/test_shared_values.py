@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import io
+import zlib
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,8 +23,8 @@ from kvstore.snapshots.backup import (
     snapshot_pieces,
 )
 from kvstore.snapshots.etcd.export import export
+from kvstore.snapshots.records import pack_records
 from kvstore.snapshots.shared_values import EVENT_LATEST, SHARED_BYTES_MIN
-from kvstore.storage.value_files import ValueFiles
 from tests.kvstore.snapshots.backups import restored
 from tests.kvstore.transfer import committed, data_records, install, pieces, records, taken
 from tests.support.kvstore.helpers import DELETE_ALL, DELETE_ALL_IN_TXN, begin, compact_request, fill, filled
@@ -174,7 +176,7 @@ def test_invalid_marked_events_are_refused(store: Store) -> None:
         with pytest.raises(SnapshotDamaged, match="marked as the latest"):
             content(b"".join(snapshot_pieces(header, [record])))
         with pytest.raises(ValueError, match="marked as the latest"):
-            store.begin_restore().write(chunks.pack_chunk(b"", [record], 5))
+            store.begin_restore().write(chunks.pack_chunk(b"", pack_records([record]), 5))
 
 
 def test_a_snapshot_has_one_format(store: Store, other: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -187,16 +189,18 @@ def test_a_snapshot_has_one_format(store: Store, other: Store, monkeypatch: pyte
             committed(other, mixed)
 
 
+async def test_the_same_is_sent_without_the_compiled_module(upgraded, monkeypatch):
+    compiled = taken(upgraded), await backup(upgraded)
+    monkeypatch.setattr("kvstore.snapshots.records._compiled", None)
+    assert (taken(upgraded), await backup(upgraded)) == compiled
+
+
 async def test_each_value_is_read_once(upgraded: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    found, read = [], ValueFiles._read_at
-
-    def counted(files: ValueFiles, *place: int) -> bytes:
-        found.append(read(files, *place))
-        return found[-1]
-
-    monkeypatch.setattr(ValueFiles, "_read_at", counted)
+    checksum = Mock(wraps=zlib.crc32)  # each read is verified
+    monkeypatch.setattr("kvstore.snapshots.records.crc32", lambda value: checksum(bytes(value)))
+    monkeypatch.setattr("kvstore.storage.value_files.crc32", checksum)
     await backup(upgraded)
-    assert len(found) == 1 and found[0].count(large(b"live")) == 1
+    assert b"".join(call.args[0] for call in checksum.call_args_list).count(large(b"live")) == 1
 
 
 @pytest.mark.parametrize("state_format", [2, 5])

@@ -36,6 +36,7 @@ from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from kvstore.slices import run_at_once
 from kvstore.snapshots import chunks, source
 from kvstore.snapshots.chunks import ChunkDecoder, pack_chunk, position_of
+from kvstore.snapshots.records import pack_records
 from kvstore.storage import plyvel
 from kvstore.storage.errors import (
     HistoriesDiverged,
@@ -355,7 +356,7 @@ def state(**changes: bytes | None) -> list[tuple[bytes, bytes]]:
 
 
 def as_chunks(records: list[tuple[bytes, bytes]]) -> list[SnapshotChunk]:
-    return [SnapshotChunk(pack_chunk(b"", records), position_of(records[-1][0]))]
+    return [SnapshotChunk(pack_chunk(b"", pack_records(records)), position_of(records[-1][0]))]
 
 
 def test_the_small_state_is_whole(store: Store) -> None:
@@ -456,14 +457,15 @@ GOOD = as_chunks(state())[0].data
 BAD_CHUNKS = {
     "nothing": b"",
     "a head that is cut": GOOD[:3],
-    "a head and no more": pack_chunk(b"", []),
+    "a head and no more": pack_chunk(b"", pack_records([])),
     "another format": bytes([FORMAT + 1]) + GOOD[1:],
     "a position beyond the chunk": GOOD[:1] + b"\x00\xff\xff\xff" + GOOD[5:],
-    "a position that is not there yet": pack_chunk(position_of(b"ca"), state()),
+    "a position that is not there yet": pack_chunk(position_of(b"ca"), pack_records(state())),
     "a byte too many": GOOD + b"\x00",
     "a byte too few": GOOD[:-1],
-    "an empty key": pack_chunk(b"", [(b"", b"")]),
-    "a length beyond the chunk": pack_chunk(b"", state()[:1]) + b"\x7f\xff\xff\xff\x00\x00\x00\x00c",
+    "an empty key": pack_chunk(b"", pack_records([(b"", b"")])),
+    "a length beyond the chunk": pack_chunk(b"", pack_records(state()[:1]))
+    + b"\x7f\xff\xff\xff\x00\x00\x00\x00c",
 }
 
 
@@ -494,7 +496,7 @@ def test_a_chunk_that_is_too_large_is_refused(store: Store, monkeypatch: pytest.
 
 
 def test_every_cut_of_a_chunk_is_refused(store: Store) -> None:
-    ends = [len(pack_chunk(b"", state()[: number + 1])) for number in range(len(state()))]
+    ends = [len(pack_chunk(b"", pack_records(state()[: number + 1]))) for number in range(len(state()))]
     for size in range(len(GOOD)):
         if size not in ends:
             with pytest.raises(ValueError):
