@@ -1,14 +1,18 @@
 """The order of a search, its budget and its summary, with runs that are made up."""
 
+import asyncio
 import itertools
 import shlex
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from quorumlog_cli.testing.requests import Request
+from quorumlog_cli.testing.search import late
 from quorumlog_cli.testing.search import search as module
 from quorumlog_cli.testing.search.cases import KINDS, Case, Event, cases_at, keys_of
 from quorumlog_cli.testing.search.search import Options, Run, Search
+from tests.support.kvstore.helpers import until
 
 PUT = Request("POST", "/v3/kv/put", b"{}")
 EVENTS = [Event(PUT, {b"": 1}), Event(PUT, {b"": 2}, lease_ttl_s=2)]
@@ -115,3 +119,16 @@ def test_wrong_cases(text):
 def test_wrong_options(options):
     with pytest.raises(ValueError, match=next(iter(options))):
         Options(**options)
+
+
+async def test_a_late_request_outwaits_a_stalled_disk(monkeypatch):
+    """Otherwise it would arrive before the write of the lock's next holder, and show no bug."""
+    monkeypatch.setattr(late, "GRACE_S", 0)
+    is_synced, exchange = asyncio.Event(), Mock(deliver=AsyncMock())
+    store = Mock(lease_status=AsyncMock(return_value=None), txn=Mock(side_effect=lambda _: is_synced.wait()))
+    running = asyncio.create_task(late.LateRequest(store, exchange, [Mock(id=1)]).run())
+    await until(lambda: store.txn.called or running.done())
+    exchange.deliver.assert_not_called()
+    is_synced.set()
+    await running
+    exchange.deliver.assert_awaited_once()

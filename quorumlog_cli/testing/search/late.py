@@ -17,10 +17,15 @@ import math
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
-from kvstore.client import Client, ClientError, LeaseStatus, RequestRefused
+from kvstore.client import Client, ClientError, Compare, Delete, LeaseStatus, RequestRefused, Txn
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.testing.exchanges import Exchange
 from quorumlog_cli.testing.search.cases import GRACE_S
+
+GRACE_STEPS = 10
+
+_NO_CHANGE = Txn().when(Compare("VERSION", "any", "=", 0)).then(Delete("any"))
+"""Goes through the log like any write, but deletes its key only if that does not exist."""
 
 
 async def leases_of_client(store: Client, named: Collection[int]) -> list[LeaseStatus] | None:
@@ -59,8 +64,7 @@ class LateRequest:
                 self._expiring = lease_id
                 await wait_until(self._has_expired, "the lease has expired", math.inf)
                 self._release_renewals()
-            if self._is_held:
-                await asyncio.sleep(GRACE_S)
+            await self._let_others_write()
             await self._deliver()
         finally:
             self._release_renewals()
@@ -79,6 +83,15 @@ class LateRequest:
         is_overtaken = self._is_held and any(a.overlaps(b) for a in own for b in other)
         if is_overtaken and not await self._exists(self._leases[0]):
             await self._deliver()
+
+    async def _let_others_write(self) -> None:
+        """Wait for `GRACE_S` at most. The time in which the cluster's writes stall does not count."""
+        for _ in range(GRACE_STEPS):
+            if not self._is_held:
+                return
+            await asyncio.sleep(GRACE_S / GRACE_STEPS)
+            with suppress(ClientError):
+                await self._store.txn(_NO_CHANGE)
 
     async def _has_expired(self) -> bool:
         return not self._is_held or not await self._exists(self._expiring)
