@@ -339,6 +339,13 @@ def run_get(args: argparse.Namespace) -> Exit:
         async for page in _pages(client, operation, output):
             count_found = count_found or page.count
             _print_page(args, output, page)
+            if page.more and 0 < len(page.kvs) < args.limit:
+                complain(
+                    "quorumlog get",
+                    f"the output is incomplete: the member had room for only {len(page.kvs):,} of the keys. "
+                    "Retry with a smaller --limit, or without one",
+                )
+                return Exit.AFTERWARDS
         return _found(args, count_found)
 
     return run(args, action, is_write=False)

@@ -63,6 +63,6 @@ def quick_get(args: argparse.Namespace, key: bytes, range_end: bytes) -> RangeRe
         found = RangeResponse.FromString(answer)
     except DecodeError:
         return None
-    if found.more and not args.limit:
+    if found.more and (not args.limit or len(found.kvs) < args.limit):
         return None
     return cast("RangeResult", found)  # which has the same fields

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 
 import pytest
 
+import ngrpc
 from kvstore.client import SyncClient, prefix_range
+from kvstore.pb.rpc_pb2 import RangeResponse
 from quorumlog_cli.commands.kv import bounds
 from quorumlog_cli.commands.quick_get import quick_get
 from quorumlog_cli.console.output import range_json
@@ -55,3 +58,20 @@ def test_everything_else_is_left_to_the_client(etcd: str, monkeypatch: pytest.Mo
         assert ask(dead, "quick") is None
     monkeypatch.setattr("ngrpc.one_call.one_call", lambda *_: b"\x0a")
     assert ask(etcd, "quick") is None, "the answer is no message"
+
+
+@pytest.mark.parametrize(("limit", "more", "status"), [("2", True, 6), ("1", True, 0), ("2", False, 0)])
+async def test_a_short_page_is_not_passed_off_as_complete(limit, more, status):
+    async def one_key(request, context):
+        return RangeResponse(
+            kvs=[{"key": b"a", "value": b"v"}], more=more, count=1 + more
+        ).SerializeToString()
+
+    methods = {"Range": ngrpc.unary_unary_rpc_method_handler(one_key)}
+    server = ngrpc.server()
+    server.add_generic_rpc_handlers([ngrpc.method_handlers_generic_handler("etcdserverpb.KV", methods)])
+    endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    done = await asyncio.to_thread(quorumlog, "get", "a", "--prefix", "--limit", limit, endpoints=endpoint)
+    await server.stop(0)
+    assert (done.status, done.stdout, "incomplete" in done.stderr) == (status, b"a\nv\n", bool(status))
