@@ -25,12 +25,6 @@ WRITE_BYTES: Final = 256 * 1024
 """The most bytes in one write to the socket. Its buffer has about this size, so that calls share it
 fairly."""
 
-FLUSH_BYTES_MAX: Final = 2 * WRITE_BYTES
-"""The most bytes to send without yielding to the event loop. A socket whose peer reads fast never blocks."""
-
-WINDOW_BYTES: Final = 1024 * 1024
-"""The flow-control window of a stream: how much it may receive before it is read."""
-
 CONNECTION_WINDOW_BYTES: Final = 16 * 1024 * 1024
 
 
@@ -45,7 +39,7 @@ class Link(asyncio.Protocol):
         self.http2 = _http2.Connection(
             is_client,
             streams_max=settings.streams_max,
-            window_bytes=WINDOW_BYTES,
+            window_bytes=settings.window_bytes,
             connection_window_bytes=CONNECTION_WINDOW_BYTES,
             message_bytes_max=settings.message_bytes_max,
             header_bytes_max=settings.header_bytes_max,
@@ -157,7 +151,7 @@ class Link(asyncio.Protocol):
             while not self._is_blocked and (data := http2.output(WRITE_BYTES)):
                 transport.write(data)
                 sent_bytes += len(data)
-                if sent_bytes >= FLUSH_BYTES_MAX:
+                if sent_bytes >= self._settings.flush_bytes_max:
                     self._flush_soon()
                     break
         except _http2.ConnectionFault as fault:

@@ -16,6 +16,8 @@ These are the names and defaults:
                                                     the queue of nghttp2. Large responses have separate
                                                     budgets of this size: see send_budget.py
     ngrpc.max_server_bytes               268435456  the same for all connections of a server
+    ngrpc.stream_window_bytes            1048576    bytes that a call may receive before they are read
+    ngrpc.max_flush_bytes                524288     bytes that a connection sends without yielding to the loop
     ngrpc.max_connections                0          0: as many as the limit of descriptors allows
     ngrpc.spare_descriptors              0          descriptors kept for files and other connections; 0: a
                                                     quarter of the limit, up to 1024
@@ -75,6 +77,8 @@ _ARGUMENTS: Final = {
     "ngrpc.stalled_write_ms": "stalled_write_s",
     "ngrpc.max_connection_bytes": "connection_bytes_max",
     "ngrpc.max_server_bytes": "server_bytes_max",
+    "ngrpc.stream_window_bytes": "window_bytes",
+    "ngrpc.max_flush_bytes": "flush_bytes_max",
 }
 
 
@@ -119,6 +123,10 @@ class Settings:
 
     server_bytes_max: int = 256 * MIB
     """The same for all connections of a server together. Each may have a quarter of what is still free."""
+    window_bytes: int = MIB
+    """The flow-control window of a stream: how much it may receive before it is read."""
+    flush_bytes_max: int = MIB // 2
+    """The most to send without yielding to the event loop. A socket whose peer reads fast never blocks."""
 
     @property
     def held_bytes_max(self) -> int:

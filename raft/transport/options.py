@@ -25,6 +25,9 @@ JOIN_PATH: Final = "/quorumlogpb.Peer/Join"
 
 MIB: Final = 1024 * 1024
 
+STREAM_WINDOW_BYTES: Final = 4 * MIB
+"""HTTP/2's flow-control window between members. It has room for a full frame of messages."""
+
 
 @dataclass(frozen=True, slots=True)
 class LocalMember:
@@ -154,6 +157,10 @@ class TransportOptions:
             # A server has one limit for all its methods. Frames of messages have their own (codec.py).
             ("grpc.max_receive_message_length", max(FRAME_BYTES_MAX, PIPE_FRAME_BYTES_MAX)),
             ("grpc.max_send_message_length", max(FRAME_BYTES_MAX, PIPE_FRAME_BYTES_MAX)),
+            # Both limit what is replicated in one iteration of the leader's loop. If its clients could send
+            # more in that time, a busy leader would fall further and further behind.
+            ("ngrpc.stream_window_bytes", STREAM_WINDOW_BYTES),
+            ("ngrpc.max_flush_bytes", STREAM_WINDOW_BYTES // 2),
             ("grpc.keepalive_time_ms", int(self.keepalive_s * 1000)),
             ("grpc.keepalive_timeout_ms", int(self.keepalive_timeout_s * 1000)),
             # This timeout is decisive: without it gRPC waits a minute for the answer to a ping.

@@ -130,8 +130,8 @@ async def test_a_large_message_leaves_over_several_iterations_of_the_loop(serve:
         await context.write(b"%d" % sum([len(request) async for request in requests]))
 
     monkeypatch.setattr(link, "WRITE_BYTES", 1024)
-    monkeypatch.setattr(link, "FLUSH_BYTES_MAX", 1024)
-    async with ngrpc.insecure_channel(f"127.0.0.1:{await serve(handler(behaviour))}") as channel:
+    options = [("ngrpc.max_flush_bytes", 1024)]
+    async with ngrpc.insecure_channel(f"127.0.0.1:{await serve(handler(behaviour))}", options) as channel:
         call = channel.stream_stream(PATH)()
         await call.wait_for_connection()
         sent_bytes = call._link.http2.sent_bytes

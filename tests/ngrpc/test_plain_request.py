@@ -11,11 +11,11 @@ import pytest
 from ngrpc._http2 import CANCEL, Stream
 from ngrpc.http_messages import Request, Response
 from ngrpc.http_server import HttpServer, HttpSettings
-from ngrpc.link import WINDOW_BYTES
+from ngrpc.options import Settings
 from tests.ngrpc.conftest import Serve, until
 from tests.support.http2_client import Client, client_of
 
-BODY_BYTES_MAX = 3 * WINDOW_BYTES
+BODY_BYTES_MAX = 3 * Settings().window_bytes
 PREFIX_BYTES = 5
 """Our client sends gRPC's prefix with any body."""
 
