@@ -222,7 +222,7 @@ async def test_a_lost_connection_breaks_the_pipe(start: Start, ports: dict[NodeI
                     await pipe.send(b"x")
                     await until(lambda: len(b.handler.senders) > i, "it is served")  # noqa: B023
                     cable.tear()
-                    assert await send_until_broken(pipe, b"y")
+                    assert await send_until_broken(pipe, bytes(1000))
                     with pytest.raises(PipeBroken):
                         await pipe.receive()
             ending = await b.handler.ended(i + 1)
