@@ -64,6 +64,6 @@ def file_bytes(record: bytes, value: bytes) -> int:
 
 def whole_bytes(record: bytes, value: bytes) -> int:
     """Return the size that a record has with its value."""
-    if not is_stub(record, value):
+    if len(value) < POINTER_BYTES or not is_stub(record, value):
         return len(value)
     return len(value) - HEADER_BYTES - POINTER_BYTES + pointer_of(value)[2]

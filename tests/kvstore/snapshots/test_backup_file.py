@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.mvcc.keys import FORMAT, index_prefix, pack_revision
-from kvstore.mvcc.stubs import is_stub
 from kvstore.slices import SLICE_BYTES
 from kvstore.snapshots.backup import (
     _HEADER,
@@ -52,7 +51,6 @@ def in_chunks(*chunks: list[tuple[bytes, bytes]]) -> bytes:
 
 @given(st.dictionaries(st.binary(min_size=1, max_size=40), st.binary(max_size=2 * SLICE_BYTES), max_size=20))
 def test_round_trip(records: dict[bytes, bytes]) -> None:
-    records = {key: value for key, value in records.items() if not is_stub(key, value)}
     data = written(sorted(records.items()))
     reader, found = read(data)
     assert found == sorted(records.items())
