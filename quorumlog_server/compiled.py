@@ -18,7 +18,7 @@ MODULES: Final = (
     "kvstore._gather",
     "kvstore._known_keys",
 )
-"""All but that of ngrpc, which reports on its own."""
+"""The compiled modules, except ngrpc._http2: `ngrpc.WHY_GRPCIO` says whether that one is in use."""
 
 MISSING_METRIC: Final = "quorumlog_compiled_modules_missing"
 

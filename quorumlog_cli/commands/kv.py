@@ -343,7 +343,7 @@ def run_get(args: argparse.Namespace) -> Exit:
                 complain(
                     "quorumlog get",
                     f"the output is incomplete: the member had room for only {len(page.kvs):,} of the keys. "
-                    "Retry with a smaller --limit, or without one",
+                    "Retry with a smaller --limit",
                 )
                 return Exit.AFTERWARDS
         return _found(args, count_found)

@@ -23,6 +23,7 @@ from quorumlog_cli.testing.exchanges import Exchange
 from quorumlog_cli.testing.search.cases import GRACE_S
 
 GRACE_STEPS = 10
+"""`GRACE_S` is split into this many sleeps. A write after each one waits out any stall of the cluster."""
 
 _NO_CHANGE = Txn().when(Compare("VERSION", "any", "=", 0)).then(Delete("any"))
 """Goes through the log like any write, but deletes its key only if that does not exist."""
@@ -90,7 +91,7 @@ class LateRequest:
             if not self._is_held:
                 return
             await asyncio.sleep(GRACE_S / GRACE_STEPS)
-            with suppress(ClientError):
+            with suppress(ClientError):  # the test may have stopped the cluster, or denied access
                 await self._store.txn(_NO_CHANGE)
 
     async def _has_expired(self) -> bool:
