@@ -5,19 +5,22 @@ kvstore/snapshots/records.py has the encoding and its reference implementation, 
 """
 from cpython.buffer cimport PyBUF_READ
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport uint32_t, uint64_t
-from libc.string cimport memcpy
+from libc.stdlib cimport qsort
+from libc.string cimport memcmp, memcpy
 from posix.uio cimport iovec, preadv
 
-VERSION = 1  # raise it when `gather` takes or does something else (kvstore.extensions)
+VERSION = 2  # raise it when `gather` takes or does something else (kvstore.extensions)
 
 cdef enum:
     LENGTHS_BYTES = 8
     HEADER_BYTES = 32
     POINTER_BYTES = 24
     STUB_BIT = 0x80
-    VALUES_PER_READ_MAX = 256  # below IOV_MAX
+    BUFFERS_MAX = 512  # in one read; below IOV_MAX
+    GAP_BYTES_MAX = 4096  # the kernel reads whole pages anyway
 
 
 cdef struct Pointer:
@@ -25,6 +28,11 @@ cdef struct Pointer:
     uint64_t offset
     uint32_t length
     uint32_t checksum
+
+
+cdef struct Value:
+    Pointer source
+    char* target
 
 
 cdef inline uint64_t load_big_endian(const unsigned char* at, int size) noexcept:
@@ -57,37 +65,76 @@ cdef Py_ssize_t split(bytes key, bytes value, Pointer* pointer) except -1:
     return len(value) - HEADER_BYTES - POINTER_BYTES  # the file has the header too
 
 
+cdef int by_position(const void* left, const void* right) noexcept nogil:
+    cdef Pointer a = (<const Value*>left).source, b = (<const Value*>right).source
+    if a.file != b.file:
+        return -1 if a.file < b.file else 1
+    return (a.offset > b.offset) - (a.offset < b.offset)
+
+
 cdef class Reader:
-    """Collects values that are adjacent in one file, and reads them with one system call."""
+    """Reads values in the order of their files and offsets. Those that lie close together share a system call."""
 
-    cdef object descriptor_of, crc32
-    cdef uint64_t file, start, end
-    cdef int count
-    cdef iovec targets[VALUES_PER_READ_MAX]
-    cdef uint32_t checksums[VALUES_PER_READ_MAX]
+    cdef Value* values
+    cdef Py_ssize_t count
 
-    cdef add(self, Pointer pointer, char* target):
-        if pointer.file != self.file or pointer.offset != self.end or self.count == VALUES_PER_READ_MAX:
-            self.flush()
-            self.file, self.start = pointer.file, pointer.offset
-        self.targets[self.count] = iovec(target, pointer.length)
-        self.checksums[self.count] = pointer.checksum
+    def __cinit__(self, Py_ssize_t capacity):
+        self.values = <Value*>PyMem_Malloc(capacity * sizeof(Value))
+        if not self.values:
+            raise MemoryError
+
+    def __dealloc__(self):
+        PyMem_Free(self.values)
+
+    cdef void add(self, Pointer source, char* target) noexcept:
+        self.values[self.count] = Value(source, target)
         self.count += 1
-        self.end = pointer.offset + pointer.length
 
-    cdef flush(self):
-        if not self.count:
-            return
-        cdef int descriptor = self.descriptor_of(self.file)
-        with nogil:
-            size = preadv(descriptor, self.targets, self.count, self.start)
-        if size != <ssize_t>(self.end - self.start):
-            raise OSError("a value could not be read")
+    cdef read(self, descriptor_of):
+        qsort(self.values, self.count, sizeof(Value), by_position)
+        cdef Py_ssize_t i = 0
+        while i < self.count:
+            i = self.read_from(i, descriptor_of(self.values[i].source.file))
         for i in range(self.count):
-            value = PyMemoryView_FromMemory(<char*>self.targets[i].iov_base, self.targets[i].iov_len, PyBUF_READ)
-            if self.crc32(value) != self.checksums[i]:
+            if self.is_duplicate(i):
+                memcpy(self.values[i].target, self.values[i - 1].target, self.values[i].source.length)
+
+    cdef Py_ssize_t read_from(self, Py_ssize_t i, int descriptor) except -1:
+        """Read value `i` and those close behind it, except duplicates. Return the index of the next one."""
+        cdef iovec buffers[BUFFERS_MAX]
+        cdef char discarded[GAP_BYTES_MAX]
+        cdef int used = 0
+        cdef Pointer source, first = self.values[i].source
+        cdef uint64_t end = first.offset
+        while i < self.count:
+            if not self.is_duplicate(i):
+                source = self.values[i].source
+                is_close = source.file == first.file and end <= source.offset <= end + GAP_BYTES_MAX
+                if used and not (is_close and used + 2 <= BUFFERS_MAX):
+                    break
+                buffers[used] = iovec(&discarded[0], source.offset - end)
+                buffers[used + 1] = iovec(self.values[i].target, source.length)
+                used += 2
+                end = source.offset + source.length
+            i += 1
+        with nogil:
+            size = preadv(descriptor, buffers, used, first.offset)
+        if size != <ssize_t>(end - first.offset):
+            raise OSError("a value could not be read")
+        return i
+
+    cdef verify(self, crc32):
+        cdef Value value
+        for i in range(self.count):
+            if self.is_duplicate(i):
+                continue
+            value = self.values[i]
+            if crc32(PyMemoryView_FromMemory(value.target, value.source.length, PyBUF_READ)) != value.source.checksum:
                 raise OSError("a value has a checksum mismatch")
-        self.count = 0
+
+    cdef bint is_duplicate(self, Py_ssize_t i) noexcept:
+        """Whether value `i` has the same pointer as the one before. A `Pointer` has no padding."""
+        return i > 0 and memcmp(&self.values[i].source, &self.values[i - 1].source, sizeof(Pointer)) == 0
 
 
 def gather(tuple records not None, descriptor_of, crc32):
@@ -105,8 +152,7 @@ def gather(tuple records not None, descriptor_of, crc32):
 
     cdef bytes packed = PyBytes_FromStringAndSize(NULL, size)
     cdef char* at = PyBytes_AS_STRING(packed)
-    cdef Reader reader = Reader()
-    reader.descriptor_of, reader.crc32 = descriptor_of, crc32
+    cdef Reader reader = Reader(len(records))
     for key, value in records:
         copied = split(key, value, &pointer)
         store_length(at, len(key))
@@ -120,5 +166,6 @@ def gather(tuple records not None, descriptor_of, crc32):
                 at[0] ^= STUB_BIT
             reader.add(pointer, at + copied)
         at += copied + pointer.length
-    reader.flush()
+    reader.read(descriptor_of)
+    reader.verify(crc32)
     return packed

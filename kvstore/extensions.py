@@ -11,7 +11,7 @@ def load_apply() -> Any:
 
 
 def load_gather() -> Any:
-    return _load("kvstore._gather", version=1)
+    return _load("kvstore._gather", version=2)
 
 
 def load_known_keys() -> Any:

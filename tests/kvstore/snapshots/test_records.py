@@ -3,6 +3,7 @@
 import os
 import zlib
 from contextlib import closing
+from random import Random
 from tempfile import TemporaryDirectory
 from unittest.mock import Mock
 
@@ -53,7 +54,7 @@ def test_any_mix_of_stubs_and_whole_records(cases):
 
 
 @pytest.mark.parametrize(
-    ("wanted", "reads"), [(range(8), 2), ([2, 0, 1, 1], 3), ([0, 2, 3], 2), ([0, 7, 2], 3)]
+    ("wanted", "reads"), [(range(8), 2), ([2, 0, 1, 1], 1), ([0, 2, 3], 2), ([0, 7, 2], 3), ([7, 0, 6, 1], 2)]
 )
 def test_adjacent_values_take_one_read(files, stubs, wanted, reads, monkeypatch):
     monkeypatch.setattr(value_files, "READ_FILES_MAX", 1)
@@ -64,10 +65,23 @@ def test_adjacent_values_take_one_read(files, stubs, wanted, reads, monkeypatch)
     assert files._reader.call_count == reads
 
 
+@pytest.mark.parametrize(("gap_bytes", "reads"), [(100, 1), (4096, 1), (4097, 2)])
+def test_a_read_spans_a_small_gap(files, gap_bytes, reads):
+    first, _, second = files.append([WHOLE[0][1], bytes(gap_bytes), WHOLE[1][1]])
+    stubs = [(WHOLE[0][0], make_stub(HEADER, first)), (WHOLE[1][0], make_stub(HEADER, second))]
+    files._reader = Mock(wraps=files._reader)
+    assert gather_records(stubs, files) == pack_records(WHOLE[:2])
+    assert files._reader.call_count == reads
+
+
 def test_more_values_than_one_read_can_take(files):
     values = [HEADER + b"%d" % number for number in range(2000)]
     stubs = [(LATEST, make_stub(HEADER, pointer)) for pointer in files.append(values)]
     assert gather_records(stubs, files) == pack_records((LATEST, value) for value in values)
+    chosen = Random(1).choices(range(2000), k=3000)  # in any order, with gaps and duplicates
+    assert gather_records([stubs[i] for i in chosen], files) == pack_records(
+        (LATEST, values[i]) for i in chosen
+    )
 
 
 def test_a_changed_truncated_or_missing_value_is_not_sent(files, stubs, tmp_path):
@@ -84,7 +98,17 @@ def test_a_changed_truncated_or_missing_value_is_not_sent(files, stubs, tmp_path
     assert gather_records(stubs[:3], files) is None
 
 
-@pytest.mark.parametrize("pointer", [b"", POINTER.pack(1, 0, 0, 0), POINTER.pack(1, 2**64 - 1, 5000, 0)])
+@pytest.mark.parametrize(
+    "pointer",
+    [
+        b"",
+        POINTER.pack(1, 0, 0, 0),
+        POINTER.pack(1, 2**64 - 1, 5000, 0),
+        POINTER.pack(1, 0, 5000, 0),
+        POINTER.pack(1, 0, 6000, 0),
+        POINTER.pack(1, 10, 5000, 0),
+    ],
+)
 def test_an_invalid_stub_is_not_sent(files, stubs, pointer):
     assert gather_records([stubs[0], (LATEST, make_stub(HEADER, pointer))], files) is None
 

@@ -201,7 +201,7 @@ async def test_each_value_is_read_once(upgraded: Store, monkeypatch: pytest.Monk
     monkeypatch.setattr("kvstore.storage.value_files.crc32", checksum)
     upgraded._db.files._reader = reader = Mock(wraps=upgraded._db.files._reader)
     await backup(upgraded)
-    assert reader.call_count <= 4, "values share a read only if they are adjacent and in order"
+    assert reader.call_count == 1
     assert b"".join(call.args[0] for call in checksum.call_args_list).count(large(b"live")) == 1
 
 
