@@ -20,13 +20,14 @@ from kvstore.client.auth import Auth
 from kvstore.client.changes import Past
 from kvstore.client.connection import Method
 from kvstore.client.endpoints import TLS_PREFIX, check_endpoints
-from kvstore.client.errors import FUTURE_REVISION_TEXT, AppliedWithFault, ClientError, RequestRefused
+from kvstore.client.errors import AppliedWithFault, ClientError
 from kvstore.client.failover import Failover
 from kvstore.client.history import HistoryEvent, history
 from kvstore.client.lease import Lease, lease_for_put
 from kvstore.client.lock import LOCK_TTL_S, Lock, follow_leader
 from kvstore.client.login import Login
 from kvstore.client.operations import Delete, Put, Range, SortOrder, SortTarget, Txn, prefix_range
+from kvstore.client.ranges import read_page, read_pages, read_up_to_limit
 from kvstore.client.service import SERVICE_TTL_S, Registration, follow
 from kvstore.client.undo import Undo, UndoProgress, UndoResult
 from kvstore.client.watch import WatchEvent, follow_prefix, watch
@@ -211,7 +212,7 @@ class Client:
     ) -> results.KeyValue | None:
         """Return one key, or None if it does not exist."""
         operation = Range(key, revision=revision, serializable=serializable)
-        found = await self._range(operation, timeout_s)
+        found = await read_page(self._calls, operation, timeout_s)
         return found.kvs[0] if found.kvs else None
 
     async def get_prefix(
@@ -259,7 +260,11 @@ class Client:
         timeout_s: float | None = None,
     ) -> results.RangeResult:
         """Return the keys in [key, range_end). See Range for the options, and `prefix_range` for the bounds
-        of a prefix."""
+        of a prefix.
+
+        If a member returns fewer keys than `limit` to save memory, the rest is fetched at the same revision.
+        That needs ascending order of keys. In another order, the result may end at 512 MiB, with `more`.
+        """
         operation = Range(
             key=key,
             range_end=range_end,
@@ -275,7 +280,7 @@ class Client:
             min_create_revision=min_create_revision,
             max_create_revision=max_create_revision,
         )
-        return await self._range(operation, timeout_s)
+        return await read_up_to_limit(self._calls, operation, timeout_s, self._response_bytes_max)
 
     async def range_pages(
         self,
@@ -288,36 +293,19 @@ class Client:
         keys_only: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncGenerator[results.RangeResult, None]:
-        """Yield the keys in [key, range_end) in ascending order, `page_keys` at a time.
+        """Yield the keys in [key, range_end) in ascending order, at most `page_keys` at a time.
 
         All pages show the revision of the first one, so together they are one consistent read. The timeout
         applies to each page. Raises RequestRefused (OUT_OF_RANGE) if that revision is compacted meanwhile.
         """
         if page_keys < 1:
             raise ValueError("page_keys must be at least 1")
-        has_begun = False
-        while True:
-            operation = Range(
-                key,
-                range_end,
-                limit=page_keys,
-                revision=revision,
-                serializable=serializable,
-                keys_only=keys_only,
-            )
-            try:
-                page = await self._range(operation, timeout_s)
-            except RequestRefused as error:
-                if not (serializable and has_begun and error.message == FUTURE_REVISION_TEXT):
-                    raise
-                serializable = False  # after a failover to a member that is behind
-                continue
-            has_begun = True
-            yield page
-            if not page.more or not page.kvs:
-                return
-            revision = revision or page.header.revision
-            key = page.kvs[-1].key + b"\0"
+        operation = Range(
+            key, range_end, limit=page_keys, revision=revision, serializable=serializable, keys_only=keys_only
+        )
+        async with aclosing(read_pages(self._calls, operation, timeout_s)) as pages:
+            async for page in pages:
+                yield page
 
     async def delete(
         self,
@@ -816,11 +804,6 @@ class Client:
                     yield response.data
 
     # Helpers
-
-    async def _range(self, operation: Range, timeout_s: float | None) -> results.RangeResult:
-        metadata = () if operation.serializable else wire.REQUIRE_LEADER
-        response = await self._calls.read(wire.RANGE, operation.to_request(), timeout_s, metadata)
-        return results.range_from(response)
 
     async def _write(self, method: Method[Response], request: Message, timeout_s: float | None) -> Response:
         response, _ = await self._calls.write(method, request, timeout_s)

@@ -141,7 +141,7 @@ class Failover:
         connection = next((c for c in connections if c.endpoint == endpoint), None)
         if connection is None:
             raise ValueError(f"{endpoint!r} is not an endpoint of this client")
-        deadline = self._deadline(timeout_s)
+        deadline = self.deadline(timeout_s)
         while True:
             try:
                 await connection.connect(deadline)
@@ -160,7 +160,7 @@ class Failover:
     ) -> tuple[Response, dict[str, str]]:
         """Return the response and the trailing metadata. The write is never applied twice."""
         metadata = (*REQUIRE_LEADER, *metadata)
-        deadline = self._deadline(timeout_s)
+        deadline = self.deadline(timeout_s)
         if method.on_failover is OnFailover.INTERRUPT:
             if self._retries_writes:
                 return await self._write_with_retries(
@@ -176,7 +176,7 @@ class Failover:
     ) -> tuple[Response, dict[str, str]]:
         """Like `write`, but also retry after an unknown outcome, if the cluster has sessions."""
         self._check_open()
-        deadline = self._deadline(timeout_s)
+        deadline = self.deadline(timeout_s)
         write = SessionWrite(self._sessions, method, request, deadline, (*REQUIRE_LEADER, *metadata))
         try:
             return await self._write_with_retries(write, deadline)
@@ -264,7 +264,7 @@ class Failover:
         silence_s: float | None,
     ) -> Response:
         """Like `read`, with a function that asks one endpoint."""
-        deadline = self._deadline(timeout_s)
+        deadline = self.deadline(timeout_s)
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
@@ -278,7 +278,7 @@ class Failover:
     ) -> AsyncGenerator[Response, None]:
         """Yield the responses to a read. `timeout_s` applies to the first one, and then to each. After the
         first one, no other endpoint is tried."""
-        deadline = self._deadline(timeout_s)
+        deadline = self.deadline(timeout_s)
         silence_s = max(deadline.left_s, _ROUND_S_MIN)
         backoff_s = _BACKOFF_S_MIN
         while True:
@@ -310,7 +310,7 @@ class Failover:
         """Yield the responses of an endless stream, such as a watch, and None whenever the stream breaks.
         Then resume at another endpoint with what `next_request` returns, for as long as it takes. `timeout_s`
         applies until the first response. `more` makes further requests for each stream."""
-        deadline = self._deadline(timeout_s)
+        deadline = self.deadline(timeout_s)
         has_begun = False
         backoff_s = _BACKOFF_S_MIN
         while True:
@@ -448,7 +448,8 @@ class Failover:
             position = self._endpoints.index(endpoint) + 1
             self._preferred = self._endpoints[position % len(self._endpoints)]
 
-    def _deadline(self, timeout_s: float | None) -> Deadline:
+    def deadline(self, timeout_s: float | None) -> Deadline:
+        """Return the deadline of a call that begins now."""
         if timeout_s is None:
             timeout_s = self._timeout_s
         check_seconds("timeout_s", timeout_s)

@@ -74,7 +74,7 @@ class RangeResult:
     header: Header
     kvs: tuple[KeyValue, ...]
     more: bool
-    """True if `limit` truncated the result."""
+    """True if the result is truncated, by `limit` or for its size."""
     count: int
     """Number of keys in the range, whatever the limit."""
     is_stale: bool = False

@@ -342,8 +342,8 @@ def run_get(args: argparse.Namespace) -> Exit:
             if page.more and 0 < len(page.kvs) < args.limit:
                 complain(
                     "quorumlog get",
-                    f"the output is incomplete: the member had room for only {len(page.kvs):,} of the keys. "
-                    "Retry with a smaller --limit",
+                    f"the output is incomplete: only {len(page.kvs):,} keys fit into a sorted response. "
+                    "Use a smaller --limit, or leave out --sort-by and --order",
                 )
                 return Exit.AFTERWARDS
         return _found(args, count_found)

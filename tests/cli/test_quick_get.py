@@ -60,8 +60,19 @@ def test_everything_else_is_left_to_the_client(etcd: str, monkeypatch: pytest.Mo
     assert ask(etcd, "quick") is None, "the answer is no message"
 
 
-@pytest.mark.parametrize(("limit", "more", "status"), [("2", True, 6), ("1", True, 0), ("2", False, 0)])
-async def test_a_short_page_is_not_passed_off_as_complete(limit, more, status):
+@pytest.mark.parametrize(
+    ("order", "limit", "more", "printed", "status"),
+    [
+        ("ASCEND", 3, True, 3, 0),
+        ("DESCEND", 2, True, 1, 6),
+        ("DESCEND", 1, True, 1, 0),
+        ("DESCEND", 2, False, 1, 0),
+        (None, 3, True, 3, 0),
+        (None, 1, True, 1, 0),
+        (None, 2, False, 1, 0),
+    ],
+)
+async def test_a_short_page_is_completed_or_reported(order, limit, more, printed, status):
     async def one_key(request, context):
         return RangeResponse(
             kvs=[{"key": b"a", "value": b"v"}], more=more, count=1 + more
@@ -72,6 +83,11 @@ async def test_a_short_page_is_not_passed_off_as_complete(limit, more, status):
     server.add_generic_rpc_handlers([ngrpc.method_handlers_generic_handler("etcdserverpb.KV", methods)])
     endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
-    done = await asyncio.to_thread(quorumlog, "get", "a", "--prefix", "--limit", limit, endpoints=endpoint)
+    flags = ["--prefix", f"--limit={limit}", *(["--order", order] if order else [])]
+    done = await asyncio.to_thread(quorumlog, "get", "a", *flags, endpoints=endpoint)
     await server.stop(0)
-    assert (done.status, done.stdout, "incomplete" in done.stderr) == (status, b"a\nv\n", bool(status))
+    assert (done.status, done.stdout, "incomplete" in done.stderr) == (
+        status,
+        b"a\nv\n" * printed,
+        bool(status),
+    )

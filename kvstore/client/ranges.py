@@ -1,0 +1,102 @@
+"""Range reads, also those that take several requests at one revision."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from dataclasses import replace
+
+from kvstore.client.connection import RANGE, REQUIRE_LEADER
+from kvstore.client.errors import (
+    COMPACTED_TEXT,
+    FUTURE_REVISION_TEXT,
+    RESPONSE_TOO_LARGE,
+    RequestRefused,
+    Unavailable,
+)
+from kvstore.client.failover import Failover
+from kvstore.client.operations import Range
+from kvstore.client.results import KeyValue, RangeResult, range_from
+
+
+async def read_page(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResult:
+    """Send one request. A member that is short of memory may return fewer keys than the limit."""
+    metadata = () if operation.serializable else REQUIRE_LEADER
+    return range_from(await calls.read(RANGE, operation.to_request(), timeout_s, metadata))
+
+
+async def read_pages(
+    calls: Failover, operation: Range, timeout_s: float | None
+) -> AsyncGenerator[RangeResult, None]:
+    """Yield the whole range. The limit and the timeout apply to each page."""
+    page = await read_page(calls, operation, timeout_s)
+    yield page
+    while page.more and page.kvs:
+        operation = _after(page, operation)
+        page = await _read_next_page(calls, operation, timeout_s)
+        yield page
+
+
+async def read_up_to_limit(
+    calls: Failover, operation: Range, timeout_s: float | None, bytes_max: int
+) -> RangeResult:
+    """Like `read_page`, but if a page in key order is short, fetch the rest. The timeout and `bytes_max`
+    apply to all pages together."""
+    deadline = calls.deadline(timeout_s)
+    first = await read_page(calls, operation, timeout_s)
+    if not _needs_rest(first, operation):
+        return first
+    try:
+        async with asyncio.timeout(deadline.left_s):
+            while True:
+                try:
+                    return await _with_rest(calls, first, operation, timeout_s, bytes_max)
+                except RequestRefused as error:
+                    if error.message != COMPACTED_TEXT:
+                        raise
+                # Start over. This fails if the compacted revision was the caller's choice.
+                first = await read_page(calls, operation, timeout_s)
+    except TimeoutError:
+        raise Unavailable(
+            f"only a part of the keys arrived within {deadline.limit_s:g} s: retry with a smaller limit "
+            "or a longer timeout",
+            code="RESOURCE_EXHAUSTED",
+        ) from None
+
+
+async def _with_rest(
+    calls: Failover, first: RangeResult, operation: Range, timeout_s: float | None, bytes_max: int
+) -> RangeResult:
+    kvs: list[KeyValue] = []
+    page, size_bytes = first, 0
+    while True:
+        kvs += page.kvs
+        size_bytes += sum(len(kv.key) + len(kv.value) for kv in page)
+        if size_bytes > bytes_max:
+            sizes = f"{size_bytes} vs. {bytes_max}"
+            raise RequestRefused(f"{RESPONSE_TOO_LARGE} ({sizes})", code="RESOURCE_EXHAUSTED")
+        if not _needs_rest(page, operation):
+            return replace(first, kvs=tuple(kvs), more=page.more)
+        operation = replace(_after(page, operation), limit=operation.limit - len(page))
+        page = await _read_next_page(calls, operation, timeout_s)
+
+
+async def _read_next_page(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResult:
+    """Like `read_page`, but after a failover, wait for a member that has yet to reach the revision."""
+    try:
+        return await read_page(calls, operation, timeout_s)
+    except RequestRefused as error:
+        if not (operation.serializable and error.message == FUTURE_REVISION_TEXT):
+            raise
+    return await read_page(calls, replace(operation, serializable=False), timeout_s)
+
+
+def _needs_rest(page: RangeResult, operation: Range) -> bool:
+    is_in_key_order = operation.sort_target == "KEY" and operation.sort_order in ("NONE", "ASCEND")
+    return is_in_key_order and page.more and 0 < len(page) < operation.limit
+
+
+def _after(page: RangeResult, operation: Range) -> Range:
+    """Return the read of the keys that follow `page`, at the same revision."""
+    revision = operation.revision if operation.revision > 0 else page.header.revision
+    return replace(operation, key=page.kvs[-1].key + b"\0", revision=revision)
