@@ -146,7 +146,9 @@ async def test_a_probe_may_take_longer_than_its_round(ours, monkeypatch):
         name = SharedName(monkeypatch, f"127.0.0.1:{gateway.port}")
         async with Client("members.test:1", timeout_s=30, connect_timeout_s=30) as client:
             lease_id = await client.lease_grant(600)
-            client._calls._watchdogs[0]._timeout_s = 0.2
+            [checker] = client._calls._watchdogs
+            await checker._task  # a slow grant starts a check, which would keep its long rounds
+            checker._timeout_s = 0.2
             gateway.stall()
             name.endpoints = [f"127.0.0.1:{healthy.port}"]
             assert await client.lease_keep_alive(lease_id) == 600
