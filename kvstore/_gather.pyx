@@ -112,6 +112,7 @@ cdef class Reader:
                 is_close = source.file == first.file and end <= source.offset <= end + GAP_BYTES_MAX
                 if used and not (is_close and used + 2 <= BUFFERS_MAX):
                     break
+                # Given the array instead of its address, Cython would copy it through an unset pointer.
                 buffers[used] = iovec(&discarded[0], source.offset - end)
                 buffers[used + 1] = iovec(self.values[i].target, source.length)
                 used += 2

@@ -1,4 +1,4 @@
-"""Range reads, also those that take several requests at one revision."""
+"""Range reads and their pagination. All pages of a read show the same revision."""
 
 from __future__ import annotations
 
@@ -67,6 +67,7 @@ async def read_up_to_limit(
 async def _with_rest(
     calls: Failover, first: RangeResult, operation: Range, timeout_s: float | None, bytes_max: int
 ) -> RangeResult:
+    """Return the page `first`, extended by the following pages up to the operation's limit."""
     kvs: list[KeyValue] = []
     page, size_bytes = first, 0
     while True:
@@ -92,6 +93,7 @@ async def _read_next_page(calls: Failover, operation: Range, timeout_s: float | 
 
 
 def _needs_rest(page: RangeResult, operation: Range) -> bool:
+    """Whether `page` ended before the limit, and the read can resume after its last key."""
     is_in_key_order = operation.sort_target == "KEY" and operation.sort_order in ("NONE", "ASCEND")
     return is_in_key_order and page.more and 0 < len(page) < operation.limit
 

@@ -31,7 +31,8 @@ async def client(endpoint):
 
 @pytest.fixture
 def exhaust_memory(store, monkeypatch):
-    """Return a function that does so. Its arguments are applied to the store after the first short page."""
+    """Return a function that exhausts the member's memory for responses, and returns a list that collects
+    the short pages. It takes writes, which are applied after the first of these."""
 
     def exhaust(*writes):
         monkeypatch.setattr(answer_limits, "ANSWERS_BYTES_MAX", 0)
