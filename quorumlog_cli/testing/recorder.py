@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
-from kvstore.checking.history import Operation, PutResult, Range, is_answer_known
+from kvstore.checking.history import Operation, PutResult, Range, Request, is_answer_known
 from kvstore.client import Client, ClientError, SyncClient
 from kvstore.client.acks import leader_ack_from, revision_in
 from kvstore.client.connection import SPARED_TRAILER, Method
@@ -67,8 +67,9 @@ class Recorder:
             if is_historical:
                 self.historical_reads.add(operation.id)
             revision = message.revision if is_historical else response.header.revision
-            result = result_from(response, operation.request)
-            self._end(operation, outcome="ok", revision=revision, result=result)
+            request = _with_effective_limit(operation.request, response)
+            result = result_from(response, request)
+            self._end(operation, request=request, outcome="ok", revision=revision, result=result)
         return answer
 
     def _begin(self, message: KeyRequest) -> Operation | None:
@@ -99,6 +100,14 @@ class Recorder:
     def _end(self, operation: Operation, **fields: Any) -> None:
         with self._lock:
             self._operations[operation.id] = replace(operation, return_ns=time.monotonic_ns(), **fields)
+
+
+def _with_effective_limit(request: Request, response: Any) -> Request:
+    """Lower a read's limit to the length of its page, if the member ended the page early to save memory."""
+    if isinstance(request, Range) and request.options and response.more:
+        if 0 < len(response.kvs) < request.options.limit:
+            return replace(request, options=replace(request.options, limit=len(response.kvs)))
+    return request
 
 
 class _RecordingFailover:

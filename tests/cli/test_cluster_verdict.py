@@ -1,4 +1,6 @@
-"""The test cluster's verdict on the ends of leases, and on writes that were applied despite an error."""
+"""The test cluster's verdict on the ends of leases, short pages, and writes applied despite an error."""
+
+from contextlib import nullcontext
 
 import pytest
 
@@ -10,6 +12,7 @@ from quorumlog_cli.testing.recorder import Recorder
 from quorumlog_cli.testing.verdict import Inconclusive, NotLinearizable, judge
 
 A = Kv(b"a", b"x", 2, 2, 1)
+B = Kv(b"b", b"x", 3, 3, 1)
 SWAP = Txn((Compare(b"a", "value", b"x"),), (Put(b"a", b"y"),))
 
 
@@ -65,7 +68,7 @@ def test_an_applied_write_made_its_revision_or_changed_nothing():
 
 
 @pytest.mark.parametrize("write", [SWAP, Delete(b"a"), Put(b"a", b"y", prev_kv=True)])
-@pytest.mark.parametrize("rest", [[read(2, A)], [put(b"b", 3), read(3, A, Kv(b"b", b"x", 3, 3, 1))]])
+@pytest.mark.parametrize("rest", [[read(2, A)], [put(b"b", 3), read(3, A, B)]])
 def test_the_loss_of_an_applied_write_is_found(write, rest):
     with pytest.raises(NotLinearizable):
         check([put(b"a", 2), applied(write, 3), *rest], {})
@@ -89,3 +92,27 @@ async def test_an_applied_write_is_recorded_with_its_revision_or_as_an_omission(
         await recorder.record(send, None, rpc_pb2.DeleteRangeRequest(key=b"a"))
     [call] = recorder.operations()
     assert (call.outcome, call.revision, len(recorder.omissions)) == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "kvs", "more", "is_valid"),
+    [
+        pytest.param({"limit": 2}, [A], True, True, id="short"),
+        pytest.param({"limit": 2, "sort_order": "DESCEND"}, [B], True, True, id="short and sorted"),
+        pytest.param({"limit": 2}, [A], False, False, id="short without more"),
+        pytest.param({"limit": 2}, [B], True, False, id="skips a key"),
+        pytest.param({"limit": 2}, [], True, False, id="empty"),
+        pytest.param({"limit": 1}, [A, B], True, False, id="too long"),
+        pytest.param({"sort_order": "DESCEND"}, [B], True, False, id="no limit"),
+    ],
+)
+async def test_a_page_may_end_before_its_limit(options, kvs, more, is_valid):
+    async def send(method, message):
+        return rpc_pb2.RangeResponse(header={"revision": 3}, kvs=map(Kv._asdict, kvs), more=more, count=2)
+
+    recorder = Recorder()
+    await recorder.record(send, None, rpc_pb2.RangeRequest(key=b"a", range_end=b"c", **options))
+    [call] = recorder.operations()
+    page = call.request, call.outcome, call.revision, call.result
+    with nullcontext() if is_valid else pytest.raises(NotLinearizable):
+        check([put(b"a", 2), put(b"b", 3), page, read(3, A, B)], {})
