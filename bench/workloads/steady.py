@@ -27,7 +27,9 @@ from bench.workloads.systems import System, fresh_system
 from quorumlog_cli.bench.cpu import cpu_s
 
 SCHEMA = "quorumlog-bench-steady/1"
-PHASES = "0:5,100:10,1000:20,1000+backup:15,1000+relist:10,3000:10,0:5,1000+join:20"
+PHASES = "10:60,0:5,100:10,1000:20,1000+backup:15,1000+relist:10,3000:10,0:5,1000+join:20"
+"""The first compaction stalls etcd and would distort later phases, so it gets a quiet minute of its own.
+An idle phase would not do: the generator compacts only after writes."""
 LIGHT_KEYS, LIGHT_PHASES = 14_000, "50:15,200:20,500:20"
 SAMPLING_INTERVAL_S = 2.0
 
