@@ -4,13 +4,18 @@
 in memory, and with the level-0 tables that LevelDB has yet to merge. Each written byte costs a delay that
 grows without bound as the pressure nears 1. So writers settle at the rate that storage sustains, and a merge
 of many seconds slows them down without using up the headroom.
+
+At a pressure of 1 nothing is applied until the flush ends. If it then makes no progress, the member is
+stalled (raft.runtime.log_stalls).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
 
-from kvstore.storage.leveldb import LEVEL0_TABLES_MAX
+from kvstore.storage.leveldb import LEVEL0_TABLES_MAX, directory_bytes
 
 HEADROOM_FLUSHES = 2
 HEADROOM_BYTES_MAX = 128 * 1024 * 1024
@@ -38,6 +43,16 @@ def merge_pressure(level0_tables: int) -> float:
     """This stays below 1: if merges have failed, only a further write finds out."""
     excess = min(level0_tables, LEVEL0_TABLES_MAX) - LEVEL0_TABLES_USUAL
     return excess / (LEVEL0_TABLES_MAX + 1 - LEVEL0_TABLES_USUAL)
+
+
+def merge_progress(path: str) -> int:
+    """Return a number that changes while LevelDB writes tables: their size in the state directory `path`.
+    All slots count, because a snapshot that is arriving shares LevelDB's only thread."""
+    total = 0
+    with suppress(OSError):  # a slot was just removed, or there is no free descriptor
+        for slot in filter(Path.is_dir, Path(path).iterdir()):
+            total += directory_bytes(str(slot), ".ldb")
+    return total
 
 
 class Backpressure:

@@ -102,6 +102,7 @@ class Applier:
         """The slice in progress, if the machine yielded in the middle of it."""
         self._apply_sliced = getattr(machine, "apply_sliced", None)
         self._prefetch_commands = getattr(machine, "prefetch_commands", None)
+        self._flush_progress = getattr(machine, "blocking_flush_progress", None)
         self._queued_index: LogIndex = queued_index
         self._begun_index: LogIndex = queued_index
         """The last index of the most recently started slice."""
@@ -111,6 +112,8 @@ class Applier:
         self._flushing = False
         self._throttled_until_s = 0.0
         """Backpressure: the state machine asked for a delay until this time, because its disk is behind."""
+        self._is_delayed = False
+        """Whether the latest step of the state machine asked for a delay."""
         self.is_suspended = False
         """Nothing is applied, because the state is lost or about to be replaced."""
         self.flushed_index: LogIndex = machine.applied_index
@@ -126,6 +129,17 @@ class Applier:
     def is_idle(self) -> bool:
         """Whether the state machine has nothing to do, here or in another thread."""
         return not self._flushing and (not self.has_entries or self.is_suspended or self.needed_version > 0)
+
+    def blocking_flush_progress(self) -> object:
+        """Return None, unless committed entries wait for a flush whose progress the machine reports. Then
+        return a value that changes whenever the flush or applying advances. Raises RaftError."""
+        if self._flush_progress is None or not (self._is_delayed and self._flushing):
+            return None
+        try:
+            progress = self._flush_progress()
+        except Exception as error:
+            raise _fatal("blocking_flush_progress", error) from error
+        return None if progress is None else (self._begun_index, self._stats.flushes, progress)
 
     def prefetch(self, entries: Sequence[Entry]) -> None:
         """Show the machine entries that will probably be committed soon. Raises StateMachineError."""
@@ -281,9 +295,11 @@ class Applier:
     def _step(self, current: _Slice) -> bool:
         """Run the next step of a slice. Return whether it is finished; then its callers have their results,
         and a flush has begun if one is due."""
+        self._is_delayed = False
         try:
             delay_s = next(current.work)
             if delay_s:
+                self._is_delayed = True
                 self._throttled_until_s = self._clock() + delay_s
                 self._wake_later(delay_s)
             return False

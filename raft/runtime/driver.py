@@ -174,7 +174,8 @@ class Driver:
             self._core.tick()
             for plugin in self._plugins.all:
                 plugin.on_tick()
-        self.components.stall_detector.tick(self._ticks_due, self.writer.job)
+        flush_progress = self.applier.blocking_flush_progress()
+        self.components.stall_detector.tick(self._ticks_due, self.writer.job, flush_progress)
         self._ticks_due, self._are_ticks_overdue = 0, False
 
     def _feed_calls(self, *, takes_proposals: bool) -> None:

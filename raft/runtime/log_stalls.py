@@ -1,8 +1,12 @@
-"""Detects stalls of the log's disk. `quorumlog_server.member.loop_watchdog` watches the event loop.
+"""Detects a disk that hangs. `quorumlog_server.member.loop_watchdog` watches the event loop.
 
     healthy --one job takes `stall_ticks`--> stalled --it returns--> healthy
                                                 |
                                                 '--the same job takes `exit_ticks`--> the node stops
+
+A job is a write of the log, or one step of a flush of the state while committed entries wait for that flush.
+Only the state machine can tell a slow flush from a hung one, so flushes count only if it reports their
+progress (`blocking_flush_progress` in state_machine.py). No other reason for applying nothing is a stall.
 
 A leader whose disk hung for half a minute kept sending heartbeats, so nobody replaced it (etcd #15247, known
 bug 31). Here the core is notified after an election timeout, and transfers leadership. After a longer limit
@@ -20,6 +24,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from raft.core.errors import StorageError
 from raft.runtime.stats import NodeStats
@@ -28,19 +33,38 @@ logger = logging.getLogger(__name__)
 
 
 class LogStalled(StorageError):
-    """A write of the log did not return within the limit. Fatal, and the process must exit: its thread is
-    stuck in the kernel and may yet write, so nobody else may use the files before that."""
+    """A write of the log or the state did not return within the limit. Fatal, and the process must exit: its
+    thread is stuck in the kernel and may yet write, so nobody else may use the files before that."""
+
+    _part = "log"
 
     def __init__(self, path: str, stalled_s: float) -> None:
         super().__init__(
-            f"a write of the log in {path} has not returned for {stalled_s:.3g} s: the disk hangs. "
+            f"a write of the {self._part} in {path} has not returned for {stalled_s:.3g} s: the disk hangs. "
             f"What it now holds is unknown, so this node must stop; writes that were not answered may or may "
             f"not have been applied. What to do: repair the disk, then start the node again"
         )
 
 
+class _StateStalled(LogStalled):
+    _part = "state"
+
+
+@dataclass(slots=True)
+class _JobTimer:
+    """Counts the ticks since the current job began."""
+
+    error: type[LogStalled]
+    job: object = None
+    ticks: int = 0
+
+    def tick(self, ticks: int, job: object) -> None:
+        self.ticks = self.ticks + ticks if job is not None and job == self.job else 0
+        self.job = job
+
+
 class StallDetector:
-    """Counts how long the log's current job takes. Owned by the driver; all methods on the loop's thread."""
+    """Counts how long the disk's current jobs take. Owned by the driver; all methods on the loop's thread."""
 
     def __init__(
         self,
@@ -62,32 +86,30 @@ class StallDetector:
         self._stats = stats
         self._stall_changed = stall_changed
         self._failed = failed
-        self._job = 0
-        self._ticks = 0
+        self._log, self._state = _JobTimer(LogStalled), _JobTimer(_StateStalled)
         self.is_stalled = False
 
-    def tick(self, ticks: int, job: int) -> None:
-        """Count `ticks` for `job`, the number of the running job; 0 if there is none."""
-        if job != self._job:
-            if self.is_stalled:
-                logger.info("the log's disk answers again, after %.3g s", self._ticks * self._tick_s)
-                self.is_stalled = False
-                self._stall_changed(False)
-            self._job, self._ticks = job, 0
-            return
-        if not job:
-            return
-        before = self._ticks
-        self._ticks += ticks
-        stalled_s = self._ticks * self._tick_s
-        if before < self._exit_ticks <= self._ticks:
-            self._failed(LogStalled(self._path, stalled_s))
-        elif not self.is_stalled and self._ticks >= self._stall_ticks:
+    def tick(self, ticks: int, job: int, flush_progress: object = None) -> None:
+        """Count `ticks`. `job`: the number of the log's running job; 0 if there is none. `flush_progress`:
+        see `Applier.blocking_flush_progress`."""
+        before = max(self._log.ticks, self._state.ticks)
+        self._log.tick(ticks, job or None)
+        self._state.tick(ticks, flush_progress)
+        oldest = self._log if self._log.ticks >= self._state.ticks else self._state
+        stalled_s = oldest.ticks * self._tick_s
+        if before < self._exit_ticks <= oldest.ticks:
+            self._failed(oldest.error(self._path, stalled_s))
+        elif self.is_stalled and oldest.ticks < self._stall_ticks:
+            logger.info("the disk answers again, after %.3g s", before * self._tick_s)
+            self.is_stalled = False
+            self._stall_changed(False)
+        elif not self.is_stalled and oldest.ticks >= self._stall_ticks:
             self.is_stalled = True
             self._stats.log_stalls += 1
             logger.warning(
-                "a write of the log in %s has not returned for %.3g s: the disk hangs. If this member leads, "
+                "a write of the %s in %s has not returned for %.3g s: the disk hangs. If this member leads, "
                 "it transfers leadership; after %.3g s it stops",
+                oldest.error._part,
                 self._path,
                 stalled_s,
                 self._exit_ticks * self._tick_s,

@@ -87,6 +87,13 @@ class StateMachine(Protocol):
     #     method but the next `apply_sliced`. No part of a command may be visible before all of it is. If the
     #     node stops at a yield, the generator is closed, and its commands are applied at the next start.
     #
+    # Optional, for machines whose `apply_sliced` may yield delays until a flush ends:
+    #
+    # def blocking_flush_progress(self) -> object
+    #     Called at each tick during a flush, while `apply_sliced` yields delays. Returns None if these will
+    #     end without the flush, and otherwise a value that changes whenever the flush advances. A value that
+    #     stays the same counts like a write of the log that hangs: see `log_stall_exit_s` of NodeConfig.
+    #
     # Optional, for machines that buffer changes in memory, where `flush` cannot reach them:
     #
     # def finish_write(self) -> None

@@ -174,7 +174,7 @@ class WritesTheLastOfMany(Node):
 
 
 class _SeesNoStall(StallDetector):
-    def tick(self, ticks: int, job: int) -> None:
+    def tick(self, ticks: int, job: int, flush_progress: object = None) -> None:
         pass
 
 
