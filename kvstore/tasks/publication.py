@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.commands import CommandKind, later_kinds
+from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import PACKING_NEW, PACKING_UPGRADED, PublishRequest
 from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.replica import propose_own
@@ -30,6 +31,8 @@ PUBLISH_BACKOFF_S: Final = 0.5
 REFUSED_BACKOFF_S: Final = 10.0
 """The backoff while the ack policy depends on this member's previous labels. Only an operator can resolve
 that."""
+URLS_POLL_S: Final = 1.0
+"""How often a member checks that its record still has its URLs."""
 
 JOURNAL_FORMAT: Final = 3
 """The newest format of workflows' journals that this release knows, whether or not it runs a coordinator."""
@@ -79,6 +82,37 @@ async def publish_member(
     while context.store.published_members().get(member_id) != request:
         if not (await _carry_over(context, request) and await publish(context, request)):
             await asyncio.sleep(PUBLISH_BACKOFF_S)
+
+
+async def keep_urls_published(
+    context: ApiContext, client_urls: Sequence[str], coordinator_urls: Sequence[str]
+) -> None:
+    """Publish this member's URLs again whenever its record has others. Those come from a process with a copy
+    of its data directory, which has stood in for it.
+
+    Run it after `publish_member`, until cancelled. Raises Stopping.
+    """
+
+    def correction() -> PublishRequest | None:
+        own = context.store.published_members().get(context.replica.node_id)
+        if own is None or (own.client_urls, own.coordinator_urls) == ([*client_urls], [*coordinator_urls]):
+            return None
+        own.client_urls[:], own.coordinator_urls[:] = client_urls, coordinator_urls
+        own.comparison = 0  # otherwise the record would begin another comparison
+        return own
+
+    while True:
+        await asyncio.sleep(URLS_POLL_S)
+        try:
+            if correction() is not None:
+                await context.replica.read_barrier(timeout_s=context.settings.request_timeout_s)
+                async with context.publishing:
+                    if (request := correction()) is not None:
+                        await publish(context, request)
+        except Stopping:
+            raise
+        except (RaftError, ApiError) as error:
+            logger.debug("cannot check the published URLs of this member now: %s", error)
 
 
 def _predates_value_files(record: PublishRequest) -> bool:

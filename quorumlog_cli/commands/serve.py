@@ -162,9 +162,9 @@ def _removed_help(config: ServeConfig) -> str:
     """Return the commands for a member that was removed, and maybe replaced by one of the same name."""
     if config.auto_join and config.target_voters:
         return (
-            "With --target-voters, the leader removes a member that has been silent for --dead-voter-timeout "
-            "once another has taken its place. If `quorumlog members` lists enough voters, retire this "
-            f"machine. If not, start it again once {config.data_dir} is moved away"
+            "A member that the leader has removed as dead rejoins by itself, if it reaches its cluster "
+            "(`quorumlog manual deployment` has the exceptions). One that an operator has removed stays out: "
+            f"retire this machine, or start it again once {config.data_dir} is moved away"
         )
     return (
         f"That is {_as_new_member('add', config)}. If `quorumlog members` lists another {config.name}, use "

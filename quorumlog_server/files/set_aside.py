@@ -1,7 +1,9 @@
-"""Moves a member's files out of the way, into a subdirectory of its data directory. Nothing is deleted.
+"""Moves a member's files out of the way, into a subdirectory of its data directory.
 
-    DIR/setting-aside/    once this exists, the move is decided. The files move here one by one
-    DIR/set-aside-N/      its name when all have moved: a data directory like any other
+    DIR/setting-aside/       once this exists, the move is decided. The files move here one by one
+    DIR/set-aside-N/         its name when all have moved: a data directory like any other, never deleted
+    DIR/set-aside-for-ID/    its name instead if it is only outdated. It is deleted once member ID, which
+                             takes its place, has caught up
 
 DIR itself stays, since it is often a mount point. So do files that are not the member's, such as its keys.
 After a crash, the next start finishes the move, and goes on as an empty member.
@@ -24,12 +26,19 @@ METRIC: Final = "quorumlog_set_aside_directories"
 WAITS_TO_REJOIN: Final = "the member there cannot use its data directory, and waits to rejoin"
 """What its peers are told before the move. They report it in their status."""
 
+_OUTDATED: Final = f"{PREFIX}for-"
 _NAMES: Final = (*bootstrap.MEMBER_FILES[:-1], RESTORED_NAME, bootstrap.MEMBER_FILES[-1])
 
 
 def directories(data_dir: str) -> list[str]:
     """Return the paths of all that was set aside in `data_dir`, even in part."""
     return sorted(path for name in (f"{PREFIX}*", UNFINISHED) for path in glob(f"{escape(data_dir)}/{name}"))
+
+
+def outdated(data_dir: str) -> dict[int, str]:
+    """Return the paths of the directories that are only outdated, by the ids of their successors."""
+    paths = glob(f"{escape(data_dir)}/{_OUTDATED}{'[0-9a-f]' * 16}")
+    return {int(path.rpartition("-")[2], 16): path for path in paths}
 
 
 def is_unfinished(data_dir: str) -> bool:
@@ -49,9 +58,10 @@ def check_writable(data_dir: str) -> None:
         sync_file(file.fileno())
 
 
-def move(data_dir: str) -> str:
+def move(data_dir: str, successor: int | None = None) -> str:
     """Set the member's files aside, or finish doing so, and return where they are. The caller must hold the
-    lock of `data_dir`. Raises OSError."""
+    lock of `data_dir`. `successor`: the id of the new member, if the files are only outdated. Raises
+    OSError."""
     work = os.path.join(data_dir, UNFINISHED)
     os.makedirs(work, 0o700, exist_ok=True)
     sync_path(data_dir)
@@ -62,6 +72,8 @@ def move(data_dir: str) -> str:
             sync_path(data_dir)
     paths = (os.path.join(data_dir, f"{PREFIX}{number}") for number in count(1))
     target = next(path for path in paths if not os.path.lexists(path))
+    if successor is not None:
+        target = os.path.join(data_dir, f"{_OUTDATED}{successor:016x}")
     os.rename(work, target)
     sync_path(data_dir)
     return target

@@ -67,6 +67,7 @@ from kvstore.errors import SERVER_STOPPED, ApiError
 from kvstore.server import AnyMethod
 from kvstore.server.client_port import ClientPort
 from kvstore.server.http import Handler, StoreHttpServer
+from kvstore.tasks.publication import keep_urls_published
 from ngrpc.tls import server_credentials
 from quorumlog_server.compiled import CONSEQUENCE, REMEDY, missing_modules
 from quorumlog_server.descriptors import reserved_descriptors
@@ -83,7 +84,7 @@ from quorumlog_server.member.certificates import check_certificates, monitored_c
 from quorumlog_server.member.data_directory import has_founded, open_directory, warn_of_outdated_beginning
 from quorumlog_server.member.join import StoreJoinPolicy
 from quorumlog_server.member.loop_watchdog import LoopWatchdog
-from quorumlog_server.member.rejoin import may_rejoin, rejoin
+from quorumlog_server.member.rejoin import delete_outdated, may_rejoin, rejoin
 from quorumlog_server.member.waiting import Waiting
 from quorumlog_server.monitoring.aside import AsideStatus, Cause
 from quorumlog_server.monitoring.forecast import DISK, QUOTA
@@ -463,6 +464,7 @@ class Member:
         node.serve_joins(StoreJoinPolicy(config, store))
         if config.auto_join:
             self._run_in_background(stack, bootstrap.finish_joining(node, config.name), "promotion")
+            self._run_in_background(stack, delete_outdated(node), "outdated directories")
 
     def _log_addresses(self, directory: DataDirectory) -> None:
         config = self._config
@@ -716,12 +718,13 @@ class Member:
     async def _publish(self, stack: AsyncExitStack, context: ApiContext, space: SpaceWatch) -> None:
         notify("STATUS=waiting until a majority of the members runs")
         config = self._config
-        coordinator_urls = config.coordinator.listen_urls if config.coordinator else ()
+        listen_urls = config.coordinator.listen_urls if config.coordinator else ()
+        coordinator_urls = reachable_urls(listen_urls, config.advertise_client_urls[0])
         await publish_member(
             context,
             config.name,
             config.advertise_client_urls,
-            coordinator_urls=reachable_urls(coordinator_urls, config.advertise_client_urls[0]),
+            coordinator_urls=coordinator_urls,
             is_upgrade_finished=config.is_upgrade_finished,
         )
         # Everything that exists now lives as long as the process: the garbage collector need not look at it.
@@ -733,6 +736,8 @@ class Member:
         logger.info("ready to serve client requests on %s", addresses)
         notify(f"READY=1\nSTATUS=serving clients on {addresses}")
         self._run_in_background(stack, space.keep_publishing(), "published space")
+        publishing = keep_urls_published(context, config.advertise_client_urls, coordinator_urls)
+        self._run_in_background(stack, publishing, "published URLs")
         self._run_in_background(stack, self._enable_features(context), "features")
         if self._config.corrupt_check_s:
             await StateComparison(context, self._config.corrupt_check_s).run()

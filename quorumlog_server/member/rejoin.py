@@ -1,13 +1,16 @@
 """With --auto-join, replaces a member whose data directory is unusable, and sets that aside (ADR 0047).
 
-A directory is unusable if it is damaged, or if its member was replaced while the volume was missing.
+A directory is unusable if it is damaged, if its member was replaced while the volume was missing, or if the
+leader has evicted its member as dead.
 
     waiting     the directory is locked and unchanged. raft/runtime/membership/rejoining.py asks the peers
     replaced    the leader has committed a new member in the place of the old one
     set aside   the old files have moved into a subdirectory (files/set_aside.py)
     joined      the directory has the new identity (join.py), and the member starts as usual
+    caught up   after an eviction, the old files are deleted, unless they are damaged
 
-After a crash in any of these states, the next start asks again, and replaces whichever member has the place.
+After a crash before it has joined, the next start asks again, and replaces whichever member has the place.
+After a later one, it resumes.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -27,15 +31,26 @@ from quorumlog_server.files.restored_note import DamagedNote
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.member.certificates import transport_options
 from quorumlog_server.member.join import empty_member, take_place
-from quorumlog_server.member.waiting import Waiting
+from quorumlog_server.member.waiting import RETRY_INTERVAL_S, Waiting
 from quorumlog_server.settings.flags import ServeConfig
-from raft import NO_NODE, MemberRemoved, address_of, bootstrap
+from raft import (
+    NO_NODE,
+    MemberRemoved,
+    Node,
+    NodeId,
+    RaftError,
+    address_of,
+    bootstrap,
+    inspect_directory,
+    logged_members,
+)
 
 logger = logging.getLogger("quorumlog.serve")
 
 SET_ASIDE_MAX: Final = 3
 """With this many directories set aside, a member waits for an operator. Otherwise a disk that keeps damaging
-files would fill up, and the cluster would send it snapshots forever."""
+files would fill up, and the cluster would send it snapshots forever. Those that are only outdated do not
+count."""
 
 
 def may_rejoin(config: ServeConfig, error: BaseException | None) -> bool:
@@ -64,6 +79,7 @@ async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> Non
             owner,
             is_removed=isinstance(error, MemberRemoved),
             obstacle=partial(_obstacle, data_dir, needed_bytes),
+            logged_urls=await asyncio.to_thread(_logged_urls, data_dir),
         )
         async with transport.listening(
             [address_of(url) for url in config.listen_peer_urls],
@@ -76,15 +92,52 @@ async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> Non
             place = await _wait_for_place(rejoining, error, volumes, waiting)
         if place is None:
             return
-        kept = set_aside.move(data_dir)
+        is_outdated = rejoining.was_evicted and isinstance(error, MemberRemoved) and not owner.is_damaged
+        kept = set_aside.move(data_dir, place.node_id if is_outdated else None)
     logger.warning(
         "member %x is replaced, and its data is set aside in %s, because %s. The cluster has all "
-        "acknowledged writes. What to do: check this disk, and delete that directory",
+        "acknowledged writes. %s",
         owner.identity.node_id,
         kept,
         _cause(error),
+        "That directory is deleted once this member has caught up"
+        if is_outdated
+        else "What to do: check this disk, and delete that directory",
     )
     take_place(config, place, rejoining.incarnation).close()
+
+
+async def delete_outdated(node: Node) -> None:
+    """Delete the directories of this machine's evicted members, once `node` has all of their data and more.
+    Run this as a task after every start."""
+    outdated = set_aside.outdated(node.config.data_dir)
+    if outdated:
+        await _catch_up(node)
+    for successor, path in outdated.items():
+        if successor in (node.node_id, *node.removed_members):  # else this is another cluster
+            try:
+                await asyncio.to_thread(shutil.rmtree, path)
+            except OSError as error:
+                logger.warning("cannot delete the outdated data in %s: %s", path, error)
+            else:
+                logger.info("this member has caught up, and has deleted the outdated data in %s", path)
+
+
+async def _catch_up(node: Node) -> None:
+    """Wait until `node` has applied all that is committed, and is a voter."""
+    while True:
+        with suppress(RaftError):
+            await node.read_barrier()
+            if not node.is_learner:
+                return
+        await asyncio.sleep(RETRY_INTERVAL_S)
+
+
+def _logged_urls(data_dir: str) -> dict[NodeId, tuple[str, ...]]:
+    """Return the members' peer URLs, as far as the directory still tells them. Blocks."""
+    found = inspect_directory(data_dir)
+    members = logged_members(found) if found.directory is not None else {}
+    return {node_id: member.peer_urls for node_id, member in members.items()}
 
 
 def _owner_to_replace(data_dir: str, error: Exception) -> bootstrap.Owner | None:
@@ -128,7 +181,8 @@ def _cause(error: Exception) -> str:
 
 def _obstacle(data_dir: str, needed_bytes: int) -> str:
     """Return why the disk cannot take a new member now, or "". No member is replaced in vain for that."""
-    if len(kept := set_aside.directories(data_dir)) >= SET_ASIDE_MAX:
+    kept = sorted({*set_aside.directories(data_dir)} - {*set_aside.outdated(data_dir).values()})
+    if len(kept) >= SET_ASIDE_MAX:
         return (
             f"it has done so {len(kept)} times, so its disk may be failing. What to do: replace the disk, or "
             f"delete one of {', '.join(kept)}"

@@ -37,6 +37,8 @@ def apply_change(current: Membership, change: MembershipChange, learners_max: in
         return _with_policy(current, change)
     if change.command_kinds:
         return _with_kinds(current, change)
+    if retired := sorted(change.retires.difference(current.members, current.removed)):
+        current = replace(current, removed=(*current.removed, *retired))
     _check_names(current, change)
     voters = (current.voters | change.voters) - change.removes - change.learners
     learners = (current.learners | change.learners) - change.removes - change.voters

@@ -209,6 +209,8 @@ class MembershipChange:
     leaves: bool = False
     is_strict: bool = True
     """Refuse the change if the voters that are heard from would be no majority after it."""
+    retires: frozenset[NodeId] = frozenset()
+    """Ids of non-members to add to the removed ones. Only the leader may set this: it is not forwarded."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,7 @@ from raft.runtime.factories import NodeFactories
 from raft.runtime.json_commands import CommandData, encode_command
 from raft.runtime.log_entries import LogEntry
 from raft.runtime.log_stalls import LogStalled
-from raft.runtime.membership import joining
+from raft.runtime.membership import evictions, joining
 from raft.runtime.membership.auto_join import JoinPolicy, JoinRequests
 from raft.runtime.membership.dead_voters import Removals
 from raft.runtime.membership.leader_changes import LeaderChange
@@ -581,7 +581,7 @@ class Node:
     def removed_members(self) -> tuple[NodeId, ...]:
         """Ids of removed members, oldest first; very old ones are forgotten. Neither these nor the current
         ids can be reused."""
-        return self._driver.group.members.view.committed.removed
+        return evictions.former_members(self._driver.group.members.view.committed)
 
     @property
     def dead_member_removals(self) -> Removals:

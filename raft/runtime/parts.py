@@ -23,6 +23,7 @@ from raft.runtime.config import NodeConfig
 from raft.runtime.factories import NodeFactories, RandomBits
 from raft.runtime.membership.first_vote import FirstVote
 from raft.runtime.membership.group import REMOVED_TEXT
+from raft.runtime.membership.listed_address import listed_here, reconsider_copy
 from raft.runtime.membership.members import Members, initial_membership
 from raft.runtime.quiet_time import QuietTime
 from raft.runtime.state_check import CheckedMachine
@@ -131,7 +132,6 @@ async def open_parts(
     config = startup.with_ids(config, directory)
     if directory.is_removed:
         raise MemberRemoved(REMOVED_TEXT)
-    startup.refuse_known_copy(directory)
     directory.check_log()
     use_directory(machine, directory.state_path)
     log = await _open_log(config, directory, machine, log_worker, closing, factories)
@@ -144,6 +144,9 @@ async def open_parts(
     moved = startup.moved_members(config, directory)
     members = Members(config.node_id, directory.members, core.membership, moved)
     config = startup.with_own_urls(config, directory, members)
+    if transport is None:
+        await reconsider_copy(config, directory, members)
+    startup.refuse_known_copy(directory)  # first: a copy that used up start ids could miss its rollback
     directory.begin_start(factories.random_bits(32))
     first_vote = FirstVote(config, core, directory)
     if transport is None:
@@ -281,7 +284,10 @@ def _grpc_transport(
         admits,
         starts=first_vote,
         founding=startup.founding_mark(directory, core),
-        copy_check=startup.copy_check(config, directory, members),
+        copy_check=replace(
+            startup.copy_check(config, directory, members),
+            listed_here=partial(listed_here, config, directory, members),
+        ),
         options=config.transport,
     )
     transport.set_peers(peers, removed)

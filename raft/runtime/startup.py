@@ -100,7 +100,8 @@ def refuse_known_copy(directory: DataDirectory) -> None:
         raise CopyOfMember(
             f"{directory.path} is a copy of the data directory of the member at {original}, and must not "
             "take part in that cluster. If that member has stopped for good, and this one is to take its "
-            f"place, delete the file {directory.path}/{COPY_NAME}"
+            "place, give the member this peer URL (`quorumlog member update`, or Node.update_member), and "
+            f"start it again. If the others have no majority, delete the file {directory.path}/{COPY_NAME}"
         )
 
 

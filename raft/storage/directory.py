@@ -330,13 +330,7 @@ class DataDirectory:
     def forget_installing(self) -> None:
         """Remove installing.json: the log now matches the state, or the state was not replaced. Blocks.
         Raises StorageError."""
-        try:
-            self.disk.unlink(f"{self.path}/{INSTALLING_NAME}")
-            self.disk.sync_directory(self.path)
-        except FileNotFoundError:
-            return
-        except OSError as error:
-            raise self._unwritable(INSTALLING_NAME, error) from error
+        self._remove(INSTALLING_NAME)
 
     def note_removed(self) -> None:
         """Durably record that the cluster has removed this member. Later starts find `is_removed`. Blocks.
@@ -349,9 +343,12 @@ class DataDirectory:
             raise self._unwritable(REMOVED_NAME, error) from error
         self.is_removed = True
 
-    def record_copy(self, original: str) -> None:
-        """Durably record that this directory is a copy of that of the member at the address `original`.
-        Blocks. Raises StorageError."""
+    def record_copy(self, original: str | None) -> None:
+        """Durably record that this directory is a copy of that of the member at the address `original`, or
+        with None that it is the member's after all. Blocks. Raises StorageError."""
+        if original is None:
+            self._remove(COPY_NAME)
+            return
         content = {"incarnation": f"{self.identity.incarnation:x}", "original": original}
         try:
             write_json(self.disk, self.path, COPY_NAME, content)
@@ -371,6 +368,15 @@ class DataDirectory:
             ) from error
         is_own = content.get("incarnation") == f"{self.identity.incarnation:x}"
         return str(content.get("original")) if is_own else None
+
+    def _remove(self, name: str) -> None:
+        try:
+            self.disk.unlink(f"{self.path}/{name}")
+            self.disk.sync_directory(self.path)
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            raise self._unwritable(name, error) from error
 
     def _unwritable(self, name: str, error: OSError) -> StorageError:
         return StorageError(

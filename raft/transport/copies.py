@@ -12,7 +12,7 @@ current process has advertised. The first address with an answer counts.
 
 A refusal stops nobody, since the refusing member may have outdated addresses. The refused process asks at its
 own addresses, and stops if it finds another one there (CopyOfMember). One that may be a copy does so before
-it dials anybody.
+it dials anybody. But if the member list has changed to its own address meanwhile, only that address counts.
 
 Everything here is in memory. A member that restarts asks about each peer anew.
 """
@@ -126,10 +126,16 @@ class CopyCheck:
     """Whether the process may be a copy: it has other addresses, or its files were copied."""
     record: Callable[[str], None] = lambda address: None
     """Durably records that the original answers at this address."""
+    listed_here: Callable[[], Awaitable[Sequence[str]]] | None = None
+    """Returns this member's addresses in the peers' newest configuration, if they are this process's."""
 
     async def run(self, run_id: int, identify: Callable[[str], Awaitable[int]]) -> None:
         """Raise CopyOfMember if another process than `run_id` answers at this member's address."""
         answer = await first_answer(self.configured(), identify)
+        if answer is not None and answer.run_id != run_id and self.listed_here is not None:
+            listed = await self.listed_here()
+            if listed and answer.address not in listed:
+                answer = await first_answer(listed, identify)
         if answer is not None and answer.run_id != run_id:
             self.record(answer.address)
             raise CopyOfMember(

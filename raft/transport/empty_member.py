@@ -15,7 +15,7 @@ from raft.transport.describe import ask_to_join, describe_cluster
 from raft.transport.grpc_transport import bind, peer_server
 from raft.transport.handshake import Context, read_handshake
 from raft.transport.interface import ClusterDescription, JoinRequest, NotQuorumlog
-from raft.transport.options import DESCRIBE_PATH, STREAM_PATH, TransportOptions
+from raft.transport.options import DESCRIBE_PATH, JOIN_PATH, STREAM_PATH, TransportOptions
 
 CALL_TIMEOUT_S: Final = 3.0
 
@@ -69,6 +69,7 @@ class EmptyMemberTransport:
 
         handlers = {
             DESCRIBE_PATH: ngrpc.unary_unary_rpc_method_handler(describe),
+            JOIN_PATH: ngrpc.unary_unary_rpc_method_handler(describe),
             STREAM_PATH: ngrpc.stream_stream_rpc_method_handler(refuse_stream),
         }
         server = peer_server(self._options, handlers)

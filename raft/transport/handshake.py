@@ -10,7 +10,8 @@ for the whole stream. These are the refusals, in the order in which they are che
                         tell which one has the real data. For the exception see unlisted_peers.py.
     wrong receiver      The address belongs to another member of this cluster. Likewise. Fatal to a
                         receiver that has founded the cluster a second time: see `check_founding`.
-    removed             The sender was a member, and its removal is committed. Fatal to the sender.
+    removed             The sender was a member, and its removal is committed. Fatal to the sender,
+                        whichever member it has meant to dial.
     unknown sender      Not in the receiver's configuration, and not acceptable as an unlisted peer
                         (unlisted_peers.py): it gives no address, or there are too many. It dials forever.
     incarnation         The sender's data directory is not the one that the receiver has seen under
@@ -291,7 +292,8 @@ class Admission:
         is_known = hello.sender in self.peers or hello.sender in self.removed
         if is_known and _differ(hello.founding, self._founding()):
             return HandshakeReply(pb.REFUSAL_FOUNDING, OTHER_FOUNDING)
-        if hello.to != own.node_id:
+        # A removed sender must learn of that, even if every peer that it knows has a new id by now.
+        if hello.to != own.node_id and (hello.is_probe or hello.sender not in self.removed):
             text = f"this is member {own.node_id:x}, not {hello.to:x}"
             return HandshakeReply(pb.REFUSAL_WRONG_RECEIVER, text)
         return None

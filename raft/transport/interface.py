@@ -287,7 +287,8 @@ class IdentityRefused(RaftError):
 
 class CopyOfMember(IdentityRefused):
     """This process runs with a copy of a member's data directory, and that member has answered at its
-    address. Fatal. The directory records it, so that later starts fail too."""
+    address. Fatal. The directory records it, so that later starts fail too, until the member list names this
+    process's address."""
 
 
 class SecondCluster(IdentityRefused):

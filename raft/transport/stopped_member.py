@@ -17,7 +17,7 @@ from raft.pb import peer_pb2 as pb
 from raft.transport import codec
 from raft.transport.grpc_transport import bind, peer_server
 from raft.transport.handshake import Context, read_handshake
-from raft.transport.options import DESCRIBE_PATH, PIPE_PATH, STREAM_PATH, TransportOptions
+from raft.transport.options import DESCRIBE_PATH, JOIN_PATH, PIPE_PATH, STREAM_PATH, TransportOptions
 
 
 @asynccontextmanager
@@ -29,9 +29,9 @@ async def holding_address(
     cluster_id: int,
     node_id: NodeId,
     incarnation: int,
-) -> AsyncIterator[None]:
+) -> AsyncIterator[int]:
     """Answer as this member during the block. Its peers are told `reason`, and treat it as down.
-    Raises ListenError."""
+    Yields the run id that probes get. Raises ListenError."""
     found = codec.HandshakeReply(pb.REFUSAL_NONE, "", incarnation, secrets.randbits(64) or 1)
 
     async def answer_handshake(_: Any, context: Context) -> None:
@@ -42,18 +42,19 @@ async def holding_address(
                 reply = found
         await context.write(codec.encode_handshake_reply(reply))
 
-    async def describe(request: bytes, context: Context) -> None:
+    async def refuse(request: bytes, context: Context) -> None:
         await context.abort(ngrpc.StatusCode.UNAVAILABLE, reason)
 
     handshake = ngrpc.stream_stream_rpc_method_handler(answer_handshake)
     handlers = {
         STREAM_PATH: handshake,
         PIPE_PATH: handshake,
-        DESCRIBE_PATH: ngrpc.unary_unary_rpc_method_handler(describe),
+        DESCRIBE_PATH: ngrpc.unary_unary_rpc_method_handler(refuse),
+        JOIN_PATH: ngrpc.unary_unary_rpc_method_handler(refuse),
     }
     server = peer_server(options, handlers)
     try:
         await bind(server, listen, options.tls)
-        yield
+        yield found.run_id
     finally:
         await server.stop(grace=None)

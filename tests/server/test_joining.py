@@ -17,6 +17,7 @@ from quorumlog_cli.commands.members import find_member
 from quorumlog_server.backup.restore import check_is_new
 from quorumlog_server.files import set_aside
 from quorumlog_server.member.process import Member
+from quorumlog_server.member.rejoin import SET_ASIDE_MAX
 from raft import (
     ConfigError,
     DataDirectory,
@@ -170,8 +171,7 @@ async def test_machines_are_replaced_in_turn(pods: Pods) -> None:
         await client.put("kept", "always")
         await pods.stop("n3")
         await pods.serve("n4")
-        await pods.logs("is removed: its data directory cannot be used again")
-        await pods.is_refused("n3", MemberRemoved, "removed")
+        await pods.logs("is removed: its machine can return")
         assert pods.has_identity("n3")
 
         await pods.lose("n2")
@@ -185,6 +185,44 @@ async def test_machines_are_replaced_in_turn(pods: Pods) -> None:
     await pods.stop("n1")
     async with pods.client("n2") as client:
         assert await client.get("kept")
+
+
+TARGET_FLAGS = ["--auto-join", "--target-voters=3", "--dead-voter-timeout=1"]
+
+
+async def wait_for_voters(pods: Pods, *names: str) -> None:
+    async with pods.client("n1") as client:
+
+        async def are_listed() -> bool:
+            members = (await client.member_list()).members
+            return sorted(each.name for each in members if not each.is_learner) == sorted(names)
+
+        await wait_until(are_listed, f"the voters are {names}")
+
+
+async def test_machines_return_after_any_number_of_reboots_beside_a_spare(pods: Pods) -> None:
+    pods.flags = TARGET_FLAGS
+    await serve_with_data(pods)
+    await pods.serve("n4")
+    for rebooted, spare in [("n3", "n4"), ("n4", "n3")] * (SET_ASIDE_MAX + 1):
+        await pods.stop(rebooted)
+        await wait_for_voters(pods, "n1", "n2", spare)
+        await assert_has_data(pods, spare)
+        await until(lambda: not any(pods.path.glob("*/set-aside-*")), "the old data is deleted", 40)
+        pods.caplog.clear()
+        pods.start(rebooted)
+        await pods.logs("returns once that needs a voter")
+        assert pods.has_identity(rebooted)
+
+
+async def test_a_member_that_an_operator_removed_stays_out_below_the_target(pods: Pods) -> None:
+    pods.flags = TARGET_FLAGS
+    await serve_with_data(pods)
+    await pods.stop("n3")
+    async with pods.client("n1") as client:
+        await client.member_remove(await find_member(client, "n3"))
+    for _ in ("its peers tell it", "its directory does"):
+        await pods.is_refused("n3", MemberRemoved, "removed")
 
 
 async def test_a_member_with_another_token_is_not_admitted(pods: Pods) -> None:

@@ -197,8 +197,7 @@ class JoinRequests:
             change = join_rules.admission_with_target(request, current, names, silent, target, liveness)
         else:
             change = join_rules.admission(request, current, names, silent)
-        self._core.propose_change(change)
-        dead_voters.record_proposed(change.removes)
+        dead_voters.propose(change)
         self._driver.wake()
         role = " and ".join(f"in place of {old:x}" for old in sorted(change.removes)) or "as a learner"
         logger.info(

@@ -14,9 +14,9 @@ from typing import NamedTuple
 from raft.core.errors import ChangeRefused
 from raft.core.raft import Raft
 from raft.core.ready import Role
-from raft.core.types import NodeId
+from raft.core.types import MembershipChange, NodeId
 from raft.runtime.config import NodeConfig
-from raft.runtime.membership import join_rules
+from raft.runtime.membership import evictions, join_rules
 from raft.runtime.membership.failure_detector import FailureDetector
 from raft.runtime.membership.joining import NotYet
 from raft.transport.interface import Transport
@@ -49,14 +49,20 @@ class DeadVoters:
         if self._target and self._core.role is Role.LEADER:
             self._remove_one()
 
-    def record_proposed(self, removes: Set[NodeId]) -> None:
-        """Count these dead members once their removal is committed."""
-        self._uncommitted = self._uncommitted | removes
+    def propose(self, change: MembershipChange) -> None:
+        """Append a change of this leader's own, which may remove dead members. They are counted once it is
+        committed. Raises ChangeRefused."""
+        if self._target:
+            change = evictions.with_markers(change, self._core.membership.effective)
+        self._core.propose_change(change)
+        self._uncommitted = self._uncommitted | change.removes
 
     def _count_committed(self) -> None:
         view = self._core.membership
         for node_id in sorted(self._uncommitted - view.committed.members):
-            logger.warning("the dead member %x is removed: its data directory cannot be used again", node_id)
+            logger.warning(
+                "the dead member %x is removed: its machine can return only under a new id", node_id
+            )
             self.removals = Removals(self.removals.total + 1, time.time())
         # Back among the voters or learners, a member's removal was rolled back.
         self._uncommitted = (self._uncommitted & view.committed.members) - (
@@ -68,7 +74,7 @@ class DeadVoters:
         try:
             change = join_rules.removal(current, self._target, self.detector.liveness())
             if change is not None:
-                self._core.propose_change(change)
+                self.propose(change)
         except ChangeRefused as error:
             logger.debug("the removal of a dead voter is deferred: %s", error)
             return
@@ -79,7 +85,6 @@ class DeadVoters:
             return
         self._logged_obstacle = ""
         if change is not None:
-            self.record_proposed(change.removes)
             logger.info(
                 "removing the dead voter %x: the cluster has %d voters, and needs %d",
                 *change.removes,

@@ -28,18 +28,20 @@ With a target number of voters, a dead voter makes way for a new one. `admission
     a learner that joined by itself is dead                       remove it with the same change
 
 And `removal` takes out a dead voter whenever there are more voters than the target, provided that those that
-answer are a majority and can meet the ack policy.
+answer are a majority, and that the ack policy remains possible without it.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Final, NamedTuple, TypeAlias
 
-from raft.core.changes import unsatisfiable_reasons
+from raft.core.changes import apply_change
+from raft.core.errors import ChangeRefused
 from raft.core.types import Labels, Membership, MembershipChange, NodeId
 from raft.runtime.membership.joining import NotYet, Place, overlap, place_of, started_ids
 from raft.runtime.membership.members import MemberInfo, encode_details, infos_of
@@ -312,7 +314,9 @@ def admission_with_target(
     joining = {node_id for node_id, each in members.items() if _joined_by_itself(each)}
     has_dead_voter = not current.voters.isdisjoint(dead)
     is_needed = has_dead_voter or len(current.voters | joining.difference(dead)) < target_voters
-    change = admission(request, replace(current, removed=()) if is_needed else current, names, silent)
+    if not is_needed and any(has_name(node_id, request.name, names) for node_id in current.removed):
+        raise NotYet(f"{request.name} was removed from the cluster, and returns once that needs a voter")
+    change = admission(request, replace(current, removed=()), names, silent)
     if not is_needed and (suspected := liveness.suspected & _started(current) & current.voters):
         # Ready beside a voter that is about to be removed, it would invite the next replacement too early.
         raise NotYet(f"member {min(suspected):x} does not answer: waiting until it returns, or is dead")
@@ -324,20 +328,17 @@ def removal(current: Membership, target_voters: int, liveness: Liveness) -> Memb
     Raises NotYet with the reason if it must stay."""
     if not liveness.dead or current.is_joint or len(current.voters & _started(current)) <= target_voters:
         return None
-    dead = next((node_id for node_id in _dead(current, liveness) if node_id in current.voters), None)
-    if dead is None:
+    dead = [node_id for node_id in _dead(current, liveness) if node_id in current.voters]
+    if not dead:
         return None
     if not current.has_quorum(liveness.answering):
-        raise NotYet(f"the dead voter {dead:x} stays, since no majority answers")
-    answering = replace(
-        current, voters=current.voters & liveness.answering, learners=current.learners & liveness.answering
-    )
-    if unmet := unsatisfiable_reasons(current.ack.policy.requirement, answering):
-        raise NotYet(
-            f"the dead voter {dead:x} stays, since the members that answer cannot meet the ack policy: "
-            + "; ".join(unmet)
-        )
-    return MembershipChange(removes=frozenset({dead}), is_strict=True)
+        raise NotYet(f"the dead voter {dead[0]:x} stays, since no majority answers")
+    for node_id in dead:
+        change = MembershipChange(removes=frozenset({node_id}), is_strict=True)
+        with suppress(ChangeRefused):
+            apply_change(current, change, len(current.learners))
+            return change
+    raise NotYet(f"the dead voter {dead[0]:x} stays, since the others could never meet the ack policy")
 
 
 def _started(current: Membership) -> set[NodeId]:

@@ -4,6 +4,7 @@ It leaves the directory as it is, and asks like an empty member (join_rules.py),
 and asks only its own. It applies the first rule that fits:
 
     no peer answers for the directory's cluster          wait; refuse if it knows that it was removed
+    it was evicted as dead (evictions.py)                ask the leader, which admits it once it needs a voter
     it was removed, and no successor has started         refuse: an operator has decided
     the cluster lists it at other peer URLs              wait
     no member has dialled it yet                         wait: its URL may lead to another process
@@ -18,8 +19,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raft.core.types import NodeId
+from raft.runtime.membership import evictions
 from raft.runtime.membership.auto_join import Discovery, Peers
-from raft.runtime.membership.join_rules import Decision, EmptyMember, Step, addresses_of, clusters_in
+from raft.runtime.membership.join_rules import (
+    Decision,
+    EmptyMember,
+    Step,
+    addresses_of,
+    clusters_in,
+    has_name,
+)
 from raft.runtime.membership.joining import Place, overlap, started_ids
 from raft.storage.unusable import Owner
 from raft.transport.interface import ClusterDescription, DescribeFailed
@@ -37,9 +46,11 @@ class Rejoining(Discovery):
         is_removed: bool = False,
         obstacle: Callable[[], str] = lambda: "",
         incarnation: int = 0,
+        logged_urls: Mapping[NodeId, Sequence[str]] | None = None,
     ) -> None:
         """`is_removed`: the old member was told so. `obstacle` returns why this member could not take a place
-        now, or "". It is called before each request to the leader."""
+        now, or "". It is called before each request to the leader. `logged_urls`: the members' peer URLs
+        according to the old directory."""
         super().__init__(own, peers, incarnation)
         self._old = old.identity
         self._is_removed = is_removed
@@ -47,7 +58,14 @@ class Rejoining(Discovery):
         self._incarnations = {**old.incarnations, old.identity.node_id: old.identity.incarnation}
         self._has_met_cluster = False
         self._is_dialled = False
-        super().learn(addresses_of(old.founder_urls))
+        self.was_evicted = False
+        """Whether it was found to be evicted, with no successor at its peer URLs."""
+        logged_urls = logged_urls or {}
+        self._may_be_copy = not overlap(logged_urls.get(self._old.node_id, own.peer_urls), own.peer_urls)
+        """At another address, only its settings can show that it is meant for the directory's cluster."""
+        self._seeds = self._others()
+        for urls in (old.founder_urls, *logged_urls.values()):
+            super().learn(addresses_of(urls))
 
     def learn(self, addresses: Iterable[str]) -> None:
         """Record that the member at `addresses` has dialled this process, and ask it too from now on."""
@@ -70,9 +88,13 @@ class Rejoining(Discovery):
         if not clusters:
             reasons = "; ".join(map(str, answers.values())) or "it knows no address"
             return Decision(Step.WAIT, f"no member of its cluster answers ({reasons})")
+        if any(isinstance(answers.get(seed), ClusterDescription) for seed in self._seeds):
+            self._may_be_copy = False
         if decision := _without_place(self._old.node_id, self._own.peer_urls, clusters, self._is_removed):
-            return decision
-        if not self._is_dialled:
+            if self._may_be_copy or not _is_evicted(self._old.node_id, self._own.name, clusters):
+                return decision
+            self.was_evicted = True
+        elif not self._is_dialled:
             return Decision(Step.WAIT, "no member has reached it at its peer URL yet")
         if obstacle := self._obstacle():
             return Decision(Step.WAIT, obstacle)
@@ -91,7 +113,18 @@ class Rejoining(Discovery):
         )
 
     def _is_own(self, cluster: ClusterDescription) -> bool:
-        return cluster.cluster_id == self._old.cluster_id and _has_met(cluster, self._incarnations)
+        old = self._old
+        has_marker = evictions.marker(old.node_id, old.incarnation) in cluster.removed
+        return cluster.cluster_id == old.cluster_id and (has_marker or _has_met(cluster, self._incarnations))
+
+
+def _is_evicted(old_id: NodeId, name: str, clusters: Sequence[ClusterDescription]) -> bool:
+    """Whether the leader has evicted the old member, and no operator has removed a namesake since."""
+    removed = max(clusters, key=lambda each: (len(each.removed), each.applied_index)).removed
+    if old_id not in removed:
+        return False
+    namesakes = [each for each in removed[removed.index(old_id) :] if has_name(each, name, {})]
+    return evictions.are_evicted([old_id, *namesakes], removed)
 
 
 def _has_met(cluster: ClusterDescription, incarnations: Mapping[NodeId, int]) -> bool:

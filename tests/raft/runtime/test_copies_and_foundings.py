@@ -88,6 +88,42 @@ async def test_a_member_takes_over_from_a_copy_that_led_while_it_was_down(site: 
     assert "n1 is an older copy" in caplog.text, "it must not vote before it has what the copy acknowledged"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_old_running", [False, True])
+async def test_a_displaced_member_returns_once_the_list_names_it(site: Site, is_old_running: bool) -> None:
+    old, second, _ = await site.found("n", addresses(3))
+    await old.stop()
+    site.copy("n1", "moved")
+    moved = await site.start_elsewhere("moved")
+    await moved.propose(b"add x 1", timeout_s=30)
+    old = await site.start("n1")
+    with pytest.raises(CopyOfMember):
+        await moved.wait_stopped()
+    await old.read_barrier(timeout_s=30)
+    if not is_old_running:
+        await old.stop()
+    await second.read_barrier(timeout_s=30)
+    await second.update_member(1, moved.config.peer_urls, timeout_s=30)
+    await second.read_barrier(timeout_s=30)
+    moved = await site.start("moved", peer_urls=moved.config.peer_urls)
+    await moved.read_barrier(timeout_s=30)
+    assert await moved.propose(b"add x 1", timeout_s=30) == 5
+    assert not (site.path / "moved" / "copy.json").exists()
+
+
+async def test_a_marked_copy_must_answer_at_the_listed_address_itself(site: Site) -> None:
+    first, _ = await site.found("n", addresses(2))
+    await first.stop()
+    site.copy("n1", "copy")
+    first = await site.start("n1")
+    elsewhere = (f"http://127.0.0.1:{free_port()}",)
+    for _ in ("the member runs", "it is down"):
+        with pytest.raises(CopyOfMember):
+            await site.start("copy", listen_peer_urls=elsewhere)
+        await first.stop()
+    await site.start("copy")
+
+
 async def test_the_copy_of_a_member_without_peers_is_a_cluster_of_its_own(site: Site) -> None:
     [only] = await site.found("n", addresses(1))
     await only.stop()

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from raft.bootstrap import Discovery, EmptyMember, Owner, Place, Rejoining, Step
+from raft.bootstrap import Discovery, EmptyMember, Owner, Place, Rejoining, Step, id_with_name
+from raft.runtime.membership.evictions import marker
 from raft.storage.directory import members_at
 from raft.storage.record import Identity
 from raft.transport.interface import ClusterDescription, ClusterUnreachable, DescribedMember, JoinRefused
@@ -36,6 +37,8 @@ OTHERS = member(1, 10), member(2, 20)
 SAME = cluster(*OTHERS, member(3, 30))
 REPLACED = cluster(*OTHERS, member(4, 40, host=3), removed=(3,))
 FOUNDED_AGAIN = cluster(member(1, 11), member(2, 21), member(3, 31))
+EVICTION = marker(3, 30), 3
+NAMESAKE = id_with_name(1 << 40, "n3")
 
 
 class Peers:
@@ -54,8 +57,9 @@ class Peers:
         self.asked.append(address)
         if self.refusal:
             raise JoinRefused(self.refusal)
-        others = (await self.describe(address)).members[:2]
-        return cluster(*others, member(NEW_ID, request.incarnation, host=3), removed=(3,))
+        before = await self.describe(address)
+        added = member(NEW_ID, request.incarnation, host=3)
+        return cluster(*before.members[:2], added, removed=before.removed or (3,))
 
 
 def rejoining(peers: Peers, old=OLD, *, is_removed=False, obstacle="", is_dialled=True) -> Rejoining:
@@ -109,6 +113,9 @@ async def test_it_waits(answer, options: dict, reason: str) -> None:
         ([cluster(*OTHERS, removed=(3,)), SAME], False),
         ([cluster(*OTHERS, removed=(3, 4)), REPLACED], True),
         ([cluster(*OTHERS, member(4, 0, host=3), removed=(3,))], False),
+        ([cluster(*OTHERS, removed=(*EVICTION, NAMESAKE)), cluster(*OTHERS, removed=EVICTION)], True),
+        ([cluster(*OTHERS, removed=(3, marker(NAMESAKE, 1), NAMESAKE))], True),
+        ([cluster(member(1, 11), member(2, 21), removed=(marker(3, 31), 3))], True),
         ([SAME], True),
         ([FOUNDED_AGAIN], True),
         ([], True),
@@ -118,6 +125,31 @@ async def test_it_does_not_undo_a_removal(answers, is_removed: bool) -> None:
     peers = Peers(*answers)
     assert (await rejoining(peers, is_removed=is_removed).step()).step is Step.REFUSE_NOT_ADDED
     assert not peers.asked
+
+
+@pytest.mark.parametrize(
+    "answers",
+    [
+        [SAME, cluster(*OTHERS, removed=EVICTION)],
+        [cluster(*OTHERS, removed=(NAMESAKE, *EVICTION, 8))],
+        [cluster(*OTHERS, removed=(*EVICTION, marker(NAMESAKE, 1), NAMESAKE))],
+        [cluster(member(5, 50, host=1), member(6, 60, host=2), removed=(*EVICTION, 1, 2))],
+    ],
+)
+async def test_an_evicted_member_asks_although_nobody_dials_it(answers) -> None:
+    asking = rejoining(Peers(*answers), is_removed=True, is_dialled=False)
+    assert isinstance(await asking.step(), Place) and asking.was_evicted
+
+
+@pytest.mark.parametrize(
+    ("host", "seed", "returns"), [("n3", "gone", True), ("moved", "n1", True), ("copy", "staging", False)]
+)
+async def test_an_evicted_member_needs_its_address_or_its_clusters_settings(host, seed, returns) -> None:
+    own = replace(OWN, peer_urls=(f"http://{host}:1",), listed=members_at(f"{seed}:1"))
+    peers = Peers(cluster(*OTHERS, removed=EVICTION))
+    logged = {each.node_id: each.peer_urls for each in SAME.members}
+    await Rejoining(own, peers, OLD, is_removed=True, logged_urls=logged).step()
+    assert bool(peers.asked) == returns
 
 
 async def test_it_still_knows_its_cluster_when_its_only_proof_is_replaced() -> None:

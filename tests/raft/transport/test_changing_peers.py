@@ -259,7 +259,8 @@ async def test_a_pipe_that_is_writing_when_its_peer_goes_ends_with_the_write(
     [
         ({"protocol_version": 9}, pb.REFUSAL_PROTOCOL_VERSION),
         ({"cluster_id": 9}, pb.REFUSAL_CLUSTER_ID),
-        ({"to": 9}, pb.REFUSAL_WRONG_RECEIVER),
+        ({"sender": 3, "to": 9}, pb.REFUSAL_WRONG_RECEIVER),
+        ({"to": 9}, pb.REFUSAL_REMOVED),
         ({}, pb.REFUSAL_REMOVED),
         ({"incarnation": 9}, pb.REFUSAL_REMOVED),
         ({"sender": 3, "incarnation": 9}, pb.REFUSAL_INCARNATION),

@@ -9,7 +9,9 @@ import pytest
 from raft import ConfigError, NodeConfig
 from raft.core.acks.types import AckPolicy, AckRequirement, AckSettings, LabelRule
 from raft.core.changes import apply_change, leave_joint
+from raft.core.membership_codec import decode_membership, encode_membership
 from raft.core.types import Membership, MembershipChange
+from raft.runtime.membership import evictions
 from raft.runtime.membership.join_rules import Liveness, admission_with_target, promotes_itself, removal
 from raft.runtime.membership.joining import NotYet
 from raft.runtime.membership.members import encode_details, infos_of
@@ -17,6 +19,7 @@ from raft.transport.interface import JoinRequest
 
 NAMES = {i: f"n{i}" for i in range(1, 10)}
 THREE_ZONES = AckRequirement(rules=(LabelRule("zone", "", 3),))
+SECOND_SITE = AckRequirement(rules=(LabelRule("zone", "b", 1),), counts_learners=True)
 
 
 def zone(name: str):
@@ -55,6 +58,16 @@ REMOVALS = {
     "it has not started yet": (cluster("abcde", unstarted={5}), 3, (5,), None),
     "the other has not started yet": (cluster("abcde", unstarted={4, 5}), 3, (3,), None),
     "its zone has another member": (cluster("abcc", required=THREE_ZONES), 3, (3,), 3),
+    "the policy is unmet anyway": (cluster("abacc", required=THREE_ZONES), 3, (4, 5), 4),
+    "the policy needs the longest silent": (cluster("abcab", required=THREE_ZONES), 3, (3, 4), 4),
+    "the learner that the policy needs is dead": (
+        replace(
+            cluster("aaaab", required=SECOND_SITE), voters=frozenset({1, 2, 3, 4}), learners=frozenset({5})
+        ),
+        3,
+        (5, 3),
+        3,
+    ),
 }
 
 
@@ -69,14 +82,22 @@ def test_which_voter_is_removed(current, target, dead, removed) -> None:
     [
         (cluster("abcd"), (3, 4), (), "no majority"),
         (cluster("abcd"), (3,), (4,), "no majority"),
-        (cluster("abca", required=THREE_ZONES), (3,), (), "ack policy: zone:3"),
-        (cluster("abacc", required=THREE_ZONES), (4, 5), (), "ack policy: zone:3"),
-        (cluster("abcd", required=AckRequirement(replicas=3)), (3,), (), "ack policy: it needs 3 replicas"),
+        (cluster("abca", required=THREE_ZONES), (3,), (), "ack policy"),
+        (cluster("abcd", required=AckRequirement(replicas=3)), (3,), (), "ack policy"),
     ],
 )
 def test_why_a_dead_voter_stays(current, dead, suspected, reason) -> None:
     with pytest.raises(NotYet, match=reason):
         removal(current, 3, without(current, *dead, suspected=suspected))
+
+
+def test_an_eviction_is_recorded_with_the_removal() -> None:
+    before = cluster("abcd")
+    joint = apply_change(before, evictions.with_markers(removal(before, 3, without(before, 3)), before), 1)
+    after = leave_joint(decode_membership(encode_membership(joint)))
+    assert after.removed == (9, 0xF85AEC44F2F85AEC, 3), "markers are stored"
+    assert evictions.are_evicted([3], after.removed) and not evictions.are_evicted([9], after.removed)
+    assert (evictions.former_members(joint), evictions.former_members(after)) == ((9,), (9, 3))
 
 
 def test_a_suspected_voter_is_not_removed() -> None:
@@ -110,7 +131,7 @@ def test_a_successor_replaces_a_dead_voter(name, host, own, labels) -> None:
         ("other", "n3", (), (3,), "same peer URL"),
         ("n2", "n3", (2, 3), (), "belong to different members"),
         ("other", "elsewhere", (), (3,), "member 3 does not answer"),
-        ("n9", "elsewhere", (), (), "was removed"),
+        ("n9", "elsewhere", (), (), "returns once that needs a voter"),
     ],
 )
 def test_why_a_newcomer_waits(name, host, dead, suspected, reason) -> None:

@@ -1,0 +1,48 @@
+"""Tells an eviction, the leader's removal of a dead member, from an operator's removal (ADR 0046).
+
+The change that evicts a member also adds a marker to the removed ids of the configuration. Earlier releases
+take it for one more id, so they store it and pass it on. Markers are stored, so their formula never changes.
+
+    40 bits   a hash of the member's id, by which anybody recognizes the marker
+    24 bits   a hash of its incarnation, by which its data directory recognizes the cluster
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from raft.core.types import Membership, MembershipChange, NodeId
+from raft.runtime.membership.members import infos_of
+
+_INCARNATION_BITS: Final = 24
+_ID_BITS: Final = 64 - _INCARNATION_BITS
+
+
+def marker(node_id: NodeId, incarnation: int) -> NodeId:
+    """Return the marker for the eviction of this member."""
+    return _hash(node_id, _ID_BITS) << _INCARNATION_BITS | _hash(incarnation, _INCARNATION_BITS)
+
+
+def with_markers(change: MembershipChange, current: Membership) -> MembershipChange:
+    """Return `change` with a marker for each member that it removes."""
+    members = infos_of(current)
+    return replace(change, retires=frozenset(marker(i, members[i].incarnation) for i in change.removes))
+
+
+def are_evicted(node_ids: Iterable[NodeId], removed: Sequence[NodeId]) -> bool:
+    """Whether `removed` has a marker for each of these members."""
+    prefixes = {each >> _INCARNATION_BITS for each in removed}
+    return all(_hash(node_id, _ID_BITS) in prefixes for node_id in node_ids)
+
+
+def former_members(membership: Membership) -> tuple[NodeId, ...]:
+    """Return the removed ids without the markers."""
+    prefixes = {_hash(node_id, _ID_BITS) for node_id in (*membership.removed, *membership.voters_outgoing)}
+    return tuple(each for each in membership.removed if each >> _INCARNATION_BITS not in prefixes)
+
+
+def _hash(number: int, bits: int) -> int:
+    return int.from_bytes(hashlib.sha256(f"evicted {number:x}".encode()).digest()[: bits // 8]) or 1

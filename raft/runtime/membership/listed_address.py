@@ -1,0 +1,71 @@
+"""Finds out whether the member list names this process, although it was taken for a copy (ADR 0044).
+
+Such a process receives no entries, so its own log may lack the change of its address. It asks its peers.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from raft.core.types import NO_NODE
+from raft.runtime.config import NodeConfig
+from raft.runtime.membership.join_rules import clusters_in
+from raft.runtime.membership.joining import ask_seeds, overlap
+from raft.runtime.membership.members import Members
+from raft.storage.directory import DataDirectory
+from raft.transport.address import address_of, stored_address_of
+from raft.transport.copies import first_answer
+from raft.transport.handshake import PROBE_TIMEOUT_S, Handshaker, StartMemory
+from raft.transport.interface import TransportStats
+from raft.transport.options import LocalMember
+from raft.transport.stopped_member import holding_address
+
+logger = logging.getLogger(__name__)
+
+
+async def listed_here(config: NodeConfig, directory: DataDirectory, members: Members) -> list[str]:
+    """Return this member's addresses in the newest member list that it or a peer has, if this process
+    advertises one of them. Otherwise return none."""
+    identity = directory.identity
+    peers = [address for peer in members.peers(NO_NODE)[0] for address in peer.addresses]
+    clusters = clusters_in(await ask_seeds(config, peers, PROBE_TIMEOUT_S))
+    own = members.effective.get(identity.node_id)
+    lists = [(members.view.effective_index, own.peer_urls if own else ())]
+    lists += [
+        (cluster.applied_index, each.peer_urls)
+        for cluster in clusters
+        for each in cluster.members
+        if (cluster.cluster_id, each.node_id, each.incarnation) == identity
+    ]
+    _, urls = max(lists)
+    return list(map(stored_address_of, urls)) if overlap(urls, config.own_peer_urls) else []
+
+
+async def reconsider_copy(config: NodeConfig, directory: DataDirectory, members: Members) -> None:
+    """Delete copy.json if this very process answers at the member's address. Advertising that address proves
+    nothing, since settings are copied too. Raises ListenError, StorageError."""
+    if directory.original() is None or not (addresses := await listed_here(config, directory, members)):
+        return
+    cluster_id, node_id, incarnation = directory.identity
+    async with holding_address(
+        [address_of(url) for url in config.listen_peer_urls or config.own_peer_urls],
+        config.transport,
+        "the member there is starting",
+        cluster_id=cluster_id,
+        node_id=node_id,
+        incarnation=incarnation,
+    ) as run_id:
+        own = LocalMember(
+            cluster_id=cluster_id,
+            node_id=node_id,
+            name=config.own_name,
+            incarnation=incarnation,
+            run_id=run_id,
+            addresses=tuple(map(address_of, config.own_peer_urls)),
+        )
+        prober = Handshaker(own, config.transport, TransportStats(), lambda *_: False, StartMemory())
+        answer = await first_answer(addresses, partial(prober.identify, node_id, incarnation))
+    if answer is not None and answer.run_id == run_id:
+        directory.record_copy(None)
+        logger.info("%s no longer counts as a copy: the member list names %s", directory.path, answer.address)
