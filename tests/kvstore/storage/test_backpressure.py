@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from kvstore.pb.rpc_pb2 import PutRequest
@@ -36,3 +38,19 @@ def test_unmerged_tables_delay_applying_until_they_are_merged(store, monkeypatch
     assert next(work) > 0
     monkeypatch.undo()
     assert not any(work)
+
+
+def test_a_flush_that_blocks_applying_reports_the_progress_of_merges(store, monkeypatch):
+    def during_the_flush(database):
+        assert store.blocking_flush_progress() is None
+        store._budget.limit_bytes = 1024
+        hung = store.blocking_flush_progress()
+        assert hung is not None and store.blocking_flush_progress() == hung
+        Path(database.slot, "999999.ldb").write_bytes(b"what a merge has written so far")
+        assert store.blocking_flush_progress() not in (None, hung)
+
+    fill(store, PutRequest(key=b"a", value=bytes(MIB)))
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "_sync", during_the_flush)
+        store.flush()
+    assert store.blocking_flush_progress() is None

@@ -1,4 +1,4 @@
-"""A disk under the log that hangs: the leader hands over, the member waits, and after a limit the node ends.
+"""A disk that hangs: the leader hands over, the member waits, and after a limit the node ends.
 
 The disk is a worker that keeps back what it did until it is let go, so nothing here hangs longer than the
 test wants. Known bugs 31 (a leader that lives on with a hung disk) and 14 (what is not durable does not
@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import AsyncIterator, Callable
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -74,6 +76,23 @@ def test_after_the_limit_the_node_is_to_end_and_is_told_so_once() -> None:
     assert isinstance(failure, LogStalled) and isinstance(failure, StorageError)
     assert "n1.data" in str(failure) and "has not returned for 20 s" in str(failure)
     assert "What to do" in str(failure)
+
+
+def test_a_flush_without_progress_is_a_stall_whatever_the_log_does() -> None:
+    end = Watched()
+    for number in range(100):
+        end.watch.tick(1, number, 0)
+    (failure,) = end.failures
+    assert end.told == [True] and isinstance(failure, LogStalled) and "of the state in n1" in str(failure)
+
+
+def test_a_stall_lasts_until_both_the_log_and_the_state_answer() -> None:
+    end = Watched()
+    for job in [7] * 15 + [0] * 5:
+        end.watch.tick(1, job, "hung")
+    assert end.told == [True]
+    end.watch.tick(1, 0, None)
+    assert end.told == [True, False]
 
 
 def test_a_pause_of_the_process_is_no_stall(tmp_path: Path) -> None:
@@ -236,6 +255,47 @@ async def test_after_the_limit_the_node_ends_without_waiting_for_the_disk(
             await _put_away(node, disk)
         await disks.start(stalled)
         await cluster.applied_everywhere()
+
+
+class WaitsForFlush(DictMachine):
+    """Applies nothing during a flush, which lasts until `released` is set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.flushing, self.released = threading.Event(), threading.Event()
+
+    def apply_sliced(self, commands, applied_index):
+        while self.flushing.is_set() and not self.released.is_set():
+            yield 0.005
+        return self.apply(commands, applied_index)
+
+    def flush(self) -> int:
+        self.flushing.set()
+        self.released.wait()
+        return super().flush()
+
+
+@pytest.mark.parametrize("progress", ["none", "slow", "not reported"])
+async def test_waiting_for_a_flush_is_a_stall_only_if_it_reports_no_progress(tmp_path, progress) -> None:
+    machine, cluster = WaitsForFlush(), Cluster(tmp_path, 1, log_stall_exit_s=NEVER_S)
+    if progress != "not reported":
+        machine.blocking_flush_progress = count(step=int(progress == "slow")).__next__
+    cluster.make_machine = lambda _: machine
+    async with cluster:
+        node = cluster.nodes[await cluster.leader()]
+        node._components.stall_detector._stall_ticks = 3
+        try:
+            node._driver.applier.flush()
+            await until(machine.flushing.is_set, "the flush has begun")
+            writing = asyncio.create_task(added(node))
+            await until(lambda: node._driver.applier.has_entries, "an entry waits")
+            ticks = node.stats.ticks
+            await until(lambda: node.stats.ticks > ticks + 10, "it could have noticed")
+            await until(lambda: node.status().is_log_stalled == (progress == "none"), "its status is right")
+        finally:
+            machine.released.set()
+        assert await writing == 1
+        await until(lambda: not node.status().is_log_stalled, "the stall is over")
 
 
 async def _put_away(node: Node, disk: HeldWorker) -> None:
