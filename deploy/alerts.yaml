@@ -3,10 +3,15 @@ groups:
   - name: members
     rules:
       - alert: MemberDown
-        # For every job that has scraped a member within the last day.
-        expr: up == 0 and on (job) max_over_time(quorumlog_raft_term[1d])
+        # For every target that was a member within the last day.
+        expr: up == 0 and on (job, instance) max_over_time(quorumlog_raft_term[1d])
         for: 3m
         annotations: {summary: "{{ $labels.instance }} does not answer. See quorumlog doctor"}
+      - alert: VoterUnreachable
+        # Also if service discovery has dropped its target, which then has no `up`.
+        expr: max by (job, member_id) (quorumlog_voter_unreachable) == 1
+        for: 3m
+        annotations: {summary: "Voter {{ $labels.member_id }} is down, or a member cannot reach it. See quorumlog doctor"}
       - alert: MemberHasNoLeader
         expr: etcd_server_has_leader == 0 and on (job, instance) quorumlog_raft_term
         for: 1m

@@ -58,6 +58,7 @@ class Metrics:
             *_leases(self._context.store.lease_counts),
             *_space(self._context),
             *_network(self._node),
+            _unreachable_voters(self._node),
             *outsider_metrics(self._node.transport_stats),
             *_calls([server.calls for server in self._servers]),
             *_traffic(self._servers),
@@ -129,7 +130,7 @@ def _raft(node: Node, version: str) -> Iterator[Metric]:
         times.applied,
     )
     yield gauge(
-        "quorumlog_log_stalled", "Whether a write to the write-ahead log is hanging.", status.is_log_stalled
+        "quorumlog_log_stalled", "Whether a write of the log or the state is hanging.", status.is_log_stalled
     )
     yield gauge(
         "quorumlog_recovering",
@@ -246,6 +247,17 @@ def _network(node: Node) -> Iterator[Metric]:
         if member != node.node_id:
             delays.add_metric([f"{member:x}"], _buckets(durations), durations.total_s)
     yield delays
+
+
+def _unreachable_voters(node: Node) -> Metric:
+    status = node.status()
+    family = GaugeMetricFamily(
+        "quorumlog_voter_unreachable", "Whether this member cannot send to that voter.", labels=["member_id"]
+    )
+    for peer, member in node.members.items():
+        if peer != node.node_id and not member.is_learner:
+            family.add_metric([f"{peer:x}"], peer not in status.connected or peer in status.unreached)
+    return family
 
 
 def _calls(servers: Sequence[Mapping[str, Calls]]) -> Iterator[Metric]:

@@ -24,6 +24,7 @@ CA = 'quorumlog_certificate_expiry_timestamp_seconds{port="client",role="trusted
 SPACE_LEFT = 'quorumlog_space_left_seconds{limit="disk",'
 UP, TERM = "up{", "quorumlog_raft_term{"
 ASIDE, NO_SPACE = 'quorumlog_stepped_aside{cause="full_disk",', "quorumlog_no_space{"
+VOTER_3, VOTER_4 = (f'quorumlog_voter_unreachable{{member_id="{member}",' for member in (3, 4))
 HEALTHY = dict.fromkeys((UP, TERM, MET, LEADER, SYNC), "1x20") | dict.fromkeys(
     (MISSED, SUSPENDED, ASIDE, NO_SPACE), "0x20"
 )
@@ -35,6 +36,9 @@ HEALTHY = dict.fromkeys((UP, TERM, MET, LEADER, SYNC), "1x20") | dict.fromkeys(
     [
         ({}, []),
         ({UP: "1x9 0x10", TERM: "1x9 stale"}, ["MemberDown"]),
+        ({UP: "0x20", TERM: "_x20"}, []),  # another program in the same job
+        ({VOTER_3: "0x9 1x10"}, ["VoterUnreachable"]),
+        ({VOTER_3: "0x16 1 1 0 0", VOTER_4: "0x18 1 1"}, []),  # a rolling restart
         ({UP: "1x18 0 0", LEADER: "1x19 0", ASIDE: "0x19 1"}, []),
         ({ASIDE: "0x17 1x2"}, ["MemberSteppedAside"]),
         ({"quorumlog_state_damaged_values{": "0x17 2x2"}, ["StateDamaged"]),
