@@ -30,7 +30,8 @@ async def ask_members(client: Client) -> tuple[Answers, tuple[Member, ...]]:
     if not here:
         return answers, ()
     # Other members may have a stale list, such as a member that was cut off, or one that has lost its data.
-    newest = max(here, key=lambda endpoint: here[endpoint].raft_applied_index)
+    # A learner refuses to list the members.
+    newest = max(here, key=lambda at: (not here[at].is_learner, here[at].raft_applied_index))
     async with client.elsewhere([newest]) as one:
         members = (await one.member_list(linearizable=False)).members
     known = {answer.header.member_id for answer in here.values()}

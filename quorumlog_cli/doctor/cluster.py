@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from statistics import median_high, median_low
 
 from kvstore.client import Member, MemberStatus
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
@@ -15,11 +16,12 @@ from quorumlog_cli.doctor.facts import Facts, Observation
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.links import diagnose_links
 from quorumlog_cli.doctor.outsiders import diagnose_outsiders, has_other_founding
+from quorumlog_cli.doctor.reads import diagnose_read
 from quorumlog_cli.doctor.records import diagnose_records
 from quorumlog_cli.doctor.rejoining import diagnose_set_aside
 from quorumlog_cli.doctor.space import diagnose_space
 from quorumlog_cli.doctor.transactions import diagnose_transactions
-from quorumlog_cli.doctor.voters import diagnose_voters
+from quorumlog_cli.doctor.voters import diagnose_even_voters, diagnose_voters
 from quorumlog_server.compiled import CONSEQUENCE, MISSING_METRIC, REMEDY
 
 LAG_ENTRIES: int = 10_000
@@ -167,6 +169,7 @@ def diagnose(facts: Facts) -> list[Finding]:
         *diagnose_links([status for _, status in _answered(facts)], _names(facts)),
         *_cut_off(facts),
         *_reported(facts),
+        *(finding for seen in facts.seen for finding in diagnose_read(_name(facts, seen), seen, facts.acks)),
         *_moved(facts),
         *diagnose_set_aside({_name(facts, seen): seen.metrics for seen, _ in _answered(facts)}),
         *_learners(facts),
@@ -177,11 +180,14 @@ def diagnose(facts: Facts) -> list[Finding]:
         *_uncompiled(facts),
         *diagnose_certificates({_name(facts, seen): seen for seen, _ in _answered(facts)}),
         *(finding for seen in facts.seen for finding in diagnose_space(_name(facts, seen), seen)),
-        *_clocks_and_versions(facts),
+        *_clocks(facts),
+        *_versions(facts),
         *_old_storage_format(facts),
         *diagnose_transactions(facts),
         *diagnose_records(facts.unreadable),
     ]
+    if not found:  # only a healthy cluster should change its size
+        return list(diagnose_even_voters(facts))
     return sorted(found, key=lambda finding: not finding.is_urgent)
 
 
@@ -374,10 +380,11 @@ def _absent(facts: Facts) -> Iterator[Finding]:
         if REFUSED in problem.lower() and _is_reached(member, statuses.values()):
             yield Finding(
                 member.name,
-                f"runs, since the other members reach it, but serves no clients: {problem}",
-                "See its log. It serves once it has replayed its log, or got its state from the others. If "
-                "it says that it is ready, check its --advertise-client-urls.",
-                Section.DAMAGED_STATE,
+                f"runs, since the other members reach it, but serves no clients at "
+                f"{', '.join(member.client_urls)}: {problem}",
+                "See its log. If it says that it is ready, this address is outdated or wrong: restart it "
+                "with the right --advertise-client-urls. Otherwise it serves once it has replayed its log, "
+                "or got its state from the others.",
             )
             continue
         advice = (
@@ -393,11 +400,11 @@ def _absent(facts: Facts) -> Iterator[Finding]:
                 "still exists, start it with that."
             )
         if can_change:
+            command = f"quorumlog member replace {member_id} {shlex.quote(member.name)} --peer-urls"
             advice += (
                 " If its machine or disk is lost, put a new member with an empty data directory in its "
-                "place: "
-                f"quorumlog member replace {member_id} {shlex.quote(member.name)} "
-                f"--peer-urls {shlex.quote(','.join(member.peer_urls))}"
+                f"place. At another address: {command} NEW_URL. At the same address: "
+                f"{command} {shlex.quote(','.join(member.peer_urls))}"
             )
         yield Finding(
             member.name,
@@ -548,20 +555,29 @@ def _uncompiled(facts: Facts) -> Iterator[Finding]:
         yield Finding(", ".join(slow), CONSEQUENCE, REMEDY, Section.COMPILED, is_urgent=False)
 
 
-def _clocks_and_versions(facts: Facts) -> Iterator[Finding]:
+def _clocks(facts: Facts) -> Iterator[Finding]:
+    """Find clocks that differ from the median. Of two medians, the one closer to this machine's counts."""
     ahead = {
         _name(facts, seen): seen.clock_ahead_s
         for seen, _ in _answered(facts)
         if seen.clock_ahead_s is not None
     }
-    if ahead and max(ahead.values()) - min(ahead.values()) > CLOCKS_APART_S:
-        first, last = max(ahead, key=ahead.__getitem__), min(ahead, key=ahead.__getitem__)
-        yield Finding(
-            first,
-            f"its clock is {ahead[first] - ahead[last]:.0f} s ahead of that of {last}",
-            "Synchronize the clocks. Certificates and the times in logs depend on them.",
-            is_urgent=False,
-        )
+    if not ahead:
+        return
+    median_s = min(median_low(ahead.values()), median_high(ahead.values()), key=abs)
+    reference = next(name for name, ahead_s in ahead.items() if ahead_s == median_s)
+    for name, ahead_s in ahead.items():
+        if (apart_s := abs(ahead_s - median_s)) > CLOCKS_APART_S:
+            direction = "ahead of" if ahead_s > median_s else "behind"
+            yield Finding(
+                name,
+                f"its clock is {apart_s:.0f} s {direction} that of {reference}",
+                "Synchronize the clocks. Certificates and the times in logs depend on them.",
+                is_urgent=False,
+            )
+
+
+def _versions(facts: Facts) -> Iterator[Finding]:
     releases = {_name(facts, seen): status.release for seen, status in _answered(facts)}
     if len(set(releases.values())) > 1:
         listed = ", ".join(f"{name} {release or 'an older one'}" for name, release in releases.items())

@@ -24,6 +24,7 @@ from quorumlog_cli.doctor.aside import reported_cause
 from quorumlog_cli.doctor.certificates import presented, time_left
 from quorumlog_cli.doctor.facts import Facts, Failing, Observation
 from quorumlog_cli.doctor.outsiders import reported_outsiders
+from quorumlog_cli.doctor.reads import try_read
 from quorumlog_cli.doctor.records import find_unreadable, is_readable, reported_unreadable
 from quorumlog_cli.doctor.space import reported_space_left
 from quorumlog_cli.doctor.workers import reported_unserved
@@ -49,7 +50,7 @@ class _Page(NamedTuple):
 async def examine(client: Client, timeout_s: float, tls: ssl.SSLContext | None) -> Facts:
     """Ask the endpoints of `client`, and all members that these know. `tls` is for https endpoints."""
     answers, members = await ask_members(client)
-    seen = await asyncio.gather(*(_seen(*answer, timeout_s, tls) for answer in answers.items()))
+    seen = await asyncio.gather(*(_seen(client, *answer, timeout_s, tls) for answer in answers.items()))
     if not members:
         return Facts(seen)
     unreadable = {key: problem for one in seen for key, problem in one.unreadable.items()}
@@ -87,7 +88,11 @@ def _once(seen: list[Observation]) -> list[Observation]:
 
 
 async def _seen(
-    endpoint: str, answer: MemberStatus | ClientError, timeout_s: float, tls: ssl.SSLContext | None
+    client: Client,
+    endpoint: str,
+    answer: MemberStatus | ClientError,
+    timeout_s: float,
+    tls: ssl.SSLContext | None,
 ) -> Observation:
     if isinstance(answer, ClientError):
         # A member that hangs must not double the wait.
@@ -108,6 +113,7 @@ async def _seen(
         unreadable=reported_unreadable(metrics.text),
         unserved=reported_unserved(metrics.text) if UNSERVED_FUNCTIONS in numbers else None,
         outsiders=reported_outsiders(metrics.text),
+        read_failure=await try_read(client, endpoint, answer, metrics.text),
     )
 
 

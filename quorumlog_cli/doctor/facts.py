@@ -58,6 +58,8 @@ class Observation:
     authorities_left_s: Mapping[Authority, float] = field(default_factory=dict)
     space_left_s: Mapping[str, float] = field(default_factory=dict)
     """The time until its disk, or its quota, is full."""
+    read_failure: str = ""
+    """Why a linearizable read failed there, although it knows a leader."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -430,6 +430,36 @@ def test_metrics_are_sums_over_their_labels() -> None:
     assert _numbers(page) == {"calls": 5, "other": 1}
 
 
+@pytest.mark.parametrize(
+    ("ahead_s", "what"),
+    [
+        ((0, -900, 0), "900 s behind"),
+        ((900, 0, 900), "900 s behind"),
+        ((0, -900), "900 s behind"),
+        ((0, 900, 0), "900 s ahead of"),
+    ],
+)
+def test_the_clock_that_differs_is_named(ahead_s, what) -> None:
+    observed = [seen(i, clock_ahead_s=each) for i, each in enumerate(ahead_s, 1)]
+    (found,) = diagnose(Facts(observed, MEMBERS[: len(observed)]))
+    assert (found.where, found.what) == ("n2", f"its clock is {what} that of n1")
+
+
+def test_a_successor_may_have_another_address() -> None:
+    (found,) = diagnose(Facts([seen(1), seen(2), silent(3)], MEMBERS))
+    assert "At another address: quorumlog member replace 3 n3 --peer-urls NEW_URL" in found.advice
+
+
+def test_a_stale_client_url_is_not_called_damage() -> None:
+    (found,) = diagnose(Facts([seen(1, release="1"), seen(2, release="1"), silent(3)], MEMBERS))
+    assert "http://h3:2379" in found.what and "outdated" in found.advice and found.section is None
+
+
+def test_a_member_that_fails_a_linearizable_read() -> None:
+    (found,) = diagnose(Facts([seen(1), seen(2, read_failure="timed out"), seen(3)], MEMBERS))
+    assert (found.where, found.what, found.is_urgent) == ("n2", "fails a linearizable read: timed out", True)
+
+
 def test_a_running_cluster(etcd: str) -> None:
     outcome = quorumlog("doctor", endpoints=etcd)
     assert (outcome.status, outcome.text) == (0, "all is well\n")
