@@ -100,7 +100,7 @@ class NodeConfig:
             its tail is detected.
         log_stall_exit_s: The node stops if a write of the log hangs for this long, but not before three
             election timeouts, so that another member can take over. Counted in ticks: see
-            raft.runtime.log_stalls.
+            raft.runtime.log_stalls, which also says when a flush of the state counts.
 
     Snapshots:
         snapshot_bytes_per_s_max: The rate limit for sending to one member. The sender also idles as long as
