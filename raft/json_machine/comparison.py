@@ -33,7 +33,7 @@ from raft.json_machine.digest_rounds import DigestRounds
 from raft.json_machine.files import Rebuild
 from raft.json_machine.held_results import HeldResults
 from raft.json_machine.outcomes import Outcomes
-from raft.json_machine.replica import Replica
+from raft.json_machine.replica import NEW_MEMBER, Replica
 from raft.json_machine.votes import Electorate, Vote, follow_decisions
 from raft.runtime.components import Components
 from raft.runtime.state_check import StateCheck
@@ -129,6 +129,8 @@ class Comparison(StateCheck):
             return str(self.refusal())
         if self._replica.rebuild is not None:
             return f"waiting for another member's state: {self._replica.rebuild.reason}"
+        if self._snapshots.is_lost and self._replica.files.image_problem:
+            return f"waiting for another member's state: {self._replica.files.image_problem}"
         for node_id, index in self._contradictions().items():
             if index > self._replica.vote.decided_index or index <= self._peers[node_id].vote.decided_index:
                 return (
@@ -485,7 +487,7 @@ class Comparison(StateCheck):
         if sound := self._sound_voters().values():
             if core.commit_index >= max(peer.report.applied_index for peer in sound):
                 self._rebuild_ticks = 0
-        elif empty >= self._voter_ids - {core.node_id}:
+        elif self._replica.rebuild == NEW_MEMBER and empty >= self._voter_ids - {core.node_id}:
             logger.warning("no voter with a state is left: replaying the log on this member's initial state")
             self._replica.keep()
             self._snapshots.installer.keep_state()

@@ -9,6 +9,9 @@
 `voted` is overwritten in place, and is valid only with the failures.json whose checksum it has. The others
 are replaced atomically. A snapshot sets the old image aside, replaces it, and then removes rebuild.json.
 After a crash between these steps, the member asks for another snapshot.
+
+Without a usable image, the log is replayed or another member sends its state. A vote cannot be recovered that
+way, so its loss fails the start, unless the image has all of its failures.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from struct import Struct
 from typing import Final, NamedTuple
@@ -71,6 +74,7 @@ class Image(NamedTuple):
             "history": history,
             "history_crc32": _checksum(history),
         }
+        header["header_crc32"] = _checksum(header)
         return json.dumps(header).encode() + b"\n" + self.state.text
 
     @classmethod
@@ -82,6 +86,9 @@ class Image(NamedTuple):
             raise ValueError("not a state")
         if header["format"] > TAGGED_FORMAT:
             raise FormatTooNew(path, header["format"], TAGGED_FORMAT)
+        header_crc32 = header.pop("header_crc32", None)  # releases up to 0.7.0 wrote none
+        if header_crc32 not in (None, _checksum(header)):
+            raise ValueError("the checksum of the header is wrong")
         index, history = header.get("applied_index"), header.get("history", [0])
         is_history_intact = header.get("history_crc32", _checksum([0])) == _checksum(history)
         if header.get("crc32") != crc32(text) or not is_history_intact or not isinstance(index, int):
@@ -91,8 +98,8 @@ class Image(NamedTuple):
         return cls(outcomes, Encoded(text, header["format"] == TAGGED_FORMAT), version)
 
 
-def _checksum(history: object) -> int:
-    return crc32(json.dumps(history).encode())
+def _checksum(content: object) -> int:
+    return crc32(json.dumps(content).encode())
 
 
 def _pack_voted(last_index: LogIndex, decided_index: LogIndex, failures_crc32: int) -> bytes:
@@ -115,6 +122,8 @@ class Files:
     def __init__(self, path: str) -> None:
         self.path = path
         self.image_path = f"{path}/{IMAGE_NAME}"
+        self.image_problem = ""
+        """Why there is no usable image on disk, if `read_image` found none and none was saved since."""
         self._disk = OsDisk()
         self._saved_failures: object = None
         """What failures.json has, if this process has written it."""
@@ -126,11 +135,19 @@ class Files:
             with open(self.image_path, "rb") as file:
                 return Image.unpack(file.read(), self.image_path)
         except FileNotFoundError:
-            return None
+            self.image_problem = f"{self.image_path} is missing"
         except ValueError as error:
-            # The log still has everything, or another member sends its state.
-            logger.warning("%s cannot be used: %s", self.image_path, error)
-            return None
+            self.image_problem = f"{self.image_path} is damaged ({error})"
+            logger.warning("%s", self.image_problem)
+        return None
+
+    def write_image(self, image: Image) -> None:
+        """Raises StorageError."""
+        try:
+            self.stage_image("new", image)
+            self.commit_image("new")
+        except OSError as error:
+            raise StorageError(f"{IMAGE_NAME} cannot be written: {os_reason(error, self.path)}") from error
 
     def stage_image(self, suffix: str, image: Image) -> None:
         write_file(self._disk, f"{self.image_path}.{suffix}", image.pack())
@@ -138,6 +155,7 @@ class Files:
     def commit_image(self, suffix: str) -> None:
         self._disk.rename(f"{self.image_path}.{suffix}", self.image_path)
         self._disk.sync_directory(self.path)
+        self.image_problem = ""
 
     def discard_image(self, suffix: str) -> None:
         with suppress(OSError):
@@ -156,26 +174,38 @@ class Files:
             logger.warning("removing %s, the oldest of the states that were set aside", entry.path)
             self._disk.unlink(entry.path)
 
-    def read_vote(self) -> tuple[Vote, bool]:
+    def read_vote(self, imaged: Outcomes) -> tuple[Vote, bool]:
         """Return the saved vote, and whether it is complete. Release 0.6.0 saved only the failures, and
-        earlier ones nothing. Raises OSError."""
+        earlier ones nothing. `imaged` are the outcomes of the saved image. Raises StorageError, OSError."""
         try:
             content = read_json(self._disk, self.path, FAILURES_NAME)
-        except FileNotFoundError:
-            return Vote(), False
-        except CorruptIdentity:
-            logger.warning("%s/%s is damaged, and is ignored", self.path, FAILURES_NAME)
-            return Vote(), False
+        except (FileNotFoundError, CorruptIdentity) as error:
+            is_missing = isinstance(error, FileNotFoundError)
+            if is_missing and not self._disk.exists(f"{self.path}/{VOTED_NAME}"):
+                return Vote(), False
+            if (vote := self._read_voted(imaged.encode())) is not None:
+                return vote, True
+            raise StorageError(
+                f"{self.path}/{FAILURES_NAME} is {'missing' if is_missing else 'damaged'}, so commands that "
+                "were refused could take effect when the log is replayed. What to do: put the file back. To "
+                f"let this program judge these commands again, delete both it and {self.path}/{VOTED_NAME}"
+            ) from error
         failures = json.loads(content["failures"])
         if "last_index" not in content:
             return Vote(Outcomes.decode(failures)), False
-        indexes = content["last_index"], 0
+        vote = self._read_voted(failures)
+        if vote is None or vote.outcomes.last_index < content["last_index"]:
+            vote = Vote(Outcomes.decode(failures, content["last_index"]))
+        return vote, True
+
+    def _read_voted(self, failures: Sequence[int]) -> Vote | None:
+        """Return the vote, if the file `voted` is intact and was written for these encoded failures."""
         with suppress(FileNotFoundError), open(f"{self.path}/{VOTED_NAME}", "rb") as file:
             if len(data := file.read()) == _VOTED.size:
                 last_index, decided_index, _ = _VOTED.unpack(data)
                 if data == _pack_voted(last_index, decided_index, _checksum(failures)):
-                    indexes = max(indexes, (last_index, decided_index))
-        return Vote(Outcomes.decode(failures, indexes[0]), indexes[1]), True
+                    return Vote(Outcomes.decode(failures, last_index), decided_index)
+        return None
 
     def write_vote(self, vote: Vote, *, syncs: bool) -> None:
         """Save a vote. Failures are always synced. Unless `syncs`, later successes survive only the end of

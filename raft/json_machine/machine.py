@@ -124,8 +124,11 @@ class JsonMachine(CheckedMachine, Generic[S]):
     def make_check(self, components: Components) -> StateCheck:
         return Comparison(self._replica, components)
 
-    def discard_initial_state(self) -> None:
-        self._replica.discard_initial_state()
+    def discard_initial_state(self, *, is_new: bool = True) -> None:
+        self._replica.discard_initial_state(is_new=is_new)
+
+    def _why_missing(self) -> str:
+        return self._replica.files.image_problem
 
 
 def replica_of(machine: JsonMachine[S]) -> Replica[S]:

@@ -45,6 +45,8 @@ KEPT_BYTES_MAX: Final = 1024 * 1024
 and after a command fails. If the state is larger, they may reach twice its size, so that images remain the
 smaller part of the work."""
 
+NEW_MEMBER: Final = Rebuild("this member is new")
+
 
 class Replica(Generic[S]):
     """See JsonMachine for the arguments. A `version` of 0 stands for none."""
@@ -83,7 +85,8 @@ class Replica(Generic[S]):
         self.files = files = Files(path)
         try:
             image = files.read_image() or self._first_image
-            (self.vote, self.has_complete_vote), rebuild = files.read_vote(), files.read_rebuild()
+            self.vote, self.has_complete_vote = files.read_vote(image.outcomes)
+            rebuild = files.read_rebuild()
         except OSError as error:
             raise StorageError(f"the state cannot be read: {os_reason(error, path)}") from error
         self._require_version(image.version)
@@ -268,10 +271,11 @@ class Replica(Generic[S]):
         image = self.take_image()
         if not self.agrees_with_vote(image.outcomes):
             return 0  # the saved image stays, so that the right program can replay the log on it
+        if not image.applied_index:
+            return 0  # the initial state must not take the place of an image that is missing or damaged
         # The first flushes come early, to find out soon if the state cannot be saved.
         self._flush_after_bytes = min(4 * self._flush_after_bytes, KEPT_BYTES_MAX)
-        self.files.stage_image("new", image)
-        self.files.commit_image("new")
+        self.files.write_image(image)
         return image.applied_index
 
     def take_image(self) -> Image:
@@ -303,13 +307,17 @@ class Replica(Generic[S]):
         self.rebuild = rebuild
         self.files.write_rebuild(rebuild)
 
-    def discard_initial_state(self) -> None:
-        """At a new member: wait for the cluster's state, which may have begun with another one."""
-        if not self.applied_index:
-            self.discard(Rebuild("this member is new"))
+    def discard_initial_state(self, *, is_new: bool) -> None:
+        """At a member that has joined: without an image, wait for the cluster's state, which may have begun
+        with another initial one."""
+        if is_new and not self.applied_index:
+            self.discard(NEW_MEMBER)
+        elif self.files.image_problem and self.rebuild is None:
+            self.rebuild = Rebuild(self.files.image_problem)
 
     def keep(self) -> None:
-        """Undo `discard`."""
+        """Undo `discard_initial_state`."""
+        self.files.write_image(self._first_image)
         self.files.remove_rebuild()
         self.rebuild = None
 

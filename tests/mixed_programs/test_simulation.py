@@ -32,7 +32,7 @@ def trusts_itself(own: Vote, *_: object, **__: object) -> Vote:
     ("owner", "name", "bug"),
     [
         (votes, "count_votes", trusts_itself),
-        pytest.param(Files, "read_vote", lambda _: (Vote(), True), marks=pytest.mark.slow),
+        pytest.param(Files, "read_vote", lambda *_: (Vote(), True), marks=pytest.mark.slow),
         pytest.param(comparison, "follow_decisions", lambda own, *_: own, marks=pytest.mark.slow),
     ],
     ids=["trusts-itself", "forgets-its-vote", "ignores-decisions"],

@@ -101,15 +101,15 @@ def test_a_replay_is_not_saved_before_it_can_be_compared_with_the_vote(tmp_path:
 
 def test_a_vote_is_saved_and_a_stale_index_is_not_believed(tmp_path: Path) -> None:
     files, voted = Files(str(tmp_path)), tmp_path / "voted"
-    assert files.read_vote() == (Vote(), False)
+    assert files.read_vote(Outcomes()) == (Vote(), False)
     for vote in (Vote(record(4, 2), 1), Vote(record(9, 2), 4)):
         files.write_vote(vote, syncs=False)
-        assert files.read_vote() == (vote, True)
+        assert files.read_vote(Outcomes()) == (vote, True)
     stale = voted.read_bytes()
     files.write_vote(Vote(record(5, 2, 5), 5), syncs=False)
     for damaged in (stale, stale[:-1], bytes(len(stale))):
         voted.write_bytes(damaged)
-        assert files.read_vote() == (Vote(record(5, 2, 5)), True)
+        assert files.read_vote(Outcomes()) == (Vote(record(5, 2, 5)), True)
 
 
 def test_the_number_of_states_that_are_set_aside_is_limited(tmp_path: Path) -> None:

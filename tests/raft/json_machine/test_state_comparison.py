@@ -154,6 +154,7 @@ def test_a_replay_keeps_a_command_that_is_newer_than_its_proposer(tmp_path: Path
         for node_id in (1, 2, 3):
             if not has_votes:
                 (tmp_path / f"n{node_id}/state/failures.json").unlink()
+                (tmp_path / f"n{node_id}/state/voted").unlink()
             await cluster.restart(node_id, new, **SECOND)
         assert [await cluster.read(i) for i in (1, 2, 3)] == [["fire"]] * 3
 

@@ -1,0 +1,76 @@
+"""A file of a JsonMachine that is missing or damaged does no harm, or is named and can be put back."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import raft
+from raft.json_machine.encoding import encode_state
+from raft.json_machine.files import Files, Image
+from raft.json_machine.outcomes import Outcomes
+from raft.json_machine.votes import Vote
+from raft.storage.errors import FormatTooNew
+from tests.raft.runtime.job_cluster import Jobs, old
+from tests.raft.runtime.virtual_cluster import VirtualJobs
+
+DAMAGES = pytest.mark.parametrize(
+    "damage", [Path.unlink, lambda path: path.write_bytes(b"")], ids=["missing", "empty"]
+)
+
+
+@pytest.mark.parametrize("state", [["plain"], [("tagged",)]], ids=str)
+def test_no_wrong_bit_gives_another_image(state: list) -> None:
+    image = Image(Outcomes(25, failures=(3,)), encode_state(state), 2)
+    data = image.pack()
+    for bit in range(8 * len(data)):
+        with suppress(ValueError, FormatTooNew):
+            assert Image.unpack((int.from_bytes(data) ^ 1 << bit).to_bytes(len(data)), "") == image
+
+
+@DAMAGES
+def test_lost_failures_are_taken_from_the_image_or_fail_the_start(tmp_path: Path, damage) -> None:
+    files, vote = Files(str(tmp_path)), Vote(Outcomes(9, failures=(5,)), 8)
+    files.write_vote(vote, syncs=False)
+    damage(tmp_path / "failures.json")
+    assert files.read_vote(vote.outcomes.through(5)) == (vote, True)
+    with pytest.raises(raft.StorageError, match=r"failures\.json is"):
+        files.read_vote(vote.outcomes.through(4))
+
+
+@DAMAGES
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_lost_image_is_named_and_can_be_put_back(tmp_path: Path, size: int, damage) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.write(1, "add", "mow")
+        for node_id in cluster.members:
+            await cluster.read(node_id)
+            await cluster.nodes[node_id].compact_log()
+        for node_id in cluster.members:
+            await cluster.stop(node_id)
+        images = {path: path.read_bytes() for path in tmp_path.glob("*/state/state.json")}
+        for path in images:
+            damage(path)
+        for node_id in 2 * list(cluster.members):
+            try:
+                await cluster.restart(node_id, old)
+                problem = await cluster.problem(node_id)
+            except raft.StorageError as error:
+                problem = str(error)
+            assert f"n{node_id}/state/state.json is" in problem
+        for path, data in images.items():
+            path.write_bytes(data)
+        for node_id in cluster.members:
+            await cluster.restart(node_id, old)
+        assert await cluster.read(1) == ["mow"]
+
+    VirtualJobs(tmp_path, size=size).run(scenario)
+
+
+def test_a_member_that_has_joined_does_not_fall_back_on_its_own_initial_state(tmp_path: Path) -> None:
+    machine = raft.JsonMachine(old, ["not the cluster's"])
+    machine.use_directory(str(tmp_path))
+    machine.discard_initial_state(is_new=False)
+    assert machine.is_lost and not machine.flush() and not list(tmp_path.iterdir())
