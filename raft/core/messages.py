@@ -220,6 +220,14 @@ class StateReport(_Message):
     has_state: bool = False
     suspect_index: LogIndex = 0
     """The first command whose outcome in the sender's state contradicts its vote. 0 for none."""
+    version: int | None = None
+    """That of the sender's program, 0 for none. Releases up to 0.7.0 send neither this nor the rest."""
+    is_outdated: bool = False
+    """The sender's program is too old for the next command."""
+    is_copy: bool = False
+    """The sender's state may be from a snapshot, and has not matched every voter's digest since."""
+    matched: tuple[NodeId, ...] = ()
+    """With `is_copy`: the members whose digest it has matched."""
 
 
 @message

@@ -47,7 +47,7 @@ from raft.core.ready import Proposed
 from raft.core.types import Term
 from raft.runtime.deadlines import Deadlines
 from raft.runtime.proposals.order import CallOrder
-from raft.runtime.proposals.origin import ORIGIN, ORIGIN_BYTES, VERSION_SHIFT
+from raft.runtime.proposals.origin import ORIGIN, ORIGIN_BYTES, VERSION_SHIFT, version_of
 from raft.runtime.proposals.pending import Batch, Proposal
 from raft.runtime.proposals.shedding import SHED_INTERVAL_S, too_late
 from raft.runtime.proposals.urgent import UrgentProposals
@@ -88,7 +88,8 @@ class Proposals:
         self.command_version: Callable[[bytes], int] | None = None
         """Returns a command's version, if the state machine has versions. `submit` raises its errors."""
         self.is_paused = False
-        """Whether proposals wait for this node's state. A snapshot would skip their results."""
+        """Whether proposals wait for this node's state, since a snapshot would skip their results, or at a
+        learner for the voters' versions."""
         self._wake = wake
         self._why_leaderless = why_leaderless
         self._run_id = run_id
@@ -285,6 +286,11 @@ class Proposals:
         for sequence in sequences:
             self._fail(sequence, make())
 
+    def refuse_newer(self, version: int, make: Callable[[], ProposalDropped]) -> None:
+        """Fail the proposals of a higher version that are in no log yet."""
+        waiting = ((s, waiter) for s, waiter in self._waiters.items() if waiter.batch is None)
+        self.refuse([s for s, waiter in waiting if version_of(waiter.payload) > version], make)
+
     # From the core and the log
 
     def dropped(self, request_id: int, reason: DropReason) -> None:
@@ -376,7 +382,8 @@ class Proposals:
             return
         self._stats.proposals_expired += 1
         if waiter.batch is None and self.is_paused:
-            self._fail(sequence, ProposalDropped("this member is still waiting for another member's state"))
+            text = "this member is still waiting for another member's state, or to hear from the voters"
+            self._fail(sequence, ProposalDropped(text))
         elif waiter.batch is None:
             self._fail(sequence, NotLeader(reason=why_leaderless))
         else:

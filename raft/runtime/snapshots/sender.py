@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import NamedTuple
 from zlib import crc32
@@ -124,6 +124,8 @@ class SnapshotSender:
         self._is_lost = is_lost
         self._match_index_of = match_index_of
         self._ended = ended
+        self.objection: Callable[[NodeId], Awaitable[str]] | None = None
+        """Returns why the state must not be sent to a member now, or an empty string."""
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         self._held: dict[NodeId, _Held] = {}
         self._arrived: dict[NodeId, tuple[Pin, asyncio.TimerHandle]] = {}
@@ -218,6 +220,8 @@ class SnapshotSender:
 
     async def _attempt(self, node_id: NodeId, index: LogIndex) -> tuple[Outcome | None, str]:
         """Return how the attempt ended, and why; None if the other side may have a part of the state."""
+        if self.objection is not None and (reason := await self.objection(node_id)):
+            return None, reason
         try:
             # The pipe comes first, so that no state is held for a member that is down.
             async with self._transport.open_pipe(node_id) as pipe:

@@ -8,7 +8,7 @@ lacks nothing. So the member asks: the leader first, then the others in turn, un
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from raft.core.messages import StateRequest
@@ -123,6 +123,10 @@ class Snapshots:
 
     def unpin_arrived(self) -> None:
         self._sender.unpin_arrived()
+
+    def check_before_sending(self, objection: Callable[[NodeId], Awaitable[str]]) -> None:
+        """Send a member no snapshot while `objection` returns a reason against it."""
+        self._sender.objection = objection
 
     def tick(self) -> None:
         """Request a snapshot periodically, while this member's state is lost and none is arriving."""
