@@ -221,14 +221,15 @@ class DataDirectory:
         return self._incarnations
 
     def check_log(self) -> None:
-        """Raise LostDurableData if the log has disappeared. A member that has seen peers must have had one.
+        """Raise LostDurableData if the log has disappeared. A member that has started before had one.
         Without this check it would start with an empty log under its old incarnation, which its peers accept.
         It could vote twice, and would lack entries that it acknowledged."""
-        if not self._incarnations or self.disk.exists(f"{self.log_path}/{HIGH_WATER_NAME}"):
+        has_started = self.starts.own or self._incarnations
+        if not has_started or self.disk.exists(f"{self.log_path}/{HIGH_WATER_NAME}"):
             return
         # If there are segments, high_water.py raises the more precise error.
         if not self.disk.exists(self.log_path) or not list_segments(self.disk, self.log_path):
-            raise LostDurableData((self.log_path,), "the log is gone, although this member has had peers")
+            raise LostDurableData((self.log_path,), "the log is gone, although this member has run before")
 
     def remember_incarnation(self, node_id: NodeId, incarnation: int) -> None:
         """Persist the incarnation of `node_id`, unless one is already known. Blocks the first time.

@@ -10,9 +10,14 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from typing import Protocol, TypeAlias
+from collections.abc import Callable
+from functools import wraps
+from typing import Concatenate, ParamSpec, Protocol, TypeAlias, TypeVar
 
 from raft.storage.sync import sync_file, sync_path
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class File(Protocol):
@@ -91,15 +96,31 @@ _READ_BYTES_MAX = 1 << 30
 """Linux transfers at most 2 GiB in one read or write call. Stay well below."""
 
 
+def _names_file(method: Callable[Concatenate[OsFile, P], T]) -> Callable[Concatenate[OsFile, P], T]:
+    """Add the file's path to a method's OSError. A system call on a descriptor reports none."""
+
+    @wraps(method)
+    def call(file: OsFile, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return method(file, *args, **kwargs)
+        except OSError as error:
+            error.filename = file.path
+            raise
+
+    return call
+
+
 class OsFile:
     """An open file of the operating system. Garbage collection does not close it."""
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, descriptor: int, path: str) -> None:
         self._descriptor = descriptor
+        self.path = path
 
     def fileno(self) -> int:
         return self._descriptor
 
+    @_names_file
     def write_at(self, data: bytes, offset: int) -> None:
         written = os.pwrite(self._descriptor, data, offset)
         if written == len(data):
@@ -111,6 +132,7 @@ class OsFile:
                 raise OSError(errno.EIO, "write made no progress")
             written += count
 
+    @_names_file
     def read_at(self, length: int, offset: int) -> bytes:
         data = os.pread(self._descriptor, min(length, _READ_BYTES_MAX), offset)
         if len(data) == length or not data:
@@ -128,9 +150,11 @@ class OsFile:
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
 
+    @_names_file
     def truncate(self, size: int) -> None:
         os.ftruncate(self._descriptor, size)
 
+    @_names_file
     def allocate(self, size: int) -> bool:
         if not hasattr(os, "posix_fallocate"):
             return False
@@ -142,6 +166,7 @@ class OsFile:
             raise
         return True
 
+    @_names_file
     def sync_data(self) -> None:
         sync_file(self._descriptor, data_only=True)
 
@@ -159,7 +184,7 @@ class OsDisk:
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
-        return OsFile(os.open(path, flags, 0o600))
+        return OsFile(os.open(path, flags, 0o600), path)
 
     def exists(self, path: str) -> bool:
         # Not os.path.exists: it returns False if a directory cannot be read. A log without read permission

@@ -214,7 +214,7 @@ class ReadOnlyDisk(OsDisk):
     def open(self, path: str, *, create: bool = False) -> OsFile:
         if create:
             raise AssertionError("an inspection makes no file")
-        return _ReadOnlyFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+        return _ReadOnlyFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC), path)
 
     def make_directory(self, path: str) -> None:
         raise AssertionError("an inspection makes no directory")

@@ -63,12 +63,11 @@ from raft.core.types import (
     HardState,
     LogIndex,
     Membership,
-    NodeId,
     SnapshotMeta,
     Term,
 )
 from raft.storage.compaction import Dropped, SegmentSpan, SegmentTable, compactable_index
-from raft.storage.disk import Disk, File, FileWrite
+from raft.storage.disk import Disk, File, FileWrite, OsFile
 from raft.storage.durations import Durations
 from raft.storage.errors import CorruptLog, os_reason
 from raft.storage.high_water import HighWater, Mark
@@ -212,6 +211,9 @@ class LogStore:
         """The batch number and the offset from which this process has written the current segment."""
         self._high_water = high_water
         self._high_water_lock = threading.Lock()
+        mark = high_water.mark
+        self._unrecorded_lost_batch = max(mark.batch, mark.lost_batch, 1) if report.loss else 0
+        """`lost_batch` after a start that has found a loss, until the first write (recovery.py)."""
         self._allocator: SegmentAllocator | None = None
         self._segments = SegmentTable(scan.ends, scan.dropped_through, scan.positions.first_after)
         state = scan.hard_state
@@ -232,7 +234,7 @@ class LogStore:
     @property
     def lost_batch(self) -> int:
         """The last batch that was durable if this member lost durable data and is recovering, else 0."""
-        return self._high_water.mark.lost_batch
+        return self._unrecorded_lost_batch or self._high_water.mark.lost_batch
 
     @property
     def last_batch(self) -> int:
@@ -249,6 +251,7 @@ class LogStore:
         """
         self._check_usable()
         try:
+            self._record_loss()
             start = 0
             ends_recovery = False
             for position, append in enumerate(appends):
@@ -270,6 +273,8 @@ class LogStore:
     def can_stage(self, appends: Sequence[StorageAppend]) -> bool:
         """Return whether `appends` only add a few entries to the current segment. Votes, snapshots and new
         configurations may also change other files."""
+        if self._unrecorded_lost_batch:
+            return False
         vote, size = self._synced_state[:2], 0
         for append in appends:
             state = append.hard_state
@@ -296,13 +301,18 @@ class LogStore:
         try:
             self._record_synced(batch.encoded, result())
         except OSError as error:
+            # The caller does not tell which of the writes has failed.
+            error.filename = " or ".join(file.path for file, _, _ in batch.writes if isinstance(file, OsFile))
             raise self._fail(error, "written") from error
 
-    def restore_vote(self, term: Term, voted_for: NodeId) -> None:
-        """Write the term and vote that this member gave and the log has lost. Raises OSError."""
-        self._hard_state = HardState(term, voted_for, self._hard_state.commit_index)
-        self._write_batch([hard_state_part(self._hard_state)])
-        self._mark_high_water()
+    def _record_loss(self) -> None:
+        """If the start has found a loss, durably mark this member as recovering. Then write the term and the
+        vote, which the log may have lost too. This must precede all other writes. Raises OSError."""
+        if self._unrecorded_lost_batch:
+            self._mark_high_water()
+            self._mark_high_water()  # the other slot too, so that one bad sector cannot hide it
+            self._unrecorded_lost_batch = 0
+            self._write_batch([hard_state_part(self._hard_state)])
 
     def seal(self, index: LogIndex, commit_index: LogIndex) -> None:
         """Prepare for `compact` to drop entry `index`: if it is in the segment being written, begin the next
@@ -315,6 +325,7 @@ class LogStore:
         if commit_index > self._hard_state.commit_index:
             self._hard_state = self._hard_state._replace(commit_index=commit_index)
         try:
+            self._record_loss()
             is_open = any(span.first_index <= index <= span.last_index for span in self.segments()[-1:])
             if is_open and (self._generation + 1 in self._files or self._has_room_for_spare):
                 self._make_room(self._options.segment_bytes)
@@ -333,6 +344,7 @@ class LogStore:
         """
         self._check_usable()
         try:
+            self._record_loss()
             through, first_index = self._segments.droppable_through(
                 min(index, self._hard_state.commit_index, self._written.last_index)
             )

@@ -52,12 +52,13 @@ entry too, and an acknowledged write would be gone. But the member need not be r
 (high_water.py) has its exact term and vote, so it can keep running, and promise nothing new until it has
 everything again. The core decides when that is (ADR 0014).
 
-This state is durable before anything is truncated. What each crash of such a start leaves:
+The loss is recorded only before the log's next write, which takes another member. Until then every start
+finds it again, and an operator can still put the damaged segment back. That is the only remedy for the only
+voter, and for a majority with the same damage. What each crash leaves:
 
-    before the mark says recovering      everything as it was; the next start finds the same
-    after that, before truncation        the same log; the next start truncates it
-    after that, before the log has       the mark still has them, and the log lacks them; the next start
-      the mark's term and vote             writes them
+    before the mark says recovering      the same mark, and a log that ends below it
+    after that, before the log has       the mark still has them, and the log lacks them, which the next
+      the mark's term and vote             start treats as a loss
     after that                           a normal log; the mark says recovering until recovery ends
 
 Later batches reuse the numbers of the lost ones. Only the bytes of the lost ones could be mistaken for them,
@@ -93,7 +94,7 @@ from raft.storage.errors import (
     WrongSegment,
     os_reason,
 )
-from raft.storage.high_water import HighWater, Mark, open_high_water
+from raft.storage.high_water import Mark, open_high_water
 from raft.storage.log_index import PositionIndex, TermRuns
 from raft.storage.log_store import LogOptions, LogStore
 from raft.storage.membership_history import MembershipHistory
@@ -228,21 +229,20 @@ def _open(
         scan = scan_log(disk, directory, identity)
         opened.callback(close_files, scan)
         loss = check_complete(scan, high_water.mark, directory, high_water.path)
-        if loss:
-            record_loss(high_water)
-        report = repair_log(disk, directory, scan, loss)
         mark = high_water.mark
-        state = newest_vote(scan.hard_state, mark)
-        # Even if nothing changed: after a failed sync, the file may be correct only in the page cache.
-        high_water.write(Mark(scan.batch, state.term, state.voted_for, mark.lost_batch))
+        state = scan.hard_state = newest_vote(scan.hard_state, mark)
+        # The mark is written even if nothing changed: after a failed sync, it may be only in the page cache.
+        if loss:
+            high_water.write(mark)  # the proof of the loss, before anything is truncated
+        report = repair_log(disk, directory, scan, loss)
+        if not loss:
+            high_water.write(Mark(scan.batch, state.term, state.voted_for, mark.lost_batch))
         if not scan.files:
             # The first command of a later kind then needs no new segment, which would stall all members.
             scan.format_version = FORMAT_VERSION_WITH_KINDS
             allocator = SegmentAllocator(disk, directory, 1, options.segment_bytes)
             scan.files[1] = allocator.finish(_FIRST_SEGMENT_PIECE_BYTES)
         log = log_class(disk, directory, identity, options, scan, high_water, report)
-        if state != scan.hard_state:
-            log.restore_vote(state.term, state.voted_for)
         opened.pop_all()
         return log
 
@@ -321,6 +321,8 @@ class _Scanner:
         reader = self._reader(self._first_generation, _HEADER_WINDOW_BYTES)
         record = reader.record_at(0)
         if record is None or record.type != RecordType.SEGMENT_HEADER:
+            if not self._scan.files[self._first_generation].size():
+                raise CorruptLog(self._path(self._first_generation), 0, "the file is empty")
             if not any(reader.bytes_at(0, FRAME_BYTES)):
                 raise self._missing()
             raise CorruptLog(
@@ -535,6 +537,9 @@ def check_complete(scan: LogScan, mark: Mark, directory: str, high_water_path: s
     """Return what is lost, like `find_loss`. Raises MissingSegment, and LostDurableData if too little is left
     to recover from."""
     loss = find_loss(scan, mark)
+    if loss and scan.generations:
+        last, following = (segment_path(directory, scan.end_generation + step) for step in (0, 1))
+        loss += f"; the rest was in {last} or {following}"
     if loss and (scan.missing is not None or not scan.generations):
         # The lost end may have had the proof that segments were dropped. Then there is no file to put back.
         paths = (segment_path(directory, scan.end_generation), high_water_path)
@@ -542,12 +547,6 @@ def check_complete(scan: LogScan, mark: Mark, directory: str, high_water_path: s
     if scan.missing is not None:
         raise scan.missing
     return loss
-
-
-def record_loss(high_water: HighWater) -> None:
-    """Durably record that this member is recovering. Raises OSError."""
-    mark = high_water.mark
-    high_water.write(mark._replace(lost_batch=max(mark.batch, mark.lost_batch, 1)))
 
 
 def newest_vote(found: HardState, mark: Mark) -> HardState:

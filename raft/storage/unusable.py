@@ -54,7 +54,7 @@ class Owner:
     """Those of the peers that it has met; empty if their file is damaged."""
     founder_urls: tuple[str, ...] = ()
     is_damaged: bool = False
-    """Whether an inspection finds damage that prevents a start."""
+    """Whether an inspection finds damage that prevents a start. A file that it cannot open is not damaged."""
 
 
 @contextmanager
@@ -85,5 +85,6 @@ def find_owner(path: str) -> Owner | None:
         identity=identities.pop(),
         incarnations=incarnations,
         founder_urls=tuple(url for member in founders for url in member.peer_urls),
-        is_damaged=found.verdict is Verdict.DAMAGED,
+        is_damaged=found.verdict is Verdict.DAMAGED
+        and any(finding.kind == error.__name__ for finding in found.findings for error in DAMAGE_ERRORS),
     )

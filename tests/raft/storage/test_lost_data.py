@@ -64,13 +64,46 @@ def test_a_log_that_lost_its_end_opens_for_a_recovering_member(damaged):
     log = open_log(damaged)
     check_recovering(log)
     assert "the log ends with batch 1, batch 2 was durable" in log.report.loss
+    assert segment(damaged) in log.report.loss
+    log.write([])
+    log.close()
     assert HighWater.open(damaged, DIRECTORY).mark == Mark(2, 7, 0xB2, 2)
 
 
+@pytest.mark.parametrize("has_written", [False, True])
+def test_putting_the_segment_back_ends_the_loss_until_the_log_is_written_again(has_written):
+    disk = MemoryDisk()
+    log = open_log(disk)
+    write(log, make_append(make_entries(1, 3), HardState(1, 0xA1, 2)))
+    start = log._offset
+    write(log, make_append(make_entries(4, 2), HardState(7, 0xB2, 3)))
+    log.close()
+    intact = disk.content(segment(disk))
+    disk.corrupt(segment(disk), start + 20, 4)
+    open_log(disk).close()
+    log = open_log(disk)
+    if has_written:
+        log.write([])
+    log.close()
+    disk.replace_content(segment(disk), intact)
+    log = open_log(disk)
+    assert log.last_index == 5 and bool(log.lost_batch) == has_written
+
+
+@pytest.mark.parametrize("first", ["write", "seal", "compact"])
+def test_the_loss_is_recorded_before_any_kind_of_write(damaged, first):
+    log, append = open_log(damaged), make_append(make_entries(4, 1, term=7))
+    assert not log.can_stage([append])
+    getattr(log, first)(*{"write": [[append]], "seal": [2, 2], "compact": [2]}[first])
+    assert HighWater.open(damaged, DIRECTORY).mark.is_recovering
+
+
 def test_recovering_is_remembered_until_it_ends(damaged):
-    for _ in range(3):
+    for start in range(4):
         log = open_log(damaged)
         check_recovering(log)
+        if start == 2:
+            log.write([])
         log.close()
     log = open_log(damaged)
     assert not log.report.loss
@@ -88,6 +121,7 @@ def test_recovering_is_remembered_until_it_ends(damaged):
 def test_the_end_is_durable_after_all_that_was_written_with_it(damaged):
     """Otherwise a crash could leave a member that votes without having all entries."""
     log = open_log(damaged)
+    log.write([])
     damaged.fail_next("sync", path=segment(damaged))
     with pytest.raises(StorageError):
         log.write([make_append(make_entries(4, 4, term=7), HardState(7, 0xB2, 3)), ENDS])
@@ -97,6 +131,7 @@ def test_the_end_is_durable_after_all_that_was_written_with_it(damaged):
 
 def test_a_second_loss_before_the_end_changes_nothing(damaged):
     log = open_log(damaged)
+    log.write([])
     start = log._offset
     write(log, make_append(make_entries(4, 4, term=7), HardState(8, 0xC3, 3)))
     log.close()
@@ -108,7 +143,7 @@ def test_a_second_loss_before_the_end_changes_nothing(damaged):
 
 def test_a_member_that_lost_a_vote_does_not_get_it_back_from_an_older_slot(damaged):
     """Both slots say that the member is recovering, so that one bad sector cannot hide it."""
-    open_log(damaged).close()
+    open_log(damaged).write([])
     for slot in (0, 1):
         twin = clone(damaged)
         twin.corrupt(PATH, slot * SLOT_BYTES + 20, 1)
@@ -124,7 +159,7 @@ def test_every_crash_of_a_start_that_finds_a_loss(damaged, operation):
             twin = clone(damaged)
             twin.fail_next(operation, skip=skip)
             try:
-                open_log(twin)
+                open_log(twin).write([])
             except StorageError:
                 twin.crash(random.Random(seed))
                 assert not HighWater.open(twin, DIRECTORY).mark.is_recovering or skip
@@ -137,7 +172,7 @@ def test_every_crash_of_a_start_that_finds_a_loss(damaged, operation):
         assert skip > 4
 
 
-def test_nothing_is_cut_before_recovering_is_durable(damaged):
+def test_nothing_is_cut_before_the_mark_is_durable(damaged):
     before = files(damaged)
     damaged.fail_next("sync", path=PATH)
     with pytest.raises(StorageError):
