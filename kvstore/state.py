@@ -12,7 +12,7 @@ When a value in a value file is damaged
 When LevelDB's files turn out to be corrupt
     At open: StateCorrupt. While running: the store leaves a marker, raises the failure at every later call,
     and calls `on_failure` so that the process exits: it must not answer from a state that it cannot read. The
-    next start sets the state aside and rebuilds it (`kvstore.store.open_or_rebuild`).
+    next start rebuilds the state (`kvstore.store.open_or_rebuild`).
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ from kvstore.snapshots.source import StateSource
 from kvstore.storage import leveldb, plyvel
 from kvstore.storage.damage import Damage, ValueDamaged, ValueId, is_damaged, read_value
 from kvstore.storage.database import Database
-from kvstore.storage.errors import StateCorrupt, StateError, state_failed
+from kvstore.storage.errors import StateCorrupt, StateError, reason_of, state_failed
 from kvstore.storage.value_files import ValueFiles
 from raft import SnapshotSource
 
@@ -613,7 +613,7 @@ class State(ABC):
             self.damage.add(error)
             return ValueUnavailable(error.value)
         if isinstance(error, plyvel.CorruptionError):
-            return self._corrupt(str(error))
+            return self._corrupt(reason_of(error))
         # After an I/O error the contents of the disk are unknown. That is no proof of corruption, so no
         # marker is written: the next start discards LevelDB's WAL and replays the Raft log, which recovers
         # from a failed write.

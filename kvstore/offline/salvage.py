@@ -138,11 +138,10 @@ def _sources(found: Inspection, *, has_log: bool) -> Iterator[str]:
     path = found.directory.state_path
     if has_log and found.verdict is not Verdict.RECOVERING:  # else a state may have more than the log
         yield ""
+    active = None
     with suppress(StateError):
-        if active := slots.active_slot(path):
-            yield active
-    if os.path.isdir(set_aside := os.path.join(path, slots.DAMAGED_NAME)):
-        yield set_aside
+        active = slots.active_slot(path)
+    yield from sorted(reversed(slots.complete_slots(path)), key=lambda slot: slot != active)
 
 
 def _open_copy(slot: str, path: str, base: bytes) -> _DamagedStore:

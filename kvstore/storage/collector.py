@@ -45,7 +45,6 @@ from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_backgr
 from kvstore.storage.damage import Damage, ValueDamaged
 from kvstore.storage.engine import Engine
 from kvstore.storage.errors import StateWorkStopped
-from kvstore.storage.value_files import damaged
 
 GARBAGE_BYTES_MIN = 4 * 1024 * 1024
 GARBAGE_SHARE = 1 / 8
@@ -301,7 +300,7 @@ def live_values(engine: Engine, damage: Damage) -> Sliced[LiveValues]:
             for record, stub in some:
                 number, offset, length, _ = pointer_of(stub)
                 if offset + length > engine.files.sizes.get(number, 0):
-                    damage.add(damaged(record, stub, "is missing or truncated"))
+                    damage.add(engine.files.damaged(record, stub, "is missing or truncated"))
                 found[number] += length
                 if length > largest[number]:
                     largest[number] = length

@@ -7,7 +7,6 @@ on the old one. So a database counts its open views, and is closed after the las
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -38,12 +37,10 @@ from kvstore.mvcc.lease_table import LeaseTable
 from kvstore.mvcc.range_tombstones import RangeTombstone, unpack_range_tombstone
 from kvstore.mvcc.sessions import Sessions
 from kvstore.mvcc.view import SnapshotView
-from kvstore.storage import leveldb, plyvel, repair, slots
-from kvstore.storage.collector import make_room_for_replay
+from kvstore.storage import leveldb, plyvel, repair
 from kvstore.storage.engine import Engine
-from kvstore.storage.errors import StateCorrupt, StateFormatUnknown, state_failed
+from kvstore.storage.errors import StateCorrupt, StateFormatUnknown, reason_of, state_failed
 from kvstore.storage.repair import Progress, never
-from raft import sync_path
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +94,7 @@ class Database:
             )
         except plyvel.CorruptionError as error:
             level_db.close()
-            raise StateCorrupt(slot, str(error)) from error
+            raise StateCorrupt(slot, reason_of(error)) from error
         except plyvel.Error as error:
             level_db.close()
             raise state_failed(slot, error) from error
@@ -153,7 +150,7 @@ class Database:
         """
         facts = self.facts
         progress = Progress(self.level_db, repair.FAMILIES, should_stop)
-        with _state_errors(self.slot):
+        with state_errors(self.slot):
             changed = repair.repair_state(
                 self.level_db, facts.revision, facts.swept, facts.range_tombstones, progress.reached
             )
@@ -172,59 +169,15 @@ class Database:
         self.level_db.close()
 
 
-def open_state(path: str, should_stop: Callable[[], bool] = never) -> Database:
-    """Open the state in the directory `path`, or create an empty one.
-
-    Raises StateError; StateWorkStopped if `should_stop` returned True while the state was being checked.
-    """
-    try:
-        os.makedirs(path, mode=0o700, exist_ok=True)
-        slot = slots.active_slot(path)
-        if slot is None:
-            slots.remove_others(path, ())
-            return _create_state(path)
-        is_repaired = repair.is_repaired(slot)
-        database = Database(leveldb.open_level_db(slot), slot)
-        try:
-            # LevelDB's lock is held by now, so these are leftovers and belong to no other process.
-            slots.remove_others(path, (slot,))
-            if is_repaired:
-                repair.record_repaired(slot)
-            else:
-                logger.info("checking the state in %s for damage left by release 0.1.0", slot)
-                database.repair_state(should_stop)
-            with _state_errors(slot):
-                make_room_for_replay(database.level_db, should_stop)
-        except BaseException:
-            database.close()
-            raise
-        return database
-    except OSError as error:
-        raise state_failed(path, error) from error
-
-
 @contextmanager
-def _state_errors(slot: str) -> Iterator[None]:
+def state_errors(path: str) -> Iterator[None]:
+    """Turn the errors of LevelDB and the operating system into StateError."""
     try:
         yield
     except plyvel.CorruptionError as error:
-        raise StateCorrupt(slot, str(error)) from error
-    except plyvel.Error as error:
-        raise state_failed(slot, error) from error
-
-
-def _create_state(path: str) -> Database:
-    slot = slots.make_slot(path)
-    database = Database(leveldb.open_level_db(slot, create=True), slot)
-    try:
-        repair.record_repaired(slot)
-        slots.sync_slot(slot)
-        slots.activate(slot)
-        sync_path(os.path.dirname(os.path.abspath(path)))
-    except OSError:
-        database.close()
-        raise
-    return database
+        raise StateCorrupt(path, reason_of(error)) from error
+    except (plyvel.Error, OSError) as error:
+        raise state_failed(path, error) from error
 
 
 def _read_leases(db: Any, leases: LeaseTable) -> None:

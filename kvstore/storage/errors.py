@@ -10,12 +10,15 @@ class StateError(Exception):
 class StateCorrupt(StateError):
     """LevelDB's files under `path` cannot be trusted.
 
-    Nothing acknowledged is lost: this is applied state only. Remove it (`Store.wipe`), and it is rebuilt from
-    the log. Never use `repair_db`: it reads with checksums off, and can accept a corrupt value as valid.
+    `open_or_rebuild` keeps them until the log or another member has supplied a new state. Never use the
+    result of `repair_db`: it silently drops what it cannot read.
     """
 
     def __init__(self, path: str, reason: str) -> None:
-        super().__init__(f"the state in {path} is corrupt: {reason}. The next start rebuilds it from the log")
+        super().__init__(
+            f"the state in {path} is corrupt: {reason}. The next start rebuilds it, if the log or another "
+            "member has its data"
+        )
         self.path = path
         self.reason = reason
 
@@ -61,8 +64,8 @@ def state_failed(path: str, error: Exception) -> StateFailed:
     """Return the exception to raise for a LevelDB or operating system `error` under `path`."""
     return StateFailed(
         path,
-        f"{reason_of(error)}. Nothing acknowledged is lost: the log has it. What to do: check that the disk "
-        "is healthy, has room, and is writable by this user, then start this member again",
+        f"{reason_of(error)}. No data was removed. What to do: check that the disk is healthy and has room, "
+        "and that this user can read and write all files there, then start this member again",
     )
 
 

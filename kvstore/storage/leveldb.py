@@ -32,14 +32,14 @@ from typing import Any
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES, META_END
 from kvstore.storage import plyvel, slots
 from kvstore.storage.engine import Engine, newest_log
-from kvstore.storage.errors import StateCorrupt, state_failed
+from kvstore.storage.errors import StateCorrupt, reason_of, state_failed
 from kvstore.storage.value_files import ValueFiles
 from raft import sync_file, sync_path
 
 logger = logging.getLogger(__name__)
 
 CORRUPT_MARKER = "CORRUPT"
-"""A file that is created when a read fails its checksum: this state must not be opened again."""
+"""A file that is created when a running member finds its state corrupt. It contains the reason."""
 
 BLOOM_BITS = 10
 """A put looks up the key's previous version. For a new key, the filter avoids reading a block."""
@@ -96,8 +96,6 @@ def open_level_db(
     Raises StateCorrupt, StateFailed.
     """
     try:
-        if os.path.exists(os.path.join(slot, CORRUPT_MARKER)):
-            raise StateCorrupt(slot, "an earlier run found corrupt data and left a marker")
         _delete_logs(slot)
         files = ValueFiles(slot)
         memtable_bytes_max = memtable_bytes_max or MEMTABLE_BYTES_MAX
@@ -115,7 +113,7 @@ def open_level_db(
         _lower_compaction_priority(level_db)
         return Engine(level_db, files, memtable_bytes_max)
     except plyvel.CorruptionError as error:
-        raise StateCorrupt(slot, str(error)) from error
+        raise StateCorrupt(slot, reason_of(error)) from error
     except (plyvel.Error, OSError) as error:
         raise state_failed(slot, error) from error
 
@@ -200,7 +198,7 @@ def _delete_logs(slot: str) -> None:
 
 
 def mark_corrupt(slot: str, reason: str) -> None:
-    """Mark the state in `slot` so that it is never opened again. Best effort: the disk may refuse writes."""
+    """Mark the state in `slot` as corrupt, for the next start. Best effort: the disk may refuse writes."""
     try:
         descriptor = os.open(os.path.join(slot, CORRUPT_MARKER), os.O_WRONLY | os.O_CREAT, 0o600)
         try:
@@ -218,11 +216,8 @@ def wipe(path: str) -> None:
 
     Raises StateFailed.
     """
-    if not os.path.isdir(path):
-        return
     try:
-        slots.deactivate(path)
-        slots.remove_others(path, ())
+        slots.remove_all(path)
     except OSError as error:
         raise state_failed(path, error) from error
 

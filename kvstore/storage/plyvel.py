@@ -4,8 +4,8 @@ Both read what the other has written.
 """
 
 try:
-    from plyvel import DB, CorruptionError, Error, IOError
+    from plyvel import DB, CorruptionError, Error, IOError, repair_db
 except ImportError:
-    from plyvel_next import DB, CorruptionError, Error, IOError
+    from plyvel_next import DB, CorruptionError, Error, IOError, repair_db
 
-__all__ = ["DB", "CorruptionError", "Error", "IOError"]
+__all__ = ["DB", "CorruptionError", "Error", "IOError", "repair_db"]

@@ -2,11 +2,19 @@
 
     state/active         one line: the name of the slot that holds the state
     state/active.new     the next version of that file, before it is renamed
-    state/slot-000001/   a LevelDB with its value files. All but the active one are leftovers: a snapshot that
-                         was received but never activated, or a state that was replaced
+    state/slot-000001/   a LevelDB with its value files
 
-A slot is activated only when it is complete and synced, and removed only after `active` names another or
-none. So `active` always names a complete state. Leftovers are removed at every start and never read.
+A slot is in one of three conditions:
+
+    disposable   it has the file DISPOSABLE, because it is still being built, or already being removed.
+                 These are the only slots that a start removes
+    active       `active` names it. A slot is activated only when it is complete and synced
+    retained     any other. It may be the only copy of the data, since `active` may be what is damaged. It is
+                 removed once a complete state has replaced it (`Store.remove_damaged`)
+
+If the state is corrupt, or `active` is damaged or missing, a start leaves both as they are, and continues
+with an empty, disposable slot. That is activated only if the log can rebuild the state. Until then, or until
+a snapshot arrives, putting the damaged file back restores everything.
 
 What a crash leaves, and what the next start finds (each line: the last step that was done):
 
@@ -14,17 +22,14 @@ What a crash leaves, and what the next start finds (each line: the last step tha
                   `active` renamed, not synced      this slot or a new one, both empty
                   `active` synced                   the empty state
     a snapshot    records are being received        the old state; the new slot is removed
-                  all flushed and synced            the old state; the new slot is removed
-                  `active.new` written              the old state; the new slot is removed
-                  renamed, directory not synced     the old or the new state, either one complete
-                  directory synced                  the new state; the old slot is removed
+                  synced, DISPOSABLE unlinked       the old state; the new slot is retained
+                  `active` renamed, not synced      the old or the new state, either one complete
+                  directory synced                  the new state; the old slot is retained
                   the old slot is half removed      the new state; the rest is removed
-    a wipe        `active` unlinked, not synced     the corrupt state, wiped again; or nothing active
+    a rebuild     empty slot created                the corrupt state again; the empty slot is removed
+                  activated, log partly replayed    the replay continues; the corrupt slot is retained
+    a wipe        `active` unlinked, not synced     the old state, or nothing active
                   synced, slot half removed         nothing is active: a new empty state
-
-If `active` is damaged or names nothing, that is StateCorrupt like any other damage. If it is missing while
-there are slots, that looks like an interrupted first start and is treated as one. This is safe because an
-empty state is never trusted: the caller compares it with the log and with its base.
 
 Only one process works here at a time: the data directory is locked.
 """
@@ -37,6 +42,7 @@ import re
 import shutil
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from kvstore.storage import value_files
@@ -47,12 +53,15 @@ logger = logging.getLogger(__name__)
 
 ACTIVE_NAME: Final = "active"
 _ACTIVE_NEW: Final = "active.new"
-DAMAGED_NAME: Final = "damaged"
+_DISPOSABLE: Final = "DISPOSABLE"
+_DAMAGED: Final = "damaged"
+"""Releases up to 0.7.0 gave a corrupt slot this name."""
 _SLOT: Final = re.compile(r"slot-(\d{6,15})")
 _ACTIVE_BYTES_MAX: Final = 64
 LEVEL_DB_CURRENT: Final = "CURRENT"
 """LevelDB's own file that names the valid manifest. Without it LevelDB makes an empty database."""
-_IMMUTABLE: Final = (".ldb", ".sst", value_files.SUFFIX)
+TABLE_SUFFIXES: Final = (".ldb", ".sst")
+IMMUTABLE_SUFFIXES: Final = (*TABLE_SUFFIXES, value_files.SUFFIX)
 _LOG: Final = ".log"
 
 
@@ -61,32 +70,67 @@ def active_slot(path: str) -> str | None:
 
     Raises StateCorrupt, StateFailed, OSError.
     """
-    if os.path.exists(os.path.join(path, LEVEL_DB_CURRENT)):
+    if LEVEL_DB_CURRENT in _names_in(path):
         raise StateFailed(
             path,
             "a build before release 0.1.0 made it, and kept its files directly there. What to do: make "
             "the directory slot-000001 in it, move all its files in there, and write the line slot-000001 "
             "into a file named active beside it",
         )
-    try:
-        with open(os.path.join(path, ACTIVE_NAME), "rb") as file:
-            content = file.read(_ACTIVE_BYTES_MAX)
-    except FileNotFoundError:
+    name, pointer = _active_name(path), os.path.join(path, ACTIVE_NAME)
+    if name is None:
         return None
-    name = content.removesuffix(b"\n").decode("ascii", "replace")
     if not _SLOT.fullmatch(name):
-        raise StateCorrupt(path, f"the file {ACTIVE_NAME} does not name a directory")
+        raise StateCorrupt(path, f"{pointer} does not name a directory")
     slot = os.path.join(path, name)
-    if not os.path.exists(os.path.join(slot, LEVEL_DB_CURRENT)):
-        raise StateCorrupt(path, f"{ACTIVE_NAME} names {name}, and no state is there")
+    if _is_disposable(slot):
+        raise StateCorrupt(path, f"{pointer} names {slot}, which is incomplete")
+    if LEVEL_DB_CURRENT not in _names_in(slot):
+        raise StateCorrupt(
+            path, f"{pointer} names {name}, and no state is there: {slot}/{LEVEL_DB_CURRENT} is missing"
+        )
     return slot
 
 
+def _active_name(path: str) -> str | None:
+    try:
+        with open(os.path.join(path, ACTIVE_NAME), "rb") as file:
+            return file.read(_ACTIVE_BYTES_MAX).removesuffix(b"\n").decode("ascii", "replace")
+    except FileNotFoundError:
+        return None
+
+
+def _names_in(directory: str) -> list[str]:
+    """List a directory that may be missing. Raises OSError for any other error, which os.path.exists would
+    take for a missing file."""
+    try:
+        return os.listdir(directory)
+    except FileNotFoundError:
+        return []
+
+
+def _is_disposable(slot: str) -> bool:
+    return _DISPOSABLE in _names_in(slot)
+
+
+def all_slots(path: str) -> list[str]:
+    """Return the paths of all slots, the oldest first. Raises OSError."""
+    names = (name for name in _names_in(path) if _SLOT.fullmatch(name) or name == _DAMAGED)
+    return [os.path.join(path, name) for name in sorted(names)]
+
+
+def complete_slots(path: str) -> list[str]:
+    """Return the active slot and the retained ones, the oldest first. Raises OSError."""
+    return [slot for slot in all_slots(path) if not _is_disposable(slot)]
+
+
 def make_slot(path: str) -> str:
-    """Create an empty directory for a new state, and return its path. Raises OSError."""
-    numbers = [int(match[1]) for name in os.listdir(path) if (match := _SLOT.fullmatch(name))]
+    """Create a disposable slot for a new state, and return its path. Raises OSError."""
+    taken = [*os.listdir(path), _active_name(path) or ""]  # a slot that is missing may be put back
+    numbers = [int(match[1]) for name in taken if (match := _SLOT.fullmatch(name))]
     slot = os.path.join(path, f"slot-{max(numbers, default=0) + 1:06}")
     os.mkdir(slot, 0o700)
+    Path(slot, _DISPOSABLE).write_bytes(b"")
     return slot
 
 
@@ -106,6 +150,8 @@ def activate(slot: str, renaming: Callable[[], None] = lambda: None) -> None:
     Raises OSError.
     """
     path, name = os.path.split(slot)
+    os.unlink(os.path.join(slot, _DISPOSABLE))
+    sync_path(slot)
     new = os.path.join(path, _ACTIVE_NEW)
     with open(new, "wb") as file:
         file.write(name.encode() + b"\n")
@@ -137,7 +183,7 @@ def copy_slot(slot: str, target: str, link: Callable[[str, str], None] = os.link
         source, place = os.path.join(slot, name), os.path.join(copy, name)
         if name.endswith(_LOG):
             continue  # never read: see kvstore.storage.leveldb
-        if name.endswith(_IMMUTABLE):
+        if name.endswith(IMMUTABLE_SUFFIXES):
             try:
                 link(source, place)
                 continue
@@ -148,41 +194,41 @@ def copy_slot(slot: str, target: str, link: Callable[[str, str], None] = os.link
     return copy
 
 
-def deactivate(path: str) -> None:
-    """Remove `active`, so that the next start finds no state. Raises OSError."""
+def remove_all(path: str) -> None:
+    """Remove all slots, so that the next start finds no state. Raises OSError."""
+    if not _names_in(path):
+        return
     with suppress(FileNotFoundError):
         os.unlink(os.path.join(path, ACTIVE_NAME))
     sync_path(path)
+    for slot in all_slots(path):
+        remove_slot(slot)
 
 
-def set_aside(path: str, slot: str) -> None:
-    """Keep a corrupt `slot` under another name until the state is rebuilt, since it may be the only copy
-    left. If a slot is already set aside, that one is kept instead. Raises OSError."""
-    deactivate(path)  # first: while `active` names a slot that is gone, no start succeeds
-    damaged = os.path.join(path, DAMAGED_NAME)
-    if _SLOT.fullmatch(os.path.basename(slot)) and os.path.isdir(slot) and not os.path.exists(damaged):
-        os.rename(slot, damaged)
-
-
-def remove_others(path: str, keep: Collection[str]) -> None:
-    """Remove all slots but those in `keep`, and other leftovers of an interrupted switch. Raises OSError."""
+def remove_disposable(path: str, keep: Collection[str] = ()) -> None:
+    """Remove the disposable slots, except those in `keep`, and `active.new`. Raises OSError."""
     with suppress(FileNotFoundError):
         os.unlink(os.path.join(path, _ACTIVE_NEW))
-    for name in sorted(os.listdir(path)):
-        slot = os.path.join(path, name)
-        if _SLOT.fullmatch(name) and slot not in keep:
-            logger.info("removing %s, which is not the active state", slot)
+    for slot in all_slots(path):
+        if slot not in keep and _is_disposable(slot):
+            logger.info("removing %s, which is incomplete", slot)
             remove_slot(slot)
 
 
 def remove_slot(slot: str, should_stop: Callable[[], bool] = lambda: False) -> None:
-    """Remove a slot that is not active. Raises OSError.
+    """Remove a slot whose data is no longer needed. Raises OSError.
 
     Stops early if `should_stop`, which is checked before each file. The next start then removes the rest.
     """
+    with suppress(FileNotFoundError):  # a rename, since a full disk may not take a new file
+        os.rename(os.path.join(slot, LEVEL_DB_CURRENT), os.path.join(slot, _DISPOSABLE))
+        sync_path(slot)
     with suppress(FileNotFoundError):
-        for name in os.listdir(slot):
+        for entry in sorted(os.scandir(slot), key=lambda entry: entry.name == _DISPOSABLE):
             if should_stop():
                 return
-            os.unlink(os.path.join(slot, name))
+            if entry.is_dir(follow_symlinks=False):
+                shutil.rmtree(entry.path)
+            else:
+                os.unlink(entry.path)
         os.rmdir(slot)

@@ -16,6 +16,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from stat import S_ISLNK
 from threading import Lock
 from typing import Final
@@ -30,6 +31,9 @@ from raft import sync_file, sync_path
 
 SUFFIX: Final = ".values"
 _NAME: Final = re.compile(r"([0-9]{6,19})\.values")
+_NEWEST_NAME: Final = "NEWEST"
+"""Holds the highest number so far. If that file goes missing, no new one takes its name, so it can be put
+back. This is a precaution that nothing else depends on, so it is not synced, and errors are ignored."""
 
 FILE_BYTES = 32 * 1024 * 1024
 """A file is sealed at this size. It is the unit in which space comes back, unless that is short."""
@@ -46,14 +50,6 @@ hundreds of megabytes at once, and the log's syncs would wait behind them."""
 
 _UNREADABLE: Final = (errno.EIO, errno.EBADMSG)
 """How a bad sector shows, or a wrong checksum in a file system that has its own."""
-
-
-def damaged(record: bytes, stub: bytes, how: str) -> ValueDamaged:
-    """Return the exception for a value whose file is damaged."""
-    number, offset, _, _ = pointer_of(stub)
-    return ValueDamaged(
-        ValueId.of(record, stub), f"the value file {number:06}{SUFFIX} {how} (offset {offset})"
-    )
 
 
 class Pin:
@@ -76,6 +72,8 @@ class ValueFiles:
         """What a reader that begins now must hold."""
         self._former_pins: WeakSet[Pin] = WeakSet()
         self._newest = max(numbers, default=0)
+        with suppress(OSError, ValueError):
+            self._newest = max(self._newest, int(Path(slot, _NEWEST_NAME).read_bytes()))
         self._is_sealed = True
         self.appended_bytes = self._synced_bytes = 0
         self._synced_name = self._newest
@@ -105,7 +103,7 @@ class ValueFiles:
         except OSError as error:
             raise self._read_error(record, stub, error) from error
         if len(stored) != length or crc32(stored) != checksum:
-            raise damaged(record, stub, "has a checksum mismatch")
+            raise self.damaged(record, stub, "has a checksum mismatch")
         return stored
 
     @contextmanager
@@ -124,13 +122,19 @@ class ValueFiles:
         except OSError as error:
             raise self._read_error(record, stub, error) from error
         if len(stored) != length or crc32(stored) != checksum:
-            raise damaged(record, stub, "has a checksum mismatch")
+            raise self.damaged(record, stub, "has a checksum mismatch")
+
+    def damaged(self, record: bytes, stub: bytes, how: str) -> ValueDamaged:
+        """Return the exception for a value whose file is damaged."""
+        number, offset, _, _ = pointer_of(stub)
+        reason = f"the value file {self._path(number)} {how} (offset {offset})"
+        return ValueDamaged(ValueId.of(record, stub), reason)
 
     def _read_error(self, record: bytes, stub: bytes, cause: OSError) -> Exception:
         if cause.errno == errno.ENOENT:
-            return damaged(record, stub, "is missing")
+            return self.damaged(record, stub, "is missing")
         if cause.errno in _UNREADABLE:
-            return damaged(record, stub, f"is unreadable ({cause.strerror})")
+            return self.damaged(record, stub, f"is unreadable ({cause.strerror})")
         error: Exception = plyvel.IOError(f"IO error: {self._path(pointer_of(stub)[0])}: {cause.strerror}")
         return error
 
@@ -184,6 +188,15 @@ class ValueFiles:
         self._newest, self._is_sealed = number, False
         self.sizes[number] = 0
         self.pin.numbers.add(number)
+        self.record_newest()
+
+    def record_newest(self) -> None:
+        """Keep later processes from reusing the name of any file so far."""
+        if self._newest:
+            with suppress(OSError):
+                descriptor = os.open(os.path.join(self._slot, _NEWEST_NAME), os.O_WRONLY | os.O_CREAT, 0o600)
+                with open(descriptor, "wb") as file:  # in place: ext4 would flush a truncated file at once
+                    file.write(b"%d\n" % self._newest)
 
     def seal(self) -> None:
         """Append further values to a new file."""

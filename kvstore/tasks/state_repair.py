@@ -11,7 +11,7 @@
     fit beside the
     damaged state
 
-A rebuild is as after any corruption: the member exits, and its next start sets the state aside.
+A rebuild is as after any corruption: the member exits, and its next start begins a new state.
 """
 
 from __future__ import annotations

@@ -113,13 +113,13 @@ def prepare(
 def finish(data_dir: str, kept: str) -> None:
     """Replace the old member by the new one. Call it again after a crash. Raises OSError."""
     new = os.path.join(kept, NEW)
-    if os.path.exists(os.path.join(new, IDENTITY)):
+    if IDENTITY in os.listdir(new):
         for name in sorted(os.listdir(data_dir), key=lambda name: name != IDENTITY):
-            is_new = name in NEW_NAMES and not os.path.exists(os.path.join(new, name))
+            is_new = name in NEW_NAMES and name not in os.listdir(new)
             if not is_new and not _stays(name):
                 _move(name, data_dir, kept)
         move_in(new, data_dir)
-    if not os.path.exists(os.path.join(kept, _LOG)):
+    if _LOG not in os.listdir(kept):
         _move(_LOG, data_dir, kept)
     shutil.rmtree(new)
 

@@ -31,7 +31,7 @@ from typing import Final, NamedTuple
 from kvstore import Store
 from kvstore.replica import ReplicaMember
 from kvstore.storage.leveldb import directory_bytes
-from kvstore.storage.slots import active_slot
+from kvstore.storage.slots import all_slots
 from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.member.certificates import transport_options
 from quorumlog_server.monitoring.aside import Cause
@@ -179,11 +179,10 @@ async def wait_aside(config: ServeConfig, reserve: DiskReserve, cause: Cause, en
 def _measure(directory: DataDirectory, found: Inspection, reserve: DiskReserve) -> Own:
     with suppress(OSError):  # another program was faster
         reserve.replenish()  # first, or it would take the room for which the member returns
-    slot = active_slot(directory.state_path)
     return Own(
         node_id=directory.identity.node_id,
         last_index=max((segment.last_index for segment in found.segments), default=0),
-        state_bytes=directory_bytes(slot) if slot else 0,
+        state_bytes=sum(map(directory_bytes, all_slots(directory.state_path))),
         spare_bytes=reserve.spare_bytes(),
     )
 

@@ -19,7 +19,7 @@ import logging
 import math
 import shlex
 from collections.abc import Mapping
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -138,8 +138,10 @@ def open_as_founder(config: ServeConfig) -> DataDirectory:
 
 def _forget_earlier_join(data_dir: str) -> None:
     """Remove a restored.json that has no state beside it. That of an interrupted restore has one."""
-    if not any(Path(data_dir).glob("state/*")):
-        forget_base(data_dir)
+    with suppress(FileNotFoundError):
+        if any(Path(data_dir, "state").iterdir()):
+            return
+    forget_base(data_dir)
 
 
 def _has_appeared(config: ServeConfig, volume: Volume) -> bool:

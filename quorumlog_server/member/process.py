@@ -578,6 +578,7 @@ class Member:
             raise _EndedEarly
         if not store.is_lost:
             self._is_state_discarded = False
+        if not (store.is_lost or store.lost_reason or node.status().is_recovering):
             await asyncio.to_thread(store.remove_damaged)
 
     async def _serve_clients(

@@ -127,7 +127,8 @@ class JsonMachine(CheckedMachine, Generic[S]):
     def discard_initial_state(self, *, is_new: bool = True) -> None:
         self._replica.discard_initial_state(is_new=is_new)
 
-    def _why_missing(self) -> str:
+    @property
+    def lost_reason(self) -> str:
         return self._replica.files.image_problem
 
 

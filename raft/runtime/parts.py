@@ -26,7 +26,7 @@ from raft.runtime.membership.group import REMOVED_TEXT
 from raft.runtime.membership.listed_address import listed_here, reconsider_copy
 from raft.runtime.membership.members import Members, initial_membership
 from raft.runtime.quiet_time import QuietTime
-from raft.runtime.state_check import CheckedMachine, naming_missing_state
+from raft.runtime.state_check import CheckedMachine
 from raft.runtime.state_machine import StateMachine, use_directory
 from raft.runtime.worker import ThreadWorker, Worker, run_in
 from raft.semisync.tracker import AckTracker
@@ -139,8 +139,7 @@ async def open_parts(
     closing.add(high_water_worker.stop)
     if isinstance(machine, CheckedMachine) and directory.is_joined:
         await run_in(flush_worker, partial(machine.discard_initial_state, is_new=not log.last_index))
-    with naming_missing_state(machine):
-        found = startup.examine(log, machine, directory)
+    found = startup.examine(log, machine, directory)
     core = _make_core(_core_config(config, run_id, machine), directory, log, found, factories)
     moved = startup.moved_members(config, directory)
     members = Members(config.node_id, directory.members, core.membership, moved)

@@ -172,13 +172,20 @@ def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> F
     is_short = applied_index < log.first_index - 1
     is_state_lost = getattr(machine, "is_lost", False) or is_short or is_ahead
     if is_state_lost:
-        applied_index = 0
+        reason = getattr(machine, "lost_reason", "") or f"{directory.state_path} is at entry {applied_index}"
+        problem = (
+            f"the state is lost ({reason}), and the log in {directory.log_path}, which begins at entry "
+            f"{log.first_index}, cannot rebuild it"
+        )
         if not can_snapshot(machine) or not membership.members - {node_id}:
             raise StorageError(
-                f"the state is lost, and the log in {directory.log_path}, which begins at entry "
-                f"{log.first_index}, cannot rebuild it. What to do: in a cluster of one, restore from a "
-                "backup; otherwise keep this directory aside, remove this member and add it again"
+                f"{problem}. What to do: put back what is missing or damaged. If you cannot: in a cluster of "
+                "one, restore from a backup; otherwise keep this directory aside, remove this member and add "
+                "it again"
             )
+        if is_short:
+            logger.warning("%s. If no other member has it, put back what is missing or damaged", problem)
+        applied_index = 0
     return Found(applied_index, is_recovering or directory.starts.is_rolled_back, is_state_lost)
 
 
@@ -202,7 +209,8 @@ def _has_lost_data(log: LogStore, membership: Membership, node_id: NodeId, path:
     if membership.voters == {node_id}:
         raise StorageError(
             f"the log in {path} has lost durable data ({loss}), and this member is the only voter: nobody "
-            f"can restore what it acknowledged. What to do: restore the cluster from a backup"
+            f"can restore what it acknowledged. What to do: put that file back, or restore the cluster from "
+            "a backup"
         )
     logger.warning(
         "the log in %s has lost durable data (%s): it ends with entry %d now. This member may have "

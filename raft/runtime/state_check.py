@@ -7,11 +7,10 @@ state machine that checks this supplies a StateCheck, which may take its member 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Set
-from contextlib import contextmanager
+from collections.abc import Callable, Set
 from typing import TYPE_CHECKING
 
-from raft.core.errors import Stopping, StorageError
+from raft.core.errors import Stopping
 from raft.core.messages import Message, StateReport, StateRequest
 from raft.core.types import NodeId
 from raft.runtime.plugins import Plugin
@@ -66,18 +65,3 @@ class CheckedMachine(ABC):
     def discard_initial_state(self, *, is_new: bool = True) -> None:
         """Prepare to get another member's state unless one is saved, since this member is not a founder.
         `is_new`: its log is empty. For the runtime only."""
-
-    @abstractmethod
-    def _why_missing(self) -> str:
-        """Return which file of the saved state is missing or damaged, or an empty string."""
-
-
-@contextmanager
-def naming_missing_state(machine: object) -> Iterator[None]:
-    """Add to a StorageError which file of the machine's state is missing or damaged, if that is known."""
-    try:
-        yield
-    except StorageError as error:
-        if isinstance(machine, CheckedMachine) and (reason := machine._why_missing()):
-            raise StorageError(f"{error}. {reason}: first put that file back, if you have it") from error
-        raise

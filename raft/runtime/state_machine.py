@@ -194,6 +194,9 @@ class SnapshotMachine(StateMachine, Protocol):
     example because it was found corrupt. Then nothing is applied until a snapshot from another member is
     restored. The same holds if `applied_index` is older than the beginning of the log.
 
+    Optional attribute `lost_reason: str`: which file of the saved state is missing or damaged. The node
+    includes it when it reports a lost state.
+
     Optional method `answer_query(query: bytes) -> bytes`: replies to `Node.query_member` of another member.
     Called on the event loop's thread. It must be quick, must not change the state, and returns 1 to
     SNAPSHOT_CHUNK_BYTES_MAX bytes.

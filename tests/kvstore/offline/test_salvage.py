@@ -98,7 +98,7 @@ class Member:
         return {path: path.read_bytes() for path in Path(self.data).rglob("*") if path.is_file()}
 
 
-@pytest.mark.parametrize("place", ["active", "marked", "set aside"])
+@pytest.mark.parametrize("place", ["active", "marked", "not named", "set aside by 0.7.0"])
 async def test_a_damaged_value_costs_its_key_and_an_old_version_nothing(tmp_path, place):
     later = PutRequest(key=b"later")
     member = Member(tmp_path, later)
@@ -106,8 +106,14 @@ async def test_a_damaged_value_costs_its_key_and_an_old_version_nothing(tmp_path
     damage(member.state, LARGE[b"large2"])
     if place != "active":
         (member.files[0].parent / "CORRUPT").touch()
-    if place == "set aside":
-        open_or_rebuild(member.state, base=BASE).close()
+    if place == "not named":
+        Path(member.state, "active").write_bytes(b"?")
+    if place == "set aside by 0.7.0":
+        member.files[0].parent.rename(tmp_path / "damaged")
+        Store.wipe(member.state)
+        Store(member.state, base=BASE).close()
+        (tmp_path / "damaged").rename(Path(member.state, "damaged"))
+    open_or_rebuild(member.state, base=BASE).close()
     expected = await member.expected(later)
     revision = unpack_header(expected.pop(b"large2"))[1]
     assert await member.salvage() == (expected, Losses(keys=[(b"large2", revision)]))

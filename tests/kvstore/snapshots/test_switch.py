@@ -372,6 +372,8 @@ async def test_a_store_that_is_closed_in_the_middle(tmp_path: Path, other: Store
         sink.finish()
     again = Store(store._path)
     assert again.applied_index == (other.applied_index if stage == "committed" else 1000)
+    assert again.has_set_aside() == (stage == "committed")
+    again.remove_damaged()
     assert slots(again) == [os.path.basename(active_slot(store._path))]
     again.close()
 
@@ -442,6 +444,7 @@ async def test_an_old_state_that_cannot_be_removed_waits_for_the_next_start(
     assert slots(store) == ["slot-000001", "slot-000002"]
     store.close()
     again = Store(store._path)
+    again.remove_damaged()
     assert slots(again) == ["slot-000002"]
     again.close()
 
@@ -462,7 +465,7 @@ async def test_reads_come_to_their_end_in_any_order(store: Store, other: Store) 
 
 def test_other_files_beside_the_slots_are_left_alone(tmp_path: Path) -> None:
     store = Store(str(tmp_path / "state"))
-    for name in ("slot-000041", "slot-1", "lost+found"):
+    for name in ("slot-1", "lost+found"):
         os.mkdir(os.path.join(store._path, name))
     assert store.begin_restore().slot.endswith("slot-000002")  # type: ignore[attr-defined]
     store.close()

@@ -64,10 +64,10 @@ class Crashes:
             path = str(self._copies / str(number))
             store = open_or_rebuild(path, **options)
             found.append((store.applied_index, records(store)))
+            fill(store, PutRequest(key=b"it goes on"))
             slot = os.path.basename(active_slot(path))
             store.remove_damaged()
             assert sorted(os.listdir(path)) == ["active", slot], step
-            fill(store, PutRequest(key=b"it goes on"))
             store.close()
             again = Store(path)
             assert again.applied_index == found[-1][0] + 1, step
@@ -129,8 +129,8 @@ def test_at_each_step_of_the_first_start(tmp_path: Path, monkeypatch: pytest.Mon
     store.close()
 
 
-def test_at_each_step_of_a_wipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next start finds the corrupt state and wipes it again, or finds none. It never opens half of it."""
+def test_at_each_step_of_a_rebuild(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next start finds the corrupt state again, or the new one. It never opens half of one."""
     path = str(tmp_path / "state")
     store = Store(path)
     store.apply([put(1)], 1)
@@ -140,6 +140,8 @@ def test_at_each_step_of_a_wipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     crashes.install(monkeypatch)
     store = open_or_rebuild(path)
     assert store.applied_index == 0
+    store.apply([put(1)], 1)
+    store.remove_damaged()
     store.close()
     monkeypatch.undo()
     assert len(crashes.steps) > 20
@@ -180,8 +182,10 @@ def test_a_damaged_pointer_is_never_guessed(tmp_path: Path, content: bytes) -> N
     with pytest.raises(StateCorrupt, match="active"):
         Store(path)
     store = open_or_rebuild(path)
-    assert (store.applied_index, sorted(os.listdir(path))) == (0, ["active", "slot-000001"])
+    assert store.applied_index == 0
     store.close()
+    assert sorted(os.listdir(path)) == ["active", "slot-000001"]
+    assert Path(path, "active").read_bytes() == content
 
 
 def test_a_slot_without_its_own_pointer_is_no_empty_state(tmp_path: Path) -> None:

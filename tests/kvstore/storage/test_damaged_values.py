@@ -10,6 +10,7 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store import Store, open_or_rebuild
 from raft import Node, NodeConfig, StorageError
 from raft.storage.directory import InitialMember
+from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import command_of
 from tests.support.ports import free_ports
 
@@ -65,8 +66,9 @@ def test_what_was_set_aside_goes_when_the_state_is_whole_again(tmp_path: Path) -
     [slot] = path.glob("slot-*")
     (slot / "CORRUPT").write_bytes(b"a read met it\n")
     store = open_or_rebuild(str(path))
-    assert (path / "damaged").is_dir()
+    fill(store, PutRequest(key=b"k"))
+    assert slot.is_dir() and store.has_set_aside()
     store.remove_damaged()
-    assert not (path / "damaged").exists()
+    assert not slot.exists() and not store.has_set_aside()
     store.close()
     Store(str(path)).close()

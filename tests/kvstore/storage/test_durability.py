@@ -228,7 +228,7 @@ def test_a_flipped_bit_ends_it_and_the_next_start_rebuilds(tmp_path: Path) -> No
         store.apply([put(200)], 200)
     assert len(failures) == 1
     store.close()
-    with pytest.raises(StateCorrupt, match="marker"):
+    with pytest.raises(StateCorrupt, match=f"Corruption: block checksum mismatch in {table}"):
         Store(path)
     store = open_or_rebuild(path)
     assert (store.applied_index, store.revision) == (0, 1)
@@ -271,8 +271,10 @@ def test_a_wipe_that_was_cut_short_is_done_again(tmp_path: Path) -> None:
     os.unlink(tables_in(slot)[0])
     store = open_or_rebuild(path)
     assert store.applied_index == 0
+    store.apply([put(1)], 1)
+    store.remove_damaged()
     store.close()
-    assert sorted(os.listdir(path)) == ["active", "slot-000001"]
+    assert sorted(os.listdir(path)) == ["active", "slot-000002"]
     assert leveldb.CORRUPT_MARKER not in os.listdir(active_slot(path))
 
 

@@ -132,11 +132,11 @@ def test_a_state_that_has_lost_an_older_value_is_corrupt(
 ) -> None:
     with_history(store)
     lost_at(store, EVENT, 8)
-    for said in ("it has lost what was put at revision 8", "the corrupt state has not been rebuilt yet"):
+    for _ in range(2):
         caplog.clear()
         again = open_or_rebuild(store._path)
         assert not records(again).keys() & {LATEST + b"a", LATEST + b"b"}
-        assert re.search(f"{said}.* kept in .*/damaged", caplog.text)
+        assert re.search("it has lost what was put at revision 8.* its files are kept", caplog.text)
         again.close()
 
 

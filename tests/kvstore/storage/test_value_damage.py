@@ -33,7 +33,6 @@ from kvstore.storage import damage as damage_module
 from kvstore.storage import scrub
 from kvstore.storage.damage import POLL_S, ValueId
 from kvstore.storage.errors import StateCorrupt
-from kvstore.storage.value_files import damaged
 from kvstore.store import Store
 from kvstore.watch.hub import WatchHub
 from kvstore.watch.watcher import Watcher
@@ -346,7 +345,7 @@ async def test_random_commands_have_the_same_results_whichever_values_are_damage
 
         def read_or_fail(record, stub):
             if ValueId.of(record, stub) not in intact and random.random() < 0.5:
-                raise damaged(record, stub, "is damaged")
+                raise store._db.files.damaged(record, stub, "is damaged")
             return read(record, stub)
 
         store._db.files.read, store.damage.wake_repair = read_or_fail, lambda: None

@@ -214,7 +214,7 @@ async def test_a_damaged_state_makes_way_for_a_snapshot_once_a_majority_is_intac
     await cluster.forget_log()
     cluster.stores[3].condemn("a table is corrupt")
     await cluster.stop(3)
-    asked, set_aside = deny_being_intact(cluster.stores[2]), cluster.path / "state3" / "damaged"
+    asked, set_aside = deny_being_intact(cluster.stores[2]), cluster.path / "state3" / "slot-000001"
     await cluster.start(3, has_space=lambda: not set_aside.exists())
     await until(lambda: len(asked) >= 3)
     assert set_aside.exists() and f"beside the damaged one in {set_aside}" in caplog.text

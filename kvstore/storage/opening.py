@@ -1,0 +1,107 @@
+"""Opens the state that a start finds on disk, or an empty one. No data is removed, whatever goes wrong.
+
+kvstore.storage.slots lists what a crash leaves.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvstore.storage import leveldb, repair, slots, verification
+from kvstore.storage.collector import make_room_for_replay
+from kvstore.storage.database import Database, state_errors
+from kvstore.storage.errors import StateCorrupt
+from raft import sync_path
+
+logger = logging.getLogger(__name__)
+
+_LEVEL_DB_CORRUPTION: Final = "Corruption: "
+"""LevelDB puts this into each report of a corrupt file."""
+
+
+class Opened(NamedTuple):
+    database: Database
+    retained: set[str]
+    """The other slots that may have data."""
+    lost_reason: str
+    """Why the state on disk cannot be used, or "". If set, `database` is empty, and not active."""
+
+
+def open_state(path: str, should_stop: Callable[[], bool], lost_reason: str = "") -> Opened:
+    """Open the state in the directory `path`. Create an empty one if there is none, or if `lost_reason` says
+    why it cannot be used.
+
+    Raises StateError; StateWorkStopped if `should_stop` returned True while the state was being checked.
+    """
+    with state_errors(path), ExitStack() as on_error:
+        os.makedirs(path, mode=0o700, exist_ok=True)
+        retained = set(slots.complete_slots(path))
+        slot = None if lost_reason else slots.active_slot(path)
+        if slot is not None:
+            database = _open_slot(slot, should_stop)
+        else:
+            if retained and not lost_reason:
+                lost_reason = f"{os.path.join(path, slots.ACTIVE_NAME)} is missing"
+            slots.remove_disposable(path)
+            slot = slots.make_slot(path)
+            database = Database(leveldb.open_level_db(slot, create=True), slot)
+            on_error.callback(database.close)
+            repair.record_repaired(slot)
+            slots.sync_slot(slot)
+            if not lost_reason:
+                slots.activate(slot)
+            sync_path(os.path.dirname(os.path.abspath(path)))
+        on_error.pop_all()
+    return Opened(database, retained - {slot}, lost_reason)
+
+
+def _open_slot(slot: str, should_stop: Callable[[], bool]) -> Database:
+    verification.check_access(slot)
+    manifest = verification.checked_manifest(slot)
+    is_suspect = _had_corrupt_table(slot)
+    is_repaired = repair.is_repaired(slot)
+    try:
+        engine = leveldb.open_level_db(slot)
+    except StateCorrupt as error:
+        raise StateCorrupt(slot, f"{error.reason} (while reading {manifest})") from error
+    try:
+        with state_errors(slot), ExitStack() as on_error:
+            on_error.callback(engine.close)
+            # LevelDB's lock is held by now, so these belong to no other process.
+            slots.remove_disposable(os.path.dirname(slot))
+            if is_repaired:
+                repair.record_repaired(slot)
+            if is_suspect:
+                logger.info("verifying the tables in %s, since an earlier run found one corrupt", slot)
+                verification.check_tables(engine, should_stop)
+                os.unlink(os.path.join(slot, leveldb.CORRUPT_MARKER))
+            database = Database(engine, slot)
+            if not is_repaired:
+                logger.info("checking the state in %s, as after an interrupted start or release 0.1.0", slot)
+                database.repair_state(should_stop)
+            engine.files.record_newest()
+            make_room_for_replay(engine, should_stop)
+            on_error.pop_all()
+    except StateCorrupt as error:
+        if _LEVEL_DB_CORRUPTION in error.reason and (tables := verification.corrupt_tables(slot)):
+            raise StateCorrupt(slot, f"{error.reason} in {', '.join(tables)}") from error
+        raise
+    return database
+
+
+def _had_corrupt_table(slot: str) -> bool:
+    """Whether an earlier run has met a corrupt table, which may have been put back since. Raises StateCorrupt
+    if it has marked the state for a reason that a start cannot verify, such as a wrong hash."""
+    marker = Path(slot, leveldb.CORRUPT_MARKER)
+    try:
+        reason = marker.read_text("utf-8", "replace").strip()
+    except FileNotFoundError:
+        return False
+    if _LEVEL_DB_CORRUPTION not in reason:
+        raise StateCorrupt(slot, f"an earlier run found corrupt data, and left the marker {marker}: {reason}")
+    return True
