@@ -28,6 +28,16 @@ PAUSE_S_MAX = 3.0
 TTL_S = 6
 CALLS = 30
 """How many must succeed before, during and after each trouble."""
+ROLES = ("leader", "follower", "learner")
+LEADER_ONLY = {
+    "hung_sync",
+    "no_permission",
+    "damaged_active_file",
+    "missing_active_file",
+    "evicted_voter",
+    "returning_old_machine",
+}
+"""To save time, the other roles of these are left to the soak test."""
 
 
 class Caller:
@@ -63,8 +73,10 @@ async def cluster(make_cluster) -> AsyncIterator[TroubledCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("role", ["leader", "follower", "learner"])
-@pytest.mark.parametrize("trouble", TROUBLES)
+@pytest.mark.parametrize(
+    ("trouble", "role"),
+    [(name, role) for name in TROUBLES for role in ROLES if role == "leader" or name not in LEADER_ONLY],
+)
 async def test_the_majority_goes_on_and_the_member_returns(cluster, trouble, role, record_property) -> None:
     leader = await cluster.leader()
     sick = {"leader": leader, "follower": (leader + 1) % 3, "learner": LEARNER}[role]

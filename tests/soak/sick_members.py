@@ -2,13 +2,14 @@
 
 The troubles are those of tests/support/cluster/troubles.py. The cluster has three voters and a learner, TLS
 and an ack policy. So a sick member and another fault often leave no majority, and the automatic repairs must
-wait. No command repairs anything.
+wait. No command repairs anything, except that a member that has moved gets its `member update`.
 
 The run has parts of one minute. After each, all members must be back, no acknowledged write may be lost, the
 history must be linearizable, and all members must have the same data.
 
     python -m tests.soak.sick_members                       an hour
     python -m tests.soak.sick_members --minutes 3 --seed 2
+    python -m tests.soak.sick_members --minutes 1 --troubles hung_sync evicted_voter
 
 The seed decides the actions, and the machine their timing. Exit status 1 at the first violation. The members'
 logs and the history of that part are then kept. Needs root or unprivileged user namespaces.
@@ -30,7 +31,7 @@ from quorumlog_cli.history.rpc import Rpc
 from tests.soak import common
 from tests.support.cluster import faults
 from tests.support.cluster.judge import Judge
-from tests.support.cluster.troubles import LEARNER, TROUBLES, VOTERS, TroubledCluster
+from tests.support.cluster.troubles import LEARNER, TROUBLES, VOTERS, VOTERS_ONLY, TroubledCluster
 from tests.support.cluster.workload import BulkyLoad
 
 FAULTS: Final = (faults.kill, faults.pause, faults.cut_off)
@@ -45,9 +46,13 @@ DISK_BYTES: Final = 1 << 30
 
 
 class SickMembers:
-    def __init__(self, cluster: TroubledCluster, seed: int) -> None:
+    def __init__(self, cluster: TroubledCluster, seed: int, troubles: list[str]) -> None:
+        cluster.is_judged = True
         self._cluster = cluster
         self._seed = seed
+        self._troubles = troubles
+        self._due: list[str] = []
+        """Every trouble occurs once before any is repeated."""
         self.judge = Judge(cluster)
         self.counts: Counter[str] = Counter()
 
@@ -68,8 +73,10 @@ class SickMembers:
         return f"{load.acknowledged} writes: {what}"
 
     async def _trouble(self, rng: random.Random) -> None:
-        cluster, name = self._cluster, rng.choice(sorted(TROUBLES))
-        sick = await cluster.leader() if rng.random() < LEADER_SHARE else rng.choice((*VOTERS, LEARNER))
+        self._due = self._due or rng.sample(self._troubles, len(self._troubles))
+        cluster, name = self._cluster, self._due.pop()
+        candidates = VOTERS if name in VOTERS_ONLY else (*VOTERS, LEARNER)
+        sick = await cluster.leader() if rng.random() < LEADER_SHARE else rng.choice(candidates)
         common.say(f"  {name} at {cluster.members[sick].name}")
         self.counts[f"trouble:_{name}"] += 1
         strike = partial(self._fault, random.Random(rng.random()), cluster.others(sick))
@@ -86,7 +93,7 @@ class SickMembers:
 async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     with TroubledCluster(directory) as cluster:
         async with cluster.serving(DISK_BYTES):
-            run = SickMembers(cluster, arguments.seed)
+            run = SickMembers(cluster, arguments.seed, arguments.troubles)
             figures = await common.in_parts("sick_members", arguments, run.part, run.judge)
             return figures | dict(sorted(run.counts.items()))
 
@@ -95,6 +102,7 @@ def main() -> int:
     parser = common.parser_of("sick_members", __doc__)
     parser.add_argument("--minutes", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--troubles", nargs="+", choices=TROUBLES, default=sorted(TROUBLES))
     arguments = parser.parse_args()
     return common.run(arguments, "sick_members", lambda directory: soak(arguments, directory))
 
