@@ -7,7 +7,9 @@ system grants, and neither clients nor idle connections to the peer port may use
 
 from __future__ import annotations
 
+import errno
 import logging
+import os
 import resource
 from typing import Final
 
@@ -44,6 +46,16 @@ def reserved_descriptors() -> int:
     This is more than other listeners leave, so that members can still connect when clients cannot.
     """
     return min(descriptors_max() // 2, KEPT_MAX)
+
+
+def with_limit_advice(message: str) -> str:
+    """Add advice to a message about a lack of descriptors. LevelDB reports that only as text."""
+    if os.strerror(errno.EMFILE) not in message or os.strerror(errno.ENFILE) in message:
+        return message
+    return (
+        f"{message}. This process has run out of file descriptors, of which it may have {descriptors_max()}: "
+        "raise its hard limit (ulimit -Hn, LimitNOFILE=), and start it again"
+    )
 
 
 def warn_if_few() -> None:

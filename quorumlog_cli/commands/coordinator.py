@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import logging
 import os
 from typing import Any, Final
 
-import uvloop
-
 from quorumlog_cli.console.exits import complain
-from quorumlog_server.descriptors import raise_limit, warn_if_few
+from quorumlog_server.descriptors import raise_limit, warn_if_few, with_limit_advice
+from quorumlog_server.event_loop import run_to_end
 from quorumlog_server.log_lines import log_to_standard_error
 from quorumlog_server.settings.sources import add_flags
 from quorumlog_server.standalone.flags import OPTION_GROUPS, PASSWORD_VARIABLE, load
@@ -73,8 +71,7 @@ def run(args: argparse.Namespace) -> int:
             logger.warning("%s", warning)
         raise_limit()
         warn_if_few()
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(process.run(config))
+        run_to_end(process.run(config))
     except ConfigError as error:
         for fault in error.faults:
             complain(COMMAND, fault)
@@ -86,6 +83,6 @@ def run(args: argparse.Namespace) -> int:
         )
         return EXIT_FATAL
     except (ListenError, OSError) as error:
-        complain(COMMAND, str(error))
+        complain(COMMAND, with_limit_advice(str(error)))
         return EXIT_FATAL
     return EXIT_OK

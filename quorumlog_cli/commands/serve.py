@@ -7,7 +7,6 @@ use) or when this member was removed; 2 for invalid settings.
 from __future__ import annotations
 
 import argparse
-import asyncio
 import logging
 import os
 import shlex
@@ -15,11 +14,10 @@ import textwrap
 from collections.abc import Iterable
 from typing import Any, Final
 
-import uvloop
-
 from kvstore import StateError, shown_with_tls
 from quorumlog_cli.console.exits import complain
-from quorumlog_server.descriptors import raise_limit, warn_if_few
+from quorumlog_server.descriptors import raise_limit, warn_if_few, with_limit_advice
+from quorumlog_server.event_loop import run_to_end
 from quorumlog_server.log_lines import log_to_standard_error
 from quorumlog_server.member.process import EXIT_FATAL, LEADER_ACK_STATEMENT, Member
 from quorumlog_server.settings.flags import ServeConfig, add_options, load
@@ -100,8 +98,7 @@ def run(args: argparse.Namespace) -> int:
     raise_limit()
     warn_if_few()
     try:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(Member(config, owns_process=True, complain=_complain).run())
+        run_to_end(Member(config, owns_process=True, complain=_complain).run())
     except ConfigError as error:
         for fault in error.faults:
             _complain(fault)
@@ -125,7 +122,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _complain(text: str) -> None:
-    complain("quorumlog serve", text)
+    complain("quorumlog serve", with_limit_advice(text))
 
 
 def _port_help(config: ServeConfig, text: str) -> str:

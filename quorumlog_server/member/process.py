@@ -34,7 +34,7 @@ import random
 import signal
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 import ngrpc
@@ -180,6 +180,7 @@ class Member:
         self._complain = complain
         self._config = config
         self._owns_process = owns_process
+        _null_device()  # a stop needs it, and may find no descriptor left
         self._ended = asyncio.Event()
         """Set by a signal, or by a fatal error, which is in `_fatal`."""
         self._fatal: BaseException | None = None
@@ -792,8 +793,13 @@ def _end_process_after(after_s: float) -> None:
     hangs, neither the event loop nor another thread could end the process. The timer of faulthandler runs
     outside of Python.
     """
-    nowhere = open(os.devnull, "w")  # noqa: SIM115 (it must stay open until the process ends)
-    faulthandler.dump_traceback_later(after_s, exit=True, file=nowhere)
+    faulthandler.dump_traceback_later(after_s, exit=True, file=_null_device())
+
+
+@cache
+def _null_device() -> int:
+    """Return a descriptor that discards output, and stays open until the process ends."""
+    return os.open(os.devnull, os.O_WRONLY)
 
 
 def _exit_now(status: int) -> None:
