@@ -6,6 +6,9 @@
 #
 # Run it again to install a renewed certificate, which needs no restart, or after an interruption. It replaces
 # only the member's certificate and key: other files that exist are kept, since you may have edited them.
+#
+# With --replace-settings as the first argument, it also replaces /etc/quorumlog.toml, and restarts the member.
+# It prints the differences, and keeps the previous file as /etc/quorumlog.toml.~N~.
 
 set -euo pipefail
 umask 077
@@ -13,7 +16,9 @@ CDPATH='' cd -- "$(dirname -- "$0")"
 
 die() { echo "install.sh: $*; nothing was changed" >&2 && exit 1; }
 
-[[ $# -le 1 && ${1-host} == [!-]* ]] || die "usage: install.sh [[USER@]HOST]"
+option=''
+[[ ${1-} != --replace-settings ]] || { option=$1 && shift; }
+[[ $# -le 1 && ${1-host} == [!-]* ]] || die "usage: install.sh [--replace-settings] [[USER@]HOST]"
 files=(member.key member.crt members-ca.crt store-ca.crt tokens)
 for file in quorumlog.toml quorumlog.service "${files[@]}"; do
     [[ -f $file ]] || die "$PWD has no $file: is it a host's folder from \`quorumlog configure\`?"
@@ -24,7 +29,7 @@ if [[ $# -eq 1 ]]; then
     remote='set -e; folder=$(mktemp -d); trap "rm -rf $folder" EXIT; tar -xf - -C "$folder"; '
     # shellcheck disable=SC2016
     remote+='[ "$(id -u)" = 0 ] || sudo="sudo -n"; $sudo bash "$folder/install.sh"'
-    tar -cf - install.sh quorumlog.toml quorumlog.service "${files[@]}" | ssh "$1" "sh -c '$remote'"
+    tar -cf - install.sh quorumlog.toml quorumlog.service "${files[@]}" | ssh "$1" "sh -c '$remote $option'"
     exit
 fi
 
@@ -36,6 +41,11 @@ identity() { grep -E '^(name|initial-cluster-token) *=' "$1" | sort; }
 if [[ -e /etc/quorumlog.toml && $(identity /etc/quorumlog.toml) != "$(identity quorumlog.toml)" ]]; then
     die "$HOSTNAME has another member: its /etc/quorumlog.toml differs in name or initial-cluster-token"
 fi
+# The certificate for a new address would cut off a member that still has the old one.
+peer_urls() { grep -E '^initial-advertise-peer-urls *=' "$1"; }
+if [[ -z $option && -e /etc/quorumlog.toml && $(peer_urls /etc/quorumlog.toml) != "$(peer_urls quorumlog.toml)" ]]; then
+    echo "warning: the member on $HOSTNAME has another peer URL than this folder. To move it, use --replace-settings" >&2
+fi
 if [[ -e /etc/quorumlog/members-ca.crt && ! -e /etc/quorumlog.toml ]]; then
     cmp -s members-ca.crt /etc/quorumlog/members-ca.crt || die "/etc/quorumlog on $HOSTNAME belongs to another cluster"
 fi
@@ -45,7 +55,12 @@ put() {
     local target=$2/$1 verb=installed
     if [[ -e $target ]]; then
         ! cmp -s "$1" "$target" || return 0
-        [[ $1 == member.* ]] || { echo "kept $target, which differs from the folder's" && return; }
+        if [[ $1 == quorumlog.toml && -n $option ]]; then
+            diff "$target" "$1" || true
+            cp -pv --force --backup=numbered "$target" "$target"
+        elif [[ $1 != member.* ]]; then
+            echo "kept $target, which differs from the folder's" && return
+        fi
         verb=replaced
     fi
     install -g quorumlog -m "$3" "$1" "$target.partial"
@@ -64,6 +79,7 @@ done
 put quorumlog.service /etc/systemd/system 644
 
 systemctl daemon-reload
+[[ -z $option ]] || systemctl stop quorumlog
 # A member counts as started once it serves, and the first one cannot until the others are installed.
 systemctl enable --now --no-block quorumlog
 echo "the service quorumlog is enabled on $HOSTNAME; \`journalctl -u quorumlog\` there shows its messages"

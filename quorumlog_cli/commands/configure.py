@@ -13,7 +13,8 @@ from quorumlog_cli.console.arguments import add_command
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally
-from quorumlog_cli.hosts.names import Host, checked_name
+from quorumlog_cli.hosts.contents import PEER_PORT
+from quorumlog_cli.hosts.names import Host, checked_address, checked_name
 
 if TYPE_CHECKING:
     from quorumlog_cli.hosts.directory import Change
@@ -24,8 +25,9 @@ a script that installs them. HOST is the DNS name or IP address at which members
 NAME is the name of its member, and by default the same. This command contacts no host.
 
 The first run also creates the certificate authorities (CAs), which last ten years, and a folder for the
-client admin. Later runs in the same directory add hosts and clients to that cluster. A folder that exists is
-left as it is, except that --renew replaces its certificate. Certificates last a year.
+client admin. Later runs in the same directory add hosts and clients to that cluster. They keep what you
+have edited in a folder. --load-balancer and --metrics apply to all hosts, present and future. Certificates
+last a year.
 
 Keep the directory, and keep it secret: whoever has its folder ca has full access to the cluster.
 """
@@ -35,6 +37,8 @@ examples:
   quorumlog configure n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
   quorumlog configure db4.example.com            add a host
   quorumlog configure --client app               add a certificate for the user app
+  quorumlog configure --load-balancer db.lan     let clients connect through this name
+  quorumlog configure --move n3=10.0.0.6         give a host a new address
   quorumlog configure --renew                    renew all certificates
   quorumlog manual deploy                        all the steps
 """
@@ -58,6 +62,24 @@ def add_arguments(subparsers: Any) -> None:
         help="also write a folder with a client certificate for this user; may be given several times",
     )
     parser.add_argument(
+        "--load-balancer",
+        action="append",
+        default=[],
+        metavar="HOST",
+        help="a further DNS name or IP address for the certificates of all members, such as that of a load "
+        "balancer; may be given several times",
+    )
+    parser.add_argument(
+        "--metrics",
+        action="store_true",
+        help="serve metrics and health checks on port 2381 of each host, without TLS or a password",
+    )
+    parser.add_argument(
+        "--move",
+        action="store_true",
+        help="give the host NAME the new address HOST, because it has moved or another machine replaces it",
+    )
+    parser.add_argument(
         "--renew",
         action="store_true",
         help="replace the certificates of the named hosts and clients, or of all if none is named",
@@ -75,30 +97,48 @@ def run_configure(args: argparse.Namespace) -> Exit:
 
     try:
         clients = list(map(checked_name, args.client))
+        balancers = list(map(checked_address, args.load_balancer))
         hosts = [] if args.renew else list(map(Host.parse, args.hosts))
     except ValueError as error:
         raise UsageError(str(error)) from None
-    if not (hosts or clients or args.renew):
+    has_options = bool(balancers or args.metrics)
+    if args.move and (len(hosts) != 1 or clients or has_options):
+        raise UsageError("--move takes one NAME=HOST, and makes no other change")
+    if args.renew and has_options:
+        raise UsageError("leave out --renew: --load-balancer and --metrics update all hosts by themselves")
+    if not (hosts or clients or args.renew or has_options):
         raise UsageError("name the hosts of the cluster")
     if not args.dir:
         raise UsageError("--dir must not be empty")
     try:
         if args.renew:
             changes = directory.renew(Path(args.dir), args.hosts, clients)
+        elif args.move:
+            changes = directory.move(Path(args.dir), hosts[0], _host_files())
         else:
-            host_files = {name: Path(deploy_path(name)).read_bytes() for name in _HOST_FILES}
-            changes = directory.configure(Path(args.dir), hosts, clients, host_files)
+            changes = directory.configure(
+                Path(args.dir),
+                hosts,
+                clients,
+                _host_files(),
+                load_balancers=balancers,
+                has_metrics=args.metrics,
+            )
     except directory.DirectoryError as error:
         complain(_COMMAND, f"{error}; nothing was changed")
         return Exit.USAGE
     except OSError as error:
         reason = f"{error.filename or args.dir}: {error.strerror}"
-        complain(_COMMAND, f"{reason}; no folder is half written, so correct that and repeat the command")
+        complain(_COMMAND, f"{reason}; no file is half written, so correct that and repeat the command")
         return Exit.REFUSED
     status = print_locally(args, lambda output: _print(output, changes), default_output="table")
-    if advice := _advice(changes):
+    if advice := _advice_after_move(hosts[0], changes[-1].folder) if args.move else _advice(changes):
         complain(_COMMAND, advice)
     return status
+
+
+def _host_files() -> dict[str, bytes]:
+    return {name: Path(deploy_path(name)).read_bytes() for name in _HOST_FILES}
 
 
 def _print(output: Output, changes: Sequence[Change]) -> None:
@@ -113,13 +153,30 @@ def _print(output: Output, changes: Sequence[Change]) -> None:
 
 def _advice(changes: Sequence[Change]) -> str:
     """Return what to do next."""
-    hosts = [each.folder for each in changes if each.files and each.folder.parent.name == "hosts"]
-    if hosts:
-        cluster = (
-            "a new cluster" if "cluster.json" in changes[0].files else "the directory's existing cluster"
+    hosts = [each for each in changes if each.files and each.folder.parent.name == "hosts"]
+    if updated := [each.folder for each in hosts if each.state == "updated"]:
+        return (
+            "new settings restart a member. Install each host's folder once the previous member serves "
+            f"again, as in: {_script(updated[0])} --replace-settings root@HOST"
         )
-        script = shlex.quote(str(hosts[0] / "install.sh"))
+    if hosts:
+        is_new = "cluster.json" in changes[0].files and changes[0].state == "created"
+        cluster = "a new cluster" if is_new else "the directory's existing cluster"
+        script = _script(hosts[0].folder)
         return f"these hosts belong to {cluster}. Install each one's folder, as in: {script} root@HOST"
     if not any(each.files for each in changes):
         return "these folders exist, and were left as they are; --renew replaces their certificates"
     return ""
+
+
+def _advice_after_move(host: Host, folder: Path) -> str:
+    arguments = f"{host.name} --peer-urls {shlex.quote(host.url(PEER_PORT))}"
+    return (
+        f"stop the member at its old address for good. If it keeps its data, run `quorumlog member update "
+        f"{arguments}`, and otherwise `quorumlog member replace {host.name} {arguments}`. Then run: "
+        f"{_script(folder)} --replace-settings root@{host.address}"
+    )
+
+
+def _script(folder: Path) -> str:
+    return shlex.quote(str(folder / "install.sh"))

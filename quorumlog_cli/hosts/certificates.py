@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from quorumlog_cli.hosts.names import Host
+from quorumlog_cli.hosts.names import Host, ip_of
 
 AUTHORITY_LIFETIME: Final = timedelta(days=3653)
 CERTIFICATE_LIFETIME: Final = timedelta(days=365)
@@ -60,31 +60,36 @@ class Authority:
     def pem(self) -> KeyPair:
         return KeyPair(self._certificate.public_bytes(serialization.Encoding.PEM), _key_pem(self._key))
 
-    def issue_for_member(self, host: Host) -> KeyPair:
-        """A member is also a client of its peers."""
-        address = x509.DNSName(host.address) if host.ip is None else x509.IPAddress(host.ip)
+    def issue_for_member(self, name: str, addresses: Sequence[str]) -> KeyPair:
+        """The first address is the host's own. A member is also a client of its peers."""
         purposes = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
-        return self._issue(host.name, [purposes, x509.SubjectAlternativeName([address])])
+        return self._issue(name, [purposes, _alternative_names(addresses)])
 
     def issue_for_client(self, user: str) -> KeyPair:
         return self._issue(user, [x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])])
 
-    def renew(self, certificate: bytes) -> bytes:
-        """Return a new certificate with the same key, names and purposes."""
+    def renew(self, certificate: bytes, addresses: Sequence[str]) -> bytes:
+        """Return a new certificate with the same key, subject and purposes. A client has no addresses."""
         old = self._own(certificate)
         key = old.public_key()
         assert isinstance(key, ec.EllipticCurvePublicKey)
-        kept = (x509.ExtendedKeyUsage, x509.SubjectAlternativeName)
+        purposes = [each.value for each in old.extensions if isinstance(each.value, x509.ExtendedKeyUsage)]
         return self._sign(
-            old.subject, key, [each.value for each in old.extensions if type(each.value) in kept]
+            old.subject, key, [*purposes, _alternative_names(addresses)] if addresses else purposes
         )
 
     def host_of(self, certificate: bytes) -> Host:
         """Return the host for which `issue_for_member` has made a certificate."""
-        own = self._own(certificate)
-        [name] = own.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-        [address] = own.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        return Host(str(name.value), str(address.value))
+        [name] = self._own(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        address, *_ = self.addresses_of(certificate)
+        return Host(str(name.value), address)
+
+    def addresses_of(self, certificate: bytes) -> list[str]:
+        """Return the DNS names and IP addresses for which a certificate is valid."""
+        values = (each.value for each in self._own(certificate).extensions)
+        return [
+            str(n.value) for names in values if isinstance(names, x509.SubjectAlternativeName) for n in names
+        ]
 
     def expiry_of(self, certificate: bytes) -> datetime:
         return self._own(certificate).not_valid_after_utc
@@ -141,6 +146,12 @@ def _builder(
         .not_valid_after(end)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+    )
+
+
+def _alternative_names(addresses: Sequence[str]) -> x509.SubjectAlternativeName:
+    return x509.SubjectAlternativeName(
+        x509.IPAddress(ip) if (ip := ip_of(each)) else x509.DNSName(each) for each in addresses
     )
 
 

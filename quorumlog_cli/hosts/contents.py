@@ -6,17 +6,37 @@ from collections.abc import Sequence
 from typing import Final
 
 from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT
-from quorumlog_cli.hosts.names import Host
+from quorumlog_cli.hosts.names import Host, ip_of
 
 _CLIENT_PORT: Final = FIRST_PORT
-_PEER_PORT: Final = FIRST_PORT + 1
+PEER_PORT: Final = FIRST_PORT + 1
 _COORDINATOR_PORT: Final = FIRST_COORDINATOR_PORT
+_METRICS_PORT: Final = FIRST_PORT + 2
+
+ENDPOINT_PORTS: Final = {"QUORUMLOG_ENDPOINTS": _CLIENT_PORT, "QUORUMLOG_COORDINATOR": _COORDINATOR_PORT}
+"""The variables of a client that list the members."""
+
+
+def listener(host: Host) -> Host:
+    """Return the host with the address at which its member listens."""
+    # On its own machine, a name often resolves to a loopback address, where nobody else could connect.
+    return host if ip_of(host.address) or host.address == "localhost" else host._replace(address="::")
+
+
+def initial_cluster(members: Sequence[Host]) -> str:
+    lines = "".join(f'    "{each.name}={each.url(PEER_PORT)}",\n' for each in members)
+    return f"initial-cluster = [\n{lines}]"
+
+
+def metrics_setting(host: Host) -> str:
+    return f"""
+# Metrics and health checks, without TLS or a password. This port gives no access to the data.
+listen-metrics-urls = "http://{listener(host).url_host}:{_METRICS_PORT}"
+"""
 
 
 def member_settings(host: Host, members: Sequence[Host], cluster_token: str, *, is_founder: bool) -> str:
-    # On its own machine, a name often resolves to a loopback address, where nobody else could connect.
-    listen = host if host.ip is not None or host.address == "localhost" else host._replace(address="::")
-    initial_cluster = "".join(f'    "{each.name}={each.url(_PEER_PORT)}",\n' for each in members)
+    listen = listener(host)
     return f"""\
 # Settings of the member {host.name}. `quorumlog manual settings` explains them.
 
@@ -34,8 +54,8 @@ key-file = "/etc/quorumlog/member.key"
 trusted-ca-file = "/etc/quorumlog/store-ca.crt"
 
 # Other members need a certificate of members-ca.
-listen-peer-urls = "{listen.url(_PEER_PORT)}"
-initial-advertise-peer-urls = "{host.url(_PEER_PORT)}"
+listen-peer-urls = "{listen.url(PEER_PORT)}"
+initial-advertise-peer-urls = "{host.url(PEER_PORT)}"
 peer-cert-file = "/etc/quorumlog/member.crt"
 peer-key-file = "/etc/quorumlog/member.key"
 peer-trusted-ca-file = "/etc/quorumlog/members-ca.crt"
@@ -44,8 +64,7 @@ peer-trusted-ca-file = "/etc/quorumlog/members-ca.crt"
 auto-join = true
 initial-cluster-token = "{cluster_token}"
 initial-cluster-state = "{"new" if is_founder else "existing"}"
-initial-cluster = [
-{initial_cluster}]
+{initial_cluster(members)}
 
 # Clients of the coordinator need a token. "none" instead of the URL turns the coordinator off.
 listen-coordinator-urls = "{listen.url(_COORDINATOR_PORT)}"

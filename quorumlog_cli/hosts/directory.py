@@ -1,18 +1,19 @@
 """The directory with the folders of a cluster. Only its owner can read anything in it.
 
-    ca/             the CAs with their keys, and cluster.json: the founding hosts, and the tokens
+    ca/             the CAs with their keys, and cluster.json: the founders, the tokens, and the options
     hosts/NAME/     what a host needs: its certificate and key, settings, the unit, and install.sh
     clients/NAME/   what a client needs: its certificate and key, and its variables
 
 Members and clients have different CAs, so that a client cannot pose as a member. The hosts of the first run
 found the cluster. Later ones can only join it.
 
-A folder is written once, and then belongs to the user. Only a renewal changes it: that replaces the
-certificate and keeps the key, so the two match at every moment.
+A folder is written once, and then belongs to the user. Later runs edit only the lines that they are about
+(edits.py). They replace a certificate and keep its key, so the two match at every moment.
 
-A run first computes all changes, so bad input changes nothing. Then it writes each folder or certificate as
-`.partial`, syncs it, and renames it, beginning with ca/. So after a crash each is complete or as it was
-before, and the same command does the rest. A lock keeps two runs apart.
+A run first computes all changes, so bad input changes nothing. Then it writes each new folder or changed file
+under `.partial`, syncs it, and renames it, beginning with ca/. So after a crash each is complete or as it was
+before, and the same command does the rest. A host's certificate is the record of its address, so a move
+replaces that last. A lock keeps two runs apart.
 """
 
 from __future__ import annotations
@@ -22,16 +23,18 @@ import json
 import os
 import secrets
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
-from itertools import combinations
+from functools import partial
+from itertools import combinations, product
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
+from quorumlog_cli.hosts import edits
 from quorumlog_cli.hosts.certificates import Authority, KeyPair
-from quorumlog_cli.hosts.contents import client_variables, member_settings
-from quorumlog_cli.hosts.names import Host
+from quorumlog_cli.hosts.contents import client_variables, member_settings, metrics_setting
+from quorumlog_cli.hosts.names import Host, checked_address
 from raft import sync_file, sync_path
 
 ADMIN: Final = "admin"
@@ -40,6 +43,8 @@ ADMIN: Final = "admin"
 _PARTIAL: Final = ".partial"
 _MEMBER_CERTIFICATE: Final = "member.crt"
 _CLIENT_CERTIFICATE: Final = "client.crt"
+_SETTINGS: Final = "quorumlog.toml"
+_SCRIPT: Final = "install.sh"
 
 
 class DirectoryError(Exception):
@@ -50,9 +55,10 @@ class Change(NamedTuple):
     """What a run does with one folder."""
 
     folder: Path
-    state: Literal["created", "renewed", "unchanged"]
+    state: Literal["created", "updated", "renewed", "unchanged"]
     expires: datetime
     files: Mapping[str, bytes]
+    """Those to write, in this order."""
 
 
 class _Cluster(NamedTuple):
@@ -63,6 +69,8 @@ class _Cluster(NamedTuple):
     operator_token: str
     members_ca: Authority
     store_ca: Authority
+    load_balancers: tuple[str, ...] = ()
+    has_metrics: bool = False
 
     @classmethod
     def create(cls, founders: Sequence[Host]) -> _Cluster:
@@ -81,15 +89,33 @@ class _Cluster(NamedTuple):
             record = json.loads((folder / "cluster.json").read_bytes())
             founders = [Host.parse(each) for each in record["founders"]]
             cluster_token, operator_token = record["cluster_token"], record["operator_token"]
+            options = (
+                tuple(map(checked_address, record.get("load_balancers", []))),
+                bool(record.get("metrics")),
+            )
         except (ValueError, KeyError, TypeError, AttributeError):
             raise DirectoryError(f"{folder / 'cluster.json'} is damaged") from None
-        return cls(founders, cluster_token, operator_token, authority("members-ca"), authority("store-ca"))
+        return cls(
+            founders, cluster_token, operator_token, authority("members-ca"), authority("store-ca"), *options
+        )
+
+    def with_options(self, load_balancers: Sequence[str], has_metrics: bool) -> _Cluster:
+        return self._replace(
+            load_balancers=tuple(dict.fromkeys([*self.load_balancers, *load_balancers])),
+            has_metrics=self.has_metrics or has_metrics,
+        )
+
+    def addresses(self, host: Host) -> list[str]:
+        """Return the addresses that the certificate of this host must have."""
+        return list(dict.fromkeys([host.address, *self.load_balancers]))
 
     def files(self) -> dict[str, bytes]:
         record = {
             "founders": list(map(str, self.founders)),
             "cluster_token": self.cluster_token,
             "operator_token": self.operator_token,
+            "load_balancers": self.load_balancers,
+            "metrics": self.has_metrics,
         }
         return {
             "cluster.json": f"{json.dumps(record, indent=2)}\n".encode(),
@@ -99,29 +125,57 @@ class _Cluster(NamedTuple):
 
 
 def configure(
-    directory: Path, hosts: Sequence[Host], clients: Sequence[str], host_files: Mapping[str, bytes]
+    directory: Path,
+    hosts: Sequence[Host],
+    clients: Sequence[str],
+    host_files: Mapping[str, bytes],
+    *,
+    load_balancers: Sequence[str] = (),
+    has_metrics: bool = False,
 ) -> list[Change]:
-    """Write the folders that are missing. Each host also gets `host_files`. Raises DirectoryError and
+    """Write the folders that are missing, and add the hosts to the endpoints of all clients. Each new host
+    also gets `host_files`. The options apply to all hosts, present and future. Raises DirectoryError and
     OSError."""
     _check_distinct(hosts)
     if hosts:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     with _locked(directory):
-        changes = []
-        if hosts and not (directory / "ca").exists():
-            if set(os.listdir(directory)) - {_PARTIAL, "lost+found"}:
-                raise DirectoryError(f"{directory} is not empty, and has no folder ca: choose another --dir")
-            cluster = _Cluster.create(hosts)
-            expires = cluster.members_ca.expiry_of(cluster.members_ca.pem.certificate)
-            changes.append(Change(directory / "ca", "created", expires, cluster.files()))
-        else:
-            cluster = _read_cluster(directory)
-        members = _members(directory, cluster, hosts)
+        cluster, changes = _cluster(directory, hosts, load_balancers, has_metrics)
+        present = _hosts_with_folder(directory, cluster)
+        members = _members(cluster, present, hosts)
         with _blaming(directory / "ca"):
-            changes += [_host(directory, cluster, host, members, host_files) for host in hosts]
-            changes += [
-                _client(directory, cluster, name, members) for name in dict.fromkeys([ADMIN, *clients])
-            ]
+            for host in dict.fromkeys([*present, *hosts] if load_balancers or has_metrics else hosts):
+                if host in present:
+                    edit = partial(edits.settings_with_metrics, host=host) if has_metrics else None
+                    changes.append(_updated_host(directory, cluster, host, edit, host_files))
+                else:
+                    changes.append(_new_host(directory, cluster, host, members, host_files))
+            edit = partial(edits.variables_with_hosts, added=hosts, members=members)
+            updated = _updated_clients(directory, cluster, edit) if hosts else {}
+            for name in dict.fromkeys([ADMIN, *clients, *updated]):
+                changes.append(updated.get(name) or _client(directory, cluster, name, members))
+        _write(directory, changes)
+        return changes
+
+
+def move(directory: Path, new: Host, host_files: Mapping[str, bytes]) -> list[Change]:
+    """Give the host of this name a new address, in all folders. Raises DirectoryError and OSError."""
+    with _locked(directory):
+        cluster = _read_cluster(directory)
+        present = _hosts_with_folder(directory, cluster)
+        others = [each for each in present if each.name != new.name]
+        old = next((each for each in present if each.name == new.name), None)
+        if old is None:
+            raise _no_host(new.name, "move", present)
+        if old == new:
+            return [_updated_host(directory, cluster, new, None, host_files)]
+        members = _members(cluster, others, [new])
+        edit = partial(edits.variables_with_moved_host, old=old, new=new)
+        changes = list(_updated_clients(directory, cluster, edit).values())
+        edit = partial(edits.settings_with_moved_peer, old=old, new=new)
+        changes += [_updated_host(directory, cluster, each, edit, host_files) for each in others]
+        edit = partial(edits.settings_of_moved_host, old=old, new=new, members=members)
+        changes.append(_updated_host(directory, cluster, new, edit, host_files))
         _write(directory, changes)
         return changes
 
@@ -133,10 +187,15 @@ def renew(directory: Path, hosts: Sequence[str], clients: Sequence[str]) -> list
         cluster = _read_cluster(directory)
         known = _hosts_with_folder(directory, cluster)
         if hosts or clients:
-            names = [_find(text, known).name for text in hosts]
+            chosen = [_find(text, known) for text in hosts]
         else:
-            names, clients = [host.name for host in known], _names(directory / "clients")
-        changes = [_renewal(directory / "hosts" / n, _MEMBER_CERTIFICATE, cluster.members_ca) for n in names]
+            chosen, clients = known, _names(directory / "clients")
+        changes = [
+            _renewal(
+                directory / "hosts" / h.name, _MEMBER_CERTIFICATE, cluster.members_ca, cluster.addresses(h)
+            )
+            for h in chosen
+        ]
         changes += [
             _renewal(directory / "clients" / n, _CLIENT_CERTIFICATE, cluster.store_ca) for n in clients
         ]
@@ -145,6 +204,24 @@ def renew(directory: Path, hosts: Sequence[str], clients: Sequence[str]) -> list
 
 
 # Computing the changes
+
+
+def _cluster(
+    directory: Path, founders: Sequence[Host], load_balancers: Sequence[str], has_metrics: bool
+) -> tuple[_Cluster, list[Change]]:
+    """Return the new or existing cluster with these options, and the change to ca/ if there is one."""
+    folder = directory / "ca"
+    is_new = bool(founders) and not folder.exists()
+    if is_new and set(os.listdir(directory)) - {_PARTIAL, "lost+found"}:
+        raise DirectoryError(f"{directory} is not empty, and has no folder ca: choose another --dir")
+    before = _Cluster.create(founders) if is_new else _read_cluster(directory)
+    cluster = before.with_options(load_balancers, has_metrics)
+    if cluster == before and not is_new:
+        return cluster, []
+    expires, files = cluster.members_ca.expiry_of(cluster.members_ca.pem.certificate), cluster.files()
+    if is_new:
+        return cluster, [Change(folder, "created", expires, files)]
+    return cluster, [Change(folder, "updated", expires, {"cluster.json": files["cluster.json"]})]
 
 
 def _read_cluster(directory: Path) -> _Cluster:
@@ -176,7 +253,11 @@ def _find(text: str, known: Sequence[Host]) -> Host:
     for host in known:
         if host.name == text:
             return host
-    raise DirectoryError(f"there is no host {text!r} to renew; these exist: {' '.join(map(str, known))}")
+    raise _no_host(text, "renew", known)
+
+
+def _no_host(text: str, verb: str, known: Sequence[Host]) -> DirectoryError:
+    return DirectoryError(f"there is no host {text!r} to {verb}; these exist: {' '.join(map(str, known))}")
 
 
 def _hosts_with_folder(directory: Path, cluster: _Cluster) -> list[Host]:
@@ -187,33 +268,85 @@ def _hosts_with_folder(directory: Path, cluster: _Cluster) -> list[Host]:
     return hosts
 
 
-def _members(directory: Path, cluster: _Cluster, new: Sequence[Host]) -> list[Host]:
+def _members(cluster: _Cluster, present: Sequence[Host], new: Sequence[Host]) -> list[Host]:
     """Return all hosts. A founder counts even without a folder, unless another host has taken its place."""
-    hosts = list(dict.fromkeys([*_hosts_with_folder(directory, cluster), *new]))
+    for old, host in product(present, new):
+        if old.name == host.name and old != host:
+            raise DirectoryError(
+                f"{old.name} has the address {old.address}. If it has moved, or another machine replaces it, "
+                f"use `--move {host}`: see `quorumlog manual deploy`"
+            )
+    hosts = list(dict.fromkeys([*present, *new]))
     _check_distinct(hosts)
     return [*hosts, *(each for each in cluster.founders if not any(map(each.collides_with, hosts)))]
 
 
-def _host(
+def _new_host(
     directory: Path, cluster: _Cluster, host: Host, members: Sequence[Host], host_files: Mapping[str, bytes]
 ) -> Change:
     folder = directory / "hosts" / host.name
     if folder.exists():
-        return _unchanged(folder, _MEMBER_CERTIFICATE, cluster.members_ca)
+        raise DirectoryError(f"{folder} has no certificate of {host}: move it away")
     is_founder = host in cluster.founders
     listed = cluster.founders if is_founder else members
-    pair = cluster.members_ca.issue_for_member(host)
+    pair = cluster.members_ca.issue_for_member(host.name, cluster.addresses(host))
+    settings = member_settings(host, listed, cluster.cluster_token, is_founder=is_founder)
+    if cluster.has_metrics:
+        settings += metrics_setting(host)
     files = {
         **_pair_files("member", pair),
         "members-ca.crt": cluster.members_ca.pem.certificate,
         "store-ca.crt": cluster.store_ca.pem.certificate,
         "tokens": f"{cluster.operator_token} operate {ADMIN}\n".encode(),
-        "quorumlog.toml": member_settings(
-            host, listed, cluster.cluster_token, is_founder=is_founder
-        ).encode(),
+        _SETTINGS: settings.encode(),
         **host_files,
     }
     return Change(folder, "created", cluster.members_ca.expiry_of(pair.certificate), files)
+
+
+def _updated_host(
+    directory: Path,
+    cluster: _Cluster,
+    host: Host,
+    edit: Callable[[str], str] | None,
+    host_files: Mapping[str, bytes],
+) -> Change:
+    """Edit a host's settings, and renew its certificate if that has other addresses than it should."""
+    folder, authority, addresses = (
+        directory / "hosts" / host.name,
+        cluster.members_ca,
+        cluster.addresses(host),
+    )
+    if authority.addresses_of((folder / _MEMBER_CERTIFICATE).read_bytes()) == addresses:
+        change = _unchanged(folder, _MEMBER_CERTIFICATE, authority)
+    else:
+        change = _renewal(folder, _MEMBER_CERTIFICATE, authority, addresses)
+    if edit and (settings := _edited(folder / _SETTINGS, edit)):
+        # The script of release 0.7.0 cannot install changed settings.
+        files = {_SCRIPT: host_files[_SCRIPT], _SETTINGS: settings, **change.files}
+        return change._replace(state="updated", files=files)
+    return change
+
+
+def _updated_clients(directory: Path, cluster: _Cluster, edit: Callable[[str], str]) -> dict[str, Change]:
+    """Edit the variables of all clients that have them. Return the changes by the name of the client."""
+    changes = {}
+    for name in _names(directory / "clients"):
+        folder = directory / "clients" / name
+        if (folder / "env").exists() and (variables := _edited(folder / "env", edit)):
+            # A client whose certificate is gone, or from another CA, must not block a change of the hosts.
+            with suppress(DirectoryError, FileNotFoundError):
+                change = _unchanged(folder, _CLIENT_CERTIFICATE, cluster.store_ca)
+                changes[name] = change._replace(state="updated", files={"env": variables})
+    return changes
+
+
+def _edited(path: Path, edit: Callable[[str], str]) -> bytes | None:
+    """Return the new content of a file, or None if the edit changes nothing."""
+    before = path.read_bytes()
+    with _blaming(path):
+        after = edit(before.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+    return None if after == before else after
 
 
 def _client(directory: Path, cluster: _Cluster, name: str, members: Sequence[Host]) -> Change:
@@ -234,11 +367,11 @@ def _unchanged(folder: Path, file: str, authority: Authority) -> Change:
         return Change(folder, "unchanged", authority.expiry_of((folder / file).read_bytes()), {})
 
 
-def _renewal(folder: Path, file: str, authority: Authority) -> Change:
+def _renewal(folder: Path, file: str, authority: Authority, addresses: Sequence[str] = ()) -> Change:
     if not folder.exists():
         raise DirectoryError(f"there is no {folder} to renew")
     with _blaming(folder / file):
-        certificate = authority.renew((folder / file).read_bytes())
+        certificate = authority.renew((folder / file).read_bytes(), addresses)
     return Change(folder, "renewed", authority.expiry_of(certificate), {file: certificate})
 
 
@@ -272,16 +405,16 @@ def _locked(directory: Path) -> Iterator[None]:
 
 
 def _write(directory: Path, changes: Sequence[Change]) -> None:
-    partial = directory / _PARTIAL
-    shutil.rmtree(partial, ignore_errors=True)
+    staging = directory / _PARTIAL
+    shutil.rmtree(staging, ignore_errors=True)
     try:
         for change in changes:
             if change.files:
-                _write_folder(partial, change.files)
-                _move(partial, change)
+                _write_folder(staging, change.files)
+                _put_in_place(staging, change)
                 sync_path(directory)
     finally:
-        shutil.rmtree(partial, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
 
 
 def _write_folder(folder: Path, files: Mapping[str, bytes]) -> None:
@@ -295,13 +428,13 @@ def _write_folder(folder: Path, files: Mapping[str, bytes]) -> None:
     sync_path(folder)
 
 
-def _move(partial: Path, change: Change) -> None:
+def _put_in_place(staging: Path, change: Change) -> None:
     if change.state == "created":
         change.folder.parent.mkdir(mode=0o700, exist_ok=True)
-        partial.rename(change.folder)
+        staging.rename(change.folder)
         sync_path(change.folder.parent)
     else:
-        [certificate] = change.files
-        (partial / certificate).replace(change.folder / certificate)
-        sync_path(change.folder)
-        partial.rmdir()
+        for name in change.files:
+            (staging / name).replace(change.folder / name)
+            sync_path(change.folder)
+        staging.rmdir()

@@ -23,7 +23,7 @@ class Host(NamedTuple):
     def parse(cls, text: str) -> Host:
         """Parse [NAME=]ADDRESS. Raises ValueError."""
         name, has_name, given = text.rpartition("=")
-        address = _address(given)
+        address = checked_address(given)
         if not has_name and not _NAME.fullmatch(address):
             raise ValueError(f"this host needs a name for its member, as in n1={address}")
         return cls(checked_name(name) if has_name else address, address)
@@ -32,15 +32,20 @@ class Host(NamedTuple):
         return f"{self.name}={self.address}"
 
     @property
-    def ip(self) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-        """None if the host has a DNS name."""
-        return None if _DNS_NAME.fullmatch(self.address) else ipaddress.ip_address(self.address)
+    def url_host(self) -> str:
+        """The address as it is written in a URL."""
+        return f"[{self.address}]" if ":" in self.address else self.address
 
     def url(self, port: int) -> str:
-        return f"https://[{self.address}]:{port}" if ":" in self.address else f"https://{self.address}:{port}"
+        return f"https://{self.url_host}:{port}"
 
     def collides_with(self, other: Host) -> bool:
         return self.name == other.name or self.address == other.address
+
+
+def ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Return None for a DNS name."""
+    return None if _DNS_NAME.fullmatch(address) else ipaddress.ip_address(address)
 
 
 def checked_name(text: str) -> str:
@@ -53,7 +58,8 @@ def checked_name(text: str) -> str:
     return text
 
 
-def _address(text: str) -> str:
+def checked_address(text: str) -> str:
+    """Return a DNS name or an IP address in its canonical form. Raises ValueError."""
     if text.isascii() and _DNS_NAME.fullmatch(text.lower()):
         return text.lower()
     try:

@@ -8,6 +8,7 @@ import io
 import itertools
 import json
 import os
+import re
 import shutil
 import ssl
 import subprocess
@@ -67,6 +68,16 @@ def changed(before: dict[str, bytes]) -> set[str]:
     return {name for name in before if now.get(name) != before[name]}
 
 
+def text_of(path: str) -> str:
+    return (TOP / path).read_text()
+
+
+def edit(path: str, pattern: str, replacement: str) -> None:
+    text, count = re.subn(pattern, replacement, text_of(path))
+    assert count
+    (TOP / path).write_text(text)
+
+
 def days_left(path: str) -> int:
     certificate = x509.load_pem_x509_certificate((TOP / path).read_bytes())
     return round((certificate.not_valid_after_utc - datetime.now(UTC)) / timedelta(days=1))
@@ -86,6 +97,7 @@ def handshake(host: str, address: str, client: str, *, trusted: str) -> None:
     server_side.verify_mode = ssl.CERT_REQUIRED
     server_side.load_cert_chain(folder / "member.crt", folder / "member.key")
     client_side = ssl.create_default_context(cafile=(TOP / client).with_name("members-ca.crt"))
+    client_side.hostname_checks_common_name = False
     client_side.load_cert_chain(TOP / f"{client}.crt", TOP / f"{client}.key")
     for context in (server_side, client_side):
         context.verify_flags |= ssl.VERIFY_X509_STRICT
@@ -131,7 +143,7 @@ def test_serve_accepts_the_settings_and_each_cluster_has_its_own_ids() -> None:
     ]
 
 
-def test_a_host_and_a_client_are_added_without_a_change_to_the_others() -> None:
+def test_a_host_and_a_client_are_added_and_only_the_endpoints_change() -> None:
     configure(*THREE)
     (TOP / "hosts/n1/quorumlog.toml").write_text("edited")
     shutil.rmtree(TOP / "hosts/n3")
@@ -139,13 +151,99 @@ def test_a_host_and_a_client_are_added_without_a_change_to_the_others() -> None:
 
     states = configure("n1=10.0.0.1", "n4=10.0.0.4", "--client", "app")
 
-    assert states == {"n1": "unchanged", "n4": "created", "admin": "unchanged", "app": "created"}
-    assert not changed(before)
+    assert states == {"n1": "unchanged", "n4": "created", "admin": "updated", "app": "created"}
+    assert changed(before) == {"clients/admin/env"}
+    assert all(f"10.0.0.4:{port}'" in text_of("clients/admin/env") for port in (2379, 36789))
     handshake("n4", "10.0.0.4", "clients/app/client", trusted="store-ca.crt")
     assert len(member("n4").members) == 4
     assert b'initial-cluster-state = "existing"' in files()["hosts/n4/quorumlog.toml"]
     operator_token = files()["hosts/n4/tokens"].split()[0]
     assert operator_token in files()["clients/admin/env"] and operator_token not in files()["clients/app/env"]
+
+
+def test_endpoints_that_name_no_member_are_left_alone() -> None:
+    configure(*THREE, "--client", "app")
+    edit("clients/app/env", "'https:.*'", "'https://db.example:443'")
+    assert configure("n4=10.0.0.4") == {"n4": "created", "admin": "updated"}
+
+
+def test_load_balancers_stay_in_all_certificates() -> None:
+    configure(*THREE, "--load-balancer", "DB.example")
+    before = files()
+    configure("--load-balancer", "10.0.0.100", "--load-balancer", "10.0.0.1")
+    assert changed(before) == {"ca/cluster.json", *(f"hosts/{host.name}/member.crt" for host in HOSTS)}
+    assert set(configure("--load-balancer", "db.example").values()) == {"unchanged"}
+    configure("--renew")
+    configure("n4=10.0.0.4")
+    configure("--move", "n3=10.0.0.6")
+    for name, own in (("n1", "10.0.0.1"), ("n3", "10.0.0.6"), ("n4", "10.0.0.4")):
+        for address in (own, "db.example", "10.0.0.100"):
+            handshake(name, address, "clients/admin/client", trusted="store-ca.crt")
+
+
+def test_the_metrics_port_is_opened_on_request_also_in_a_directory_of_0_7() -> None:
+    configure(*THREE)
+    edit("ca/cluster.json", r',\s+"load_balancers"[^}]*', "")
+    (TOP / "hosts/n3/install.sh").write_text("an earlier script")
+    edit("hosts/n1/quorumlog.toml", r"\Z", 'listen-metrics-urls = "http://127.0.0.1:9"')
+    assert not member("n3").listen_metrics_urls
+    configure("--metrics")
+    configure("n4=10.0.0.4")
+    assert [member(name).listen_metrics_urls for name in ("n1", "db2.example", "n3", "n4")] == [
+        (f"http://{each}",) for each in ("127.0.0.1:9", "[::]:2381", "[fd00::3]:2381", "10.0.0.4:2381")
+    ]
+    assert "--replace-settings" in text_of("hosts/n3/install.sh")
+
+
+@pytest.mark.parametrize(
+    ("old", "address", "listens"),
+    [(HOSTS[0], "db9.example", "[::]"), (HOSTS[1], "10.0.0.9", "[::]"), (HOSTS[2], "fd00::9", "[fd00::9]")],
+)
+def test_a_moved_host_keeps_its_edits_and_founds_no_cluster(old: Host, address: str, listens: str) -> None:
+    new, settings = old._replace(address=address), f"hosts/{old.name}/quorumlog.toml"
+    configure(*THREE, "--metrics", "--client", "app")
+    configure("n4=10.0.0.11")
+    edit(settings, '"1h"', '"9h"')
+
+    assert "member update" in quorumlog("configure", "--move", str(new)).stderr
+
+    config = member(new.name)
+    assert config.is_joining and len(config.members) == 4 and '"9h"' in text_of(settings)
+    assert config.advertise_peer_urls[0].endswith(f"//{new.url_host}:2380")
+    assert config.listen_metrics_urls == (f"http://{listens}:2381",)
+    assert not [name for name in files() if f"//{old.url_host}:" in text_of(name)]
+    assert all(url in text_of("clients/app/env") for url in (new.url(2379), "//10.0.0.11:"))
+    handshake(new.name, address, "hosts/n4/member", trusted="members-ca.crt")
+    with pytest.raises(ssl.SSLError, match="mismatch"):
+        handshake(new.name, old.address, "hosts/n4/member", trusted="members-ca.crt")
+
+
+def test_settings_with_an_unknown_address_are_not_reported_as_moved() -> None:
+    configure(*THREE)
+    edit("hosts/n1/quorumlog.toml", "10.0.0.1:2380", "other.example:2380")
+    assert_one_line(refused("--move", "n1=10.0.0.9"), 2, "n1/quorumlog.toml", "initial-advertise-peer-urls")
+
+
+@pytest.mark.parametrize("arguments", ["--move n1=10.0.0.9", "n4=10.0.0.4 --metrics --load-balancer db"])
+def test_an_interrupted_update_is_finished_by_the_same_command(
+    arguments: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def content(top: Path) -> dict:
+        return {
+            name: list(x509.load_pem_x509_certificate(data).extensions)[-1] if name.endswith(".crt") else data
+            for name, data in files(top).items()
+            if not name.endswith(".key")
+        }
+
+    numbers = itertools.count()
+    configure(THREE[0])
+    monkeypatch.setattr(directory, "sync_file", lambda _: None)
+    monkeypatch.setattr(directory, "sync_path", lambda _: shutil.copytree(TOP, f"crashes/{next(numbers)}"))
+    configure(*arguments.split())
+    monkeypatch.setattr(directory, "sync_path", lambda _: None)
+    for left in Path("crashes").iterdir():
+        configure(*arguments.split(), "--dir", str(left))
+        assert content(left) == content(TOP)
 
 
 def test_a_founder_that_is_written_again_is_the_same_member() -> None:
@@ -194,7 +292,12 @@ def test_a_host_that_would_need_quoting_or_cannot_be_reached_is_refused(text: st
     [
         ("", "name the hosts"),
         ("n4=10.0.0.4 n5=10.0.0.4", "same name or address"),
-        ("n4=10.0.0.4 n1=10.0.0.9", "same name or address"),
+        ("n4=10.0.0.4 n1=10.0.0.9", "use `--move n1=10.0.0.9`"),
+        ("--move n3=10.0.0.1", "same name or address"),
+        ("--move n9=10.0.0.9", "there is no host 'n9' to move"),
+        ("--move n1=10.0.0.8 n3=10.0.0.9", "one NAME=HOST"),
+        ("--load-balancer db:2379", "not a host name"),
+        ("--renew --metrics", "leave out --renew"),
         ("--client ../x", "not a valid name"),
         ("--renew n1 n9", "these exist: db2.example=db2.example n1=10.0.0.1"),
         ("--renew n1=10.0.0.9", "there is no host"),

@@ -1,7 +1,8 @@
-"""Types the commands of docs/operations/deploy.md as they are printed, on a workstation with five hosts."""
+"""Types the commands of docs/operations/deploy.md as they are printed, on a workstation with seven hosts."""
 
 from __future__ import annotations
 
+import json
 import re
 import socket
 import ssl
@@ -19,7 +20,7 @@ from tests.support.cluster import netns
 from tests.support.cluster.cluster import HANG_S
 
 COMMANDS_MAX = 10
-ADDRESSES = [f"10.0.0.{number}" for number in range(1, 6)]
+ADDRESSES = [f"10.0.0.{number}" for number in range(1, 8)]
 
 
 def commands(page: str, heading: str) -> list[str]:
@@ -27,7 +28,7 @@ def commands(page: str, heading: str) -> list[str]:
     text = Page.read(f"docs/operations/{page}.md").text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
     blocks = Page(page, text).blocks()
     lines = [line.partition("  #")[0].strip() for _, block in blocks for line in block.splitlines()]
-    assert lines and all(re.fullmatch(r"[\w ./=@-]+", line) for line in lines), lines
+    assert lines and all(re.fullmatch(r"[\w ./:=@-]+", line) for line in lines), lines
     return lines
 
 
@@ -44,6 +45,15 @@ class Workstation:
 
     def follow(self, lines: list[str]) -> str:
         return "".join(map(self.type, lines))
+
+    def wait_until_serving(self, host: str) -> None:
+        """Wait for a linearizable read, which a learner would refuse."""
+        self.type(f"until quorumlog get greeting --endpoints {host}:2379 | grep hello; do sleep 0.5; done")
+
+    def member_id(self, name: str) -> int:
+        members = json.loads(self.type("quorumlog members -o json"))["members"]
+        [found] = (each["ID"] for each in members if each["name"] == name)
+        return found
 
     def is_refused(self, line: str, reason: str) -> None:
         result = self._run(line, until=reason)
@@ -106,8 +116,48 @@ def add_hosts(you: Workstation, engine: Engine) -> None:
     you.follow(
         ["quorumlog configure db5.example", "quorumlog-config/hosts/db5.example/install.sh root@10.0.0.5"]
     )
-    for host in ("10.0.0.4", "db5.example"):  # a learner would refuse this
-        you.type(f"until quorumlog get greeting --endpoints {host}:2379 | grep hello; do sleep 0.5; done")
+    for host in ("10.0.0.4", "db5.example"):
+        you.wait_until_serving(host)
+        assert host in you.type("(source quorumlog-config/clients/admin/env; echo $QUORUMLOG_ENDPOINTS)")
+
+
+def scrape(you: Workstation) -> None:
+    [targets] = re.findall(r"- targets: (.*)", Page.read("docs/operations/monitoring.md").text)
+    for target in json.loads(targets):
+        you.type(f"curl -sf --noproxy '*' http://{target}/metrics | grep ^etcd_server_has_leader")
+
+
+def open_the_metrics_port_later(you: Workstation, hosts: Hosts) -> None:
+    address, folder = ADDRESSES[0], "quorumlog-config/hosts/n1"
+    you.type(f"sed -i /^listen-metrics-urls/d {folder}/quorumlog.toml")
+    you.type(f"{folder}/install.sh --replace-settings root@{address}")
+    you.wait_until_serving(address)
+    before = hosts.path(address, "/etc/quorumlog.toml").read_text()
+    assert "> listen-metrics-urls" in you.follow(commands("deploy", "Open the metrics port"))
+    assert hosts.path(address, "/etc/quorumlog.toml.~2~").read_text() == before
+    you.wait_until_serving(address)
+    scrape(you)
+
+
+def use_one_name(you: Workstation, engine: Engine) -> None:
+    engine.publish([(ADDRESSES[0], "db.example")])
+    you.follow(commands("deploy", "Use a load balancer"))
+    you.wait_until_serving("db.example")
+
+
+def change_addresses(you: Workstation, hosts: Hosts) -> None:
+    moved, lost = you.member_id("n3"), you.member_id("n2")
+    hosts.switch_off("10.0.0.3")
+    hosts.move_disk("10.0.0.3", "10.0.0.6")
+    you.follow(commands("deploy", "Move a host"))
+    you.wait_until_serving("10.0.0.6")
+
+    hosts.switch_off("10.0.0.2")
+    you.wait_until_serving("10.0.0.1")  # n2 may have been the leader
+    you.follow(commands("deploy", "Replace a lost host"))
+    you.wait_until_serving("10.0.0.7")
+    you.type("quorumlog doctor")
+    assert you.member_id("n3") == moved and you.member_id("n2") != lost
 
 
 def renew(you: Workstation, hosts: Hosts) -> None:
@@ -138,6 +188,9 @@ def follow_the_guide(engine: Engine) -> None:
         try:
             set_up(you, hosts)
             add_an_application(you)
+            open_the_metrics_port_later(you, hosts)
+            use_one_name(you, engine)
+            change_addresses(you, hosts)
             add_hosts(you, engine)
             renew(you, hosts)
             assert all(member.poll() is None for member in hosts.members.values())

@@ -1,7 +1,8 @@
 """Machines on which only the server is installed, each with its own address, /etc, /opt and /var/lib.
 
 Three programs are stand-ins. `ssh` runs its command in the namespaces of a machine. `useradd` gives the new
-user the id of the test. `systemctl` only notes that the unit is enabled, and `Hosts.start_units` runs it.
+user the id of the test. `systemctl` only notes that the unit is enabled or stopped, and
+`Hosts.start_units` acts on that.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ _PROGRAMS = Path(sys.executable).parent
 _STAND_INS = {
     "ssh": 'exec "$(dirname "$0")/../${1#root@}/enter" sh -c "$2"',
     "useradd": 'echo "${!#}:x:0:0::/:/bin/false" >>/etc/passwd; echo "${!#}:x:0:" >>/etc/group',
-    "systemctl": '[[ $* != "enable --now --no-block quorumlog" ]] || : >/etc/enabled',
+    "systemctl": '[[ $* != "enable --now --no-block quorumlog" ]] || : >/etc/enabled\n'
+    '[[ $* != "stop quorumlog" ]] || : >/etc/stopped',
 }
 
 
@@ -62,12 +64,29 @@ class Hosts:
             f'exec {shlex.join([*prefix, "unshare", "--mount", "sh", "-ec", script, "sh"])} "$@"',
         )
 
+    def switch_off(self, address: str) -> None:
+        self.path(address, "/etc/enabled").unlink()
+        self._stop_unit(address)
+
+    def move_disk(self, old: str, new: str) -> None:
+        """Give a machine the installation and the data of one that is switched off."""
+        for path in ("/etc/quorumlog.toml", "/etc/quorumlog", "/var/lib/quorumlog"):
+            self.path(old, path).rename(self.path(new, path))
+
+    def _stop_unit(self, address: str) -> None:
+        if member := self.members.pop(address, None):
+            member.terminate()
+            member.wait()
+
     def path(self, address: str, path: str) -> Path:
         """Return where the test finds a file of a machine."""
         return self._directory / address / path.lstrip("/")
 
     def start_units(self) -> None:
         """Start each unit that is enabled, and does not run yet."""
+        for stopped in list(self._directory.glob("*/etc/stopped")):
+            stopped.unlink()
+            self._stop_unit(stopped.parents[1].name)
         for enabled in sorted(self._directory.glob("*/etc/enabled")):
             address = enabled.parents[1].name
             if address not in self.members:
