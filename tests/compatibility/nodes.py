@@ -38,6 +38,7 @@ class Nodes(LocalCluster):
         if has_coordinator:
             flags += ["--listen-coordinator-urls", self.url, "--participant-allow", "127.0.0.1"]
             flags += ["--coordinator-retention", "900000h"]  # finished transactions must outlast the tests
+            flags += ["--coordinator-id-retention", "900000h"]
         super().__init__(directory, size=size, extra_args=flags, token="compatibility")
 
     def make_member(self, *, joins: bool = False) -> int:

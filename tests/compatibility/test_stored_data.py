@@ -17,6 +17,7 @@ from tests.compatibility.scenarios import (
     BANK,
     DEPOT,
     LENDING,
+    PACKED,
     SCENARIOS,
     SESSIONS,
     SHOP,
@@ -26,6 +27,7 @@ from tests.compatibility.scenarios import (
     VALUES,
     Scenario,
     embedded,
+    packed,
     sessions,
     store,
     transactions,
@@ -197,3 +199,15 @@ async def test_large_values_keep_their_history(release: Release, source: str, tm
 async def test_a_json_machine_has_the_same_state_and_digest(release: Release, tmp_path: Path) -> None:
     expected = LENDING.unpack(release, tmp_path)
     assert await embedded.run_program("finish", tmp_path) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("release", PACKED.releases, ids=str)
+async def test_packed_and_purged_transactions_do_not_run_again(release: Release, tmp_path: Path) -> None:
+    expected = PACKED.unpack(release, tmp_path)
+    with Nodes(tmp_path, has_coordinator=True) as nodes:
+        async with transactions.participant({}) as calls:
+            await nodes.serve()
+            assert await packed.submit_all(nodes) == expected
+        assert not calls

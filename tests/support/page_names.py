@@ -39,8 +39,9 @@ reference/database-support reference/deployment reference/failures reference/fau
 reference/interventions reference/observability reference/outbox-relay reference/participants
 reference/raft-library reference/replication reference/signed-calls reference/store reference/transaction-api
 reference/upgrading reference/workflow-api reference/workflow-testing
+reference/store-client store/keys
 """
-"""The new pages of release 0.6.0."""
+"""The new pages of releases 0.6.0 and 0.7.0."""
 
 _PAGES = (_WITHOUT_FOLDERS + _IN_FOLDERS + _ADDED_LATER).split()
 

@@ -53,6 +53,7 @@ RELEASES = (
     Release("0.4.0", "9eb008a", Formats(log=3, store=4, transactions=5)),
     Release("0.5.0", "d180ed4", Formats(log=3, store=4, transactions=6)),  # it reports 0.4.0
     Release("0.6.0", "d219709d", Formats(log=3, store=5, transactions=6)),  # it reports 0.6.0.dev0
+    Release("0.7.0", "0575f5af", Formats(log=3, store=5, transactions=6)),  # it reports 0.7.0.dev0
 )
 
 

@@ -8,7 +8,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.compatibility import DATA, archives
-from tests.compatibility.scenarios import embedded, services, sessions, store, transactions, users, values
+from tests.compatibility.scenarios import (
+    embedded,
+    packed,
+    services,
+    sessions,
+    store,
+    transactions,
+    users,
+    values,
+)
 from tests.support.releases import Release, since
 
 
@@ -35,5 +44,6 @@ SESSIONS = Scenario("sessions", sessions.create, since("0.5.0"))
 DEPOT = Scenario("depot", partial(services.create, "depot"), since("0.5.0"))
 VALUES = Scenario("values", values.create, since("0.6.0"))
 LENDING = Scenario("lending", embedded.create, since("0.6.0"))
+PACKED = Scenario("packed", packed.create, since("0.7.0"))
 
-SCENARIOS = (STORE, TRANSACTIONS, SHOP, BANK, USERS, SESSIONS, DEPOT, VALUES, LENDING)
+SCENARIOS = (STORE, TRANSACTIONS, SHOP, BANK, USERS, SESSIONS, DEPOT, VALUES, LENDING, PACKED)

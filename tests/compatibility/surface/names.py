@@ -38,7 +38,7 @@ MODULES: dict[str, tuple[str, ...] | None] = {
 """The public names of each module. None stands for its `__all__`."""
 
 INTERNAL = {
-    "Barrier": {"call_on", "rewrite", "was_committed_on"},
+    "Barrier": {"call_on", "record_loss", "rewrite", "was_committed_on"},
     "LocalNode": {"__init__", "direct"},
     "Run": {"__init__", "call", "listen"},
     "SyncRun": {"__init__"},

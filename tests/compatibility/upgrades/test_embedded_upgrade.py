@@ -19,8 +19,8 @@ from tests.support.releases import Release, since
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
-import asyncio, json, sys, raft
-assert not hasattr(raft.TransportStats(), "legacy_peers")
+import asyncio, json, os, sys, raft
+assert raft.__file__.startswith(os.getcwd())
 
 def apply(state, command):
     state[command[0]] = command[1]

@@ -13,13 +13,13 @@ from tests.support.cluster.bad_disk import Mount
 from tests.support.cluster.cluster import HANG_S
 from tests.support.cluster.lagging_member import Output
 from tests.support.cluster.troubles import MIB, fill
-from tests.support.releases import RELEASES, python_arguments
+from tests.support.releases import python_arguments, since
 
 pytestmark = pytest.mark.slow
 
 
 async def test_beside_older_members_it_stays_and_all_refuse_writes_until_it_has_room(tmp_path: Path) -> None:
-    RELEASES[-1].unpack(tmp_path / "old")
+    since("0.6.0")[0].unpack(tmp_path / "old")
     old = python_arguments(tmp_path / "old", "quorumlog")
     small_reserve = [f"--log-segment-bytes={MIB}", f"--state-flush-bytes={MIB}"]
     with TwoReleases(tmp_path / "cluster", old, extra_args=small_reserve) as cluster:
