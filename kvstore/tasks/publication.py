@@ -92,12 +92,13 @@ async def keep_urls_published(
 
     Run it after `publish_member`, until cancelled. Raises Stopping.
     """
+    urls = list(client_urls), list(coordinator_urls)
 
     def correction() -> PublishRequest | None:
         own = context.store.published_members().get(context.replica.node_id)
-        if own is None or (own.client_urls, own.coordinator_urls) == ([*client_urls], [*coordinator_urls]):
+        if own is None or (list(own.client_urls), list(own.coordinator_urls)) == urls:
             return None
-        own.client_urls[:], own.coordinator_urls[:] = client_urls, coordinator_urls
+        own.client_urls[:], own.coordinator_urls[:] = urls
         own.comparison = 0  # otherwise the record would begin another comparison
         return own
 

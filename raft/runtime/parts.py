@@ -151,8 +151,6 @@ async def open_parts(
     first_vote = FirstVote(config, core, directory)
     if transport is None:
         transport = _grpc_transport(config, run_id, directory, core, members, first_vote)
-    log.last_append = _last_append(directory, log) if factories.clock_s is machine_s else None
-    last_append_s = None if log.last_append is None else log.last_append.time_s
     parts = Parts(
         closing=closing,
         directory=directory,
@@ -166,7 +164,7 @@ async def open_parts(
         tracker=factories.make_tracker(core),
         members=members,
         first_vote=first_vote,
-        quiet_time=QuietTime(factories.clock_s, core.commit_index, last_append_s),
+        quiet_time=_quiet_time(directory, log, core, factories),
         transport=wrap_transport(transport),
         describe_service=transport.describe_service if isinstance(transport, GrpcTransport) else None,
         snapshot_worker=make_worker(f"raft snapshot {name}"),
@@ -244,6 +242,13 @@ def _make_core(
         )
     except InvariantViolation as error:
         raise StorageError(f"the log in {directory.log_path} is inconsistent: {error}") from error
+
+
+def _quiet_time(directory: DataDirectory, log: LogStore, core: Raft, factories: NodeFactories) -> QuietTime:
+    """Have the log record the time of its last append, and resume from the one recorded before."""
+    log.last_append = _last_append(directory, log) if factories.clock_s is machine_s else None
+    last_append_s = None if log.last_append is None else log.last_append.time_s
+    return QuietTime(factories.clock_s, core.commit_index, last_append_s)
 
 
 def _last_append(directory: DataDirectory, log: LogStore) -> LastAppend:
