@@ -108,7 +108,7 @@ class NodeStatus:
     connected: frozenset[NodeId]
     """Members to which there is a stream."""
     is_log_stalled: bool = False
-    """Whether a write of the log, or a flush that blocks applying, has hung for an election timeout."""
+    """Whether the disk hangs: a write of the log, or a flush that blocks applying, is overdue."""
     is_recovering: bool = False
     """Whether this member lost durable data. It cannot vote until it has caught up with a leader."""
     missing: tuple[str, ...] = ()
