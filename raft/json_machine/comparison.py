@@ -5,14 +5,18 @@ vote and decisions go to all. Besides, each member reports to all others in ever
 and once per election timeout. A member judges only its own state:
 
     serving --an outcome contradicts a decision--> suspect ---its digest is a sound voter's--> serving
-       |                                              '--it is not--> diverged --backoff--> rebuilding
-       |--with a version: a majority has another digest--> diverged --restart--> rebuilding
+       |                                              '--it is not, and is overruled--> diverged
+       |                                                                  rebuilding <--backoff--'
+       |--with a version: overruled by voters that share another digest--> diverged --restart--> rebuilding
        '--a command of a newer version--> outdated --restart with that version--> serving
 
     rebuilding --a voter's snapshot--> serving                          A new member starts as rebuilding.
 
 A voter is *sound* if it has a state that is not suspect. Calls at a suspect member wait. A difference in
 digests alone needs a restart, since it would come back, and reads would show it until the next comparison.
+
+Only a majority of sound voters overrules a state, and copies do not count (digest_history.py). Without one,
+each member keeps its state, and `problem` asks the operator to choose.
 
 A member votes in elections and stores the log in all of these states, so the cluster keeps its quorum.
 """
@@ -23,18 +27,21 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raft.core.errors import StateDiverged, Stopping, TransferFailed, UpgradeRequired
 from raft.core.messages import Message, StateReport, StateRequest
 from raft.core.placement import LeaderReason
 from raft.core.types import LogIndex, NodeId
+from raft.json_machine.digest_history import DigestHistory, overrules
 from raft.json_machine.digest_rounds import DigestRounds
 from raft.json_machine.files import Rebuild
 from raft.json_machine.held_results import HeldResults
 from raft.json_machine.outcomes import Outcomes
+from raft.json_machine.peer import Peer, vote_in
 from raft.json_machine.replica import NEW_MEMBER, Replica
-from raft.json_machine.votes import Electorate, Vote, follow_decisions
+from raft.json_machine.voter_versions import VoterVersions, too_new
+from raft.json_machine.votes import Electorate, Vote, copy_unanimous, follow_decisions, reconcile
 from raft.runtime.components import Components
 from raft.runtime.state_check import StateCheck
 
@@ -53,24 +60,14 @@ SUSPECT_PERIODS_MAX: Final = 60
 """A state that could not be compared for this long counts as diverged."""
 
 BACKOFF_PERIODS_MAX: Final = 300
-"""The wait before a rebuild doubles each time, up to this, since a snapshot costs its sender time."""
+"""The wait before a rebuild doubles each time, up to this, since a snapshot costs its sender time. It
+starts over once a rebuilt state has lasted this long."""
 
-
-class _Peer(NamedTuple):
-    """Another member's latest report."""
-
-    report: StateReport
-    vote: Vote
-    received_ticks: int
-
-    @property
-    def votes(self) -> bool:
-        """False for a member of release 0.6.0, and for one whose state machine is not a JsonMachine."""
-        return bool(self.report.vote)
-
-    @property
-    def has_state(self) -> bool:
-        return self.report.has_state if self.votes else bool(self.report.failures)
+CHOOSE_A_SIDE: Final = (
+    "What to do: start the voters that are down. If that does not settle it, decide which state is right. "
+    "Stop each member that is wrong, move its state/state.json away, and start it with the right program; "
+    "or remove it"
+)
 
 
 class Comparison(StateCheck):
@@ -92,6 +89,7 @@ class Comparison(StateCheck):
         self._stop_serving = components.stop_serving
         self._failed = components.fail
         self._period_ticks = config.election_timeout_ticks
+        self._ticked = asyncio.Event()
         self._lifetime_ticks = REPORT_LIFETIME_PERIODS * self._period_ticks
         self._results = applier.callers = HeldResults(replica, proposals)
         period_s = self._period_ticks * config.tick_interval_s
@@ -99,8 +97,15 @@ class Comparison(StateCheck):
         self._electorate = Electorate(
             parts.core.membership.committed, CHANGE_PERIODS_MAX * self._period_ticks
         )
-        self._peers: dict[NodeId, _Peer] = {}
+        self._peers: dict[NodeId, Peer] = {}
         self._ticks = self._leader_ticks = self._suspect_ticks = self._next_handover_ticks = 0
+        self._deadlock_ticks = self._dispute_ticks = self._restored_ticks = 0
+        self._compared: tuple[LogIndex, set[NodeId]] = (0, set())
+        """The index of the latest digest, and the members whose digests it was compared with."""
+        self._versions = VoterVersions()
+        self._saved_history: DigestHistory | None = replica.history
+        if not (replica.applied_index or snapshots.is_lost):
+            replica.history = replica.history._replace(is_copy=False)
         self._news: object = None
         self._progress: object = None
         self._has_input = True
@@ -121,7 +126,8 @@ class Comparison(StateCheck):
         self._reads.limit_to(0)
         snapshots.donors = self._donors
         proposals.command_version = self.version_of
-        proposals.is_paused = snapshots.is_lost
+        snapshots.check_before_sending(self._objection)
+        self._admit_proposals()
 
     @property
     def problem(self) -> str:
@@ -131,22 +137,13 @@ class Comparison(StateCheck):
             return f"waiting for another member's state: {self._replica.rebuild.reason}"
         if self._snapshots.is_lost and self._replica.files.image_problem:
             return f"waiting for another member's state: {self._replica.files.image_problem}"
-        for node_id, index in self._contradictions().items():
-            if index > self._replica.vote.decided_index or index <= self._peers[node_id].vote.decided_index:
-                return (
-                    f"the command at index {index} had another outcome at member {node_id:x}, and neither "
-                    "has a majority. What to do: start the voters that are down, or remove one side"
-                )
-        return self._replica.save_error
-
-    def version_of(self, command: bytes) -> int:
-        """Return the version with which to propose a command. Raises Stopping unless this member serves."""
-        if self.refusal is not None:
-            raise self.refusal()
-        return self._replica.version_of(command)
+        # While the digests of a round are arriving, a dispute may be about to end.
+        dispute = self._dispute if self._dispute_ticks > self._period_ticks else ""
+        return self._deadlock or dispute or self._replica.save_error
 
     def on_tick(self) -> None:
         self._ticks += 1
+        self._ticked.set()
         replica, is_lost = self._replica, self._snapshots.is_lost
         is_periodic = self._ticks % self._period_ticks == 0
         if is_periodic:
@@ -163,10 +160,13 @@ class Comparison(StateCheck):
             self._begin_digest_round()
             self._compare_digests()
             self._limit_suspicion()
+            self._break_deadlock()
+            self._save_history(retries=is_periodic)
         self._count_votes()
         self._update_refusal()
         connected = self._parts.transport.connected()
-        news = (self._saved, self.confirmed_index, self._progress, self._digests.last, is_lost, connected)
+        state = (is_lost, self._needed_version, self._digests.last, replica.history)
+        news = (self._saved, self.confirmed_index, self._progress, state, connected)
         if news != self._news or is_periodic or self._is_new:
             self._news = news
             self._send(connected)
@@ -179,12 +179,17 @@ class Comparison(StateCheck):
 
     def _receive(self, report: StateReport) -> None:
         try:
-            vote = _vote_in(report)
+            vote = vote_in(report)
         except ValueError:
             return  # malformed, and dropped like any such message
         if report.sender not in self._parts.members.effective:
             return
-        self._peers[report.sender] = _Peer(report, vote, self._ticks)
+        before = self._peers.get(report.sender)
+        self._peers[report.sender] = Peer(report, vote, self._ticks)
+        self._versions.record(report.sender, report.version)
+        was_copy = before is not None and before.report.is_copy and before.has_state
+        if report.is_copy and report.has_state and not was_copy:
+            self._digests.is_urgent = True  # a copy does not count until it has been compared
         self._has_input = True
         if report.next_digest_index and not self._snapshots.is_lost:
             self._digests.request(report.next_digest_index)
@@ -200,9 +205,39 @@ class Comparison(StateCheck):
     def on_restored(self, index: LogIndex) -> None:
         """Serve again, now that a snapshot has replaced the state."""
         self._divergence, self._rebuild_ticks, self._has_input = "", 0, True
+        self._saved_history, self._restored_ticks = self._replica.history, self._ticks
         self._digests.reset()
+        self._digests.is_urgent = True
         self.mismatched.clear()
         self._update_refusal()
+
+    # Proposals
+
+    def version_of(self, command: bytes) -> int:
+        """Return the version with which to propose a command. Raises Stopping unless this member serves, and
+        ProposalDropped if it may not propose that version."""
+        if self.refusal is not None:
+            raise self.refusal()
+        version = self._replica.version_of(command)
+        if self._version_max is not None and version > self._version_max:
+            raise too_new()
+        return version
+
+    def _admit_proposals(self) -> None:
+        """Let proposals wait until this member has a state, and knows which versions it may propose."""
+        self._version_max: int | None = None if self._snapshots.is_lost else self._find_version_max()
+        if self._proposals.is_paused and self._version_max is not None:
+            self._proposals.refuse_newer(self._version_max, too_new)
+        self._proposals.is_paused = self._version_max is None
+
+    def _find_version_max(self) -> int | None:
+        replica = self._replica
+        if replica.state_version == replica.version or self._is_voter:
+            return replica.version
+        for node_id in self._parts.transport.stats.legacy_peers:
+            self._versions.record(node_id, None)
+        lowest = self._versions.lowest(self._core.membership.committed, needs_all=not self._has_met_others)
+        return None if lowest is None else max(lowest, replica.state_version)
 
     # Reports
 
@@ -228,12 +263,22 @@ class Comparison(StateCheck):
             vote=(saved.last_index, decided_index, *saved.encode()),
             has_state=has_state,
             suspect_index=replica.suspect_index if has_state else 0,
+            version=replica.version,
+            is_outdated=self._needed_version > 0,
+            is_copy=replica.history.is_copy,
+            matched=tuple(sorted(replica.history.matched)),
         )
 
     def _forget_absent(self) -> None:
         oldest = self._ticks - self._lifetime_ticks
         self._peers = {node_id: peer for node_id, peer in self._peers.items() if peer.received_ticks > oldest}
         self.mismatched.intersection_update(self._parts.members.effective)
+        self._versions.keep_only(self._parts.members.effective)
+
+    @property
+    def _has_met_others(self) -> bool:
+        """Whether the members that run have had time to report since this one started."""
+        return self._ticks > self._period_ticks
 
     @property
     def _is_voter(self) -> bool:
@@ -244,18 +289,26 @@ class Comparison(StateCheck):
         membership = self._core.membership.committed
         return membership.voters | membership.voters_outgoing
 
-    def _voters(self) -> dict[NodeId, _Peer]:
+    def _voters(self) -> dict[NodeId, Peer]:
         """Return the other voters that have reported recently."""
         voters = self._voter_ids
         return {node_id: peer for node_id, peer in self._peers.items() if node_id in voters}
 
-    def _sound_voters(self) -> dict[NodeId, _Peer]:
+    def _sound_voters(self) -> dict[NodeId, Peer]:
         contradicting = self._contradictions()
         return {
             node_id: peer
             for node_id, peer in self._voters().items()
             if peer.has_state and not peer.report.suspect_index and node_id not in contradicting
         }
+
+    def _applying_voters(self) -> set[NodeId]:
+        connected = self._parts.transport.connected()
+        return {i for i, peer in self._voters().items() if peer.can_apply and i in connected}
+
+    def _is_overruled_by(self, voters: Iterable[NodeId]) -> bool:
+        side = {node_id: self._peers[node_id].history for node_id in voters}
+        return overrules(side, self._core.node_id, self._core.membership.committed)
 
     # Votes
 
@@ -273,23 +326,28 @@ class Comparison(StateCheck):
             is_lost or self._needed_version or replica.outcomes.compare(vote.outcomes).different_index
         )
         if cannot_apply and self._is_voter:
-            for other in votes.values():
-                vote = vote.continued_by(other.outcomes)
+            vote = self._copy_votes(vote, votes)
         saved = {node_id: other.outcomes for node_id, other in votes.items()} | {core.node_id: self._saved}
         replica.vote = vote = electorate.count(vote, saved, assenting)
         self._save_vote()
         same_index, suspect_index = replica.outcomes.compare(vote.outcomes)
         self.confirmed_index = 0 if is_lost else min(same_index, vote.decided_index)
-        self._proposals.is_paused = is_lost
+        self._admit_proposals()
         self._results.release(self.confirmed_index)
         self._reads.limit_to(self.confirmed_index)
-        if self._proposals.fresh and not is_lost:
+        if self._proposals.fresh and not self._proposals.is_paused:
             self._wake()  # they may have waited for the state, or for the results of earlier ones
         is_leader = core.leadership is not None
         progress = (self._saved, suspect_index, is_leader and vote.decided_index)
         if progress != self._progress:
             self._progress = progress
             self._send(i for i, peer in self._peers.items() if peer.votes and (is_leader or i == core.leader))
+
+    def _copy_votes(self, own: Vote, votes: dict[NodeId, Vote]) -> Vote:
+        if not self._has_met_others and len(votes) + 1 < len(self._voter_ids):
+            return own
+        applying = [votes[node_id].outcomes for node_id in self._applying_voters() & votes.keys()]
+        return copy_unanimous(own, applying or [vote.outcomes for vote in votes.values()])
 
     def _others_votes(self) -> tuple[dict[NodeId, Vote], set[NodeId]]:
         """Return the votes of the other voters, and the voters that count as agreeing because they cast none.
@@ -316,6 +374,39 @@ class Comparison(StateCheck):
         own = self._replica.vote.outcomes
         matches = {node_id: own.compare(peer.vote.outcomes) for node_id, peer in self._voters().items()}
         return {node_id: match.different_index for node_id, match in matches.items() if match.different_index}
+
+    @property
+    def _deadlock(self) -> str:
+        """Describes a contradiction between votes that no decision settles. Empty if there is none."""
+        for node_id, index in self._contradictions().items():
+            if index > self._replica.vote.decided_index or index <= self._peers[node_id].vote.decided_index:
+                return (
+                    f"the command at index {index} had another outcome at member {node_id:x}, and neither "
+                    "has a majority. What to do: start the voters that are down, or remove them or one side"
+                )
+        return ""
+
+    def _break_deadlock(self) -> None:
+        """Reconcile the votes of a majority with equal states, once the other voters have had their time."""
+        self._deadlock_ticks = self._deadlock_ticks + 1 if self._deadlock else 0
+        if self._deadlock_ticks < self._period_ticks:
+            return
+        if self._deadlock_ticks == self._period_ticks:
+            self._digests.is_urgent = True
+        replica, (index, own), voters = self._replica, self._digests.last, self._voters()
+        equal = [
+            node_id
+            for node_id, digest in self._others_digests().items()
+            if digest == own and node_id in voters and not voters[node_id].report.suspect_index
+        ]
+        is_majority = self._core.membership.committed.has_quorum([self._core.node_id, *equal])
+        if replica.suspect_index or not is_majority:
+            return
+        for node_id in equal:
+            replica.vote = reconcile(replica.vote, voters[node_id].vote.outcomes, index)
+        if first_index := replica.suspect_index:
+            self._adopt_outcomes(index)
+            self._results.void(first_index, index)
 
     def _save_vote(self) -> None:
         vote, syncs = self._replica.vote, self._is_sync_due
@@ -348,13 +439,20 @@ class Comparison(StateCheck):
             self._send(self._peers, next_digest_index=index)
             self._digests.request(index)
 
+    def _others_digests(self) -> dict[NodeId, str]:
+        """Return the digests that other members have at the index of this member's latest one."""
+        index, _ = self._digests.last
+        return {
+            node_id: peer.report.digest
+            for node_id, peer in self._peers.items()
+            if index and peer.report.digest_index == index
+        }
+
     def _compare_digests(self) -> None:
         replica, (index, own) = self._replica, self._digests.last
-        if not index or index > replica.vote.decided_index:
-            return
-        digests = {
-            i: peer.report.digest for i, peer in self._peers.items() if peer.report.digest_index == index
-        }
+        digests = self._others_digests() if index <= replica.vote.decided_index else {}
+        self._compared = (index, set(digests))
+        self._update_history(own, digests if own else {})
         for node_id, digest in digests.items():
             if digest == own:
                 self.mismatched.discard(node_id)
@@ -364,15 +462,56 @@ class Comparison(StateCheck):
         answers = {i: digests[i] for i in digests.keys() & sound if sound[i].report.applied_index >= index}
         if 0 < replica.suspect_index <= index:
             if own in answers.values():
-                logger.warning("%s, but the states are equal", self._suspicion)
-                replica.adopt_outcomes(index)
-                self._suspect_ticks = 0
-            elif answers and (answers.keys() == sound.keys() or self._suspect_ticks > self._lifetime_ticks):
+                self._adopt_outcomes(index)
+            elif self._is_overruled_by(answers) and (
+                answers.keys() == sound.keys() or self._suspect_ticks > self._lifetime_ticks
+            ):
                 self._diverge(self._suspicion, needs_restart=False)
         elif replica.version and own:
             for digest in set(answers.values()) - {own}:
-                if self._core.membership.committed.has_quorum(i for i in answers if answers[i] == digest):
+                if self._is_overruled_by(i for i in answers if answers[i] == digest):
                     self._diverge(f"its digest at index {index} is not the majority's", needs_restart=True)
+
+    def _adopt_outcomes(self, index: LogIndex) -> None:
+        logger.warning("%s, but the states are equal", self._suspicion)
+        self._replica.adopt_outcomes(index)
+        self._suspect_ticks = 0
+
+    def _update_history(self, own: str, digests: dict[NodeId, str]) -> None:
+        equal = {i: self._peers[i].history for i, digest in digests.items() if digest == own}
+        history = self._replica.history.after_round(
+            self._core.node_id, equal, digests.keys() - equal.keys(), self._core.membership.committed
+        )
+        stateless = {node_id for node_id, peer in self._peers.items() if not peer.has_state}
+        self._replica.history = history._replace(disputers=history.disputers - stateless)
+        self._dispute_ticks = self._dispute_ticks + 1 if self._dispute else 0
+        if self._dispute_ticks == self._period_ticks:
+            logger.error("%s", self._dispute)
+
+    def _save_history(self, *, retries: bool) -> None:
+        history = self._replica.history
+        if history == self._saved_history or (self._saved_history is None and not retries):
+            return
+
+        def saved(_: object, error: BaseException | None) -> None:
+            if error is not None:
+                logger.warning("%s; retrying", error)
+                self._saved_history = None
+
+        self._saved_history = history
+        self._parts.snapshot_worker.submit(partial(self._replica.files.write_history, history), saved)
+
+    @property
+    def _dispute(self) -> str:
+        """Describes a difference in digests that no majority settles. Empty if there is none, and for a
+        program without a version, which may keep harmless differences."""
+        if not (self._replica.version and self._replica.history.disputers):
+            return ""
+        members = ", ".join(f"{node_id:x}" for node_id in sorted(self._replica.history.disputers))
+        return (
+            f"this member's state differs from that of member {members}, and no majority of independent "
+            f"states confirms it, so it is sent to nobody. {CHOOSE_A_SIDE}"
+        )
 
     def _record_mismatch(self, node_id: NodeId, reason: str) -> None:
         if node_id not in self.mismatched:
@@ -383,7 +522,8 @@ class Comparison(StateCheck):
         replica = self._replica
         is_decided = not self._snapshots.is_lost and 0 < replica.suspect_index <= replica.vote.decided_index
         self._suspect_ticks = self._suspect_ticks + 1 if is_decided and self._sound_voters() else 0
-        if self._suspect_ticks > SUSPECT_PERIODS_MAX * self._period_ticks:
+        is_overdue = self._suspect_ticks > SUSPECT_PERIODS_MAX * self._period_ticks
+        if is_overdue and self._is_overruled_by(self._sound_voters()):
             self._diverge(self._suspicion, needs_restart=False)
 
     @property
@@ -404,6 +544,8 @@ class Comparison(StateCheck):
             self._rebuild_ticks = None
             advice = "What to do: fix the program, and restart it. It then fetches a voter's state"
         else:
+            if self._ticks - self._restored_ticks > BACKOFF_PERIODS_MAX * self._period_ticks:
+                self._backoff_periods = 0
             self._rebuild_ticks = self._ticks + self._backoff_periods * self._period_ticks
             self._backoff_periods = min(2 * self._backoff_periods + 1, BACKOFF_PERIODS_MAX)
             advice = (
@@ -435,14 +577,18 @@ class Comparison(StateCheck):
             return partial(UpgradeRequired, f"{text} {own}. What to do: upgrade it")
         if self._divergence:
             return partial(StateDiverged, self._divergence)
-        has_met_others = self._ticks > self._period_ticks
-        if replica.suspect_index and has_met_others and not (self._snapshots.is_lost or self._sound_voters()):
-            return partial(
-                StateDiverged,
-                f"this member's state has diverged: {self._suspicion}, and no voter has the right state. "
-                "What to do: start a voter with the program that first applied the command",
+        if not replica.suspect_index or not self._has_met_others or self._snapshots.is_lost:
+            return None
+        if not (sound := self._sound_voters()):
+            reason = self._deadlock or (
+                "no voter has the right state. What to do: start the voters with the program that first "
+                "applied the command"
             )
-        return None
+        elif self._suspect_ticks > self._lifetime_ticks and not self._is_overruled_by(sound):
+            reason = f"no majority of independent states overrules it, so it is kept. {CHOOSE_A_SIDE}"
+        else:
+            return None
+        return partial(StateDiverged, f"this member's state has diverged: {self._suspicion}, and {reason}")
 
     def _hand_over(self) -> None:
         """Transfer leadership to a sound voter. Followers that are behind the log get a snapshot only from
@@ -463,12 +609,28 @@ class Comparison(StateCheck):
 
     # Rebuilding
 
+    async def _objection(self, receiver: NodeId) -> str:
+        """Return why this state must not be sent. It is first compared with the other voters that run."""
+        index, end_ticks = self._replica.applied_index, self._ticks + self._lifetime_ticks
+        if self._replica.version and receiver in self._parts.transport.connected():
+            self._digests.is_urgent |= not self._is_compared(index, receiver)
+            while not self._is_compared(index, receiver) and self._ticks < end_ticks:
+                self._ticked.clear()
+                await self._ticked.wait()
+        return self._deadlock or self._dispute
+
+    def _is_compared(self, index: LogIndex, receiver: NodeId) -> bool:
+        """Whether this state, at `index` or later, was compared with each voter that applies commands."""
+        compared_index, compared = self._compared
+        others = self._applying_voters() - {receiver}
+        return not others or (compared_index >= index and others <= compared)
+
     def _donors(self) -> list[NodeId]:
         """Return the members that may be asked for their state now."""
         if self._rebuild_ticks is None or self._ticks < self._rebuild_ticks:
             return []
         voting = {node_id for node_id, peer in self._peers.items() if peer.has_state or peer.votes}
-        unknown = self._voter_ids - voting - {self._core.node_id} if self._ticks > self._period_ticks else ()
+        unknown = self._voter_ids - voting - {self._core.node_id} if self._has_met_others else ()
         return sorted(self._sound_voters() or unknown)
 
     @property
@@ -494,11 +656,3 @@ class Comparison(StateCheck):
             self._rebuild_ticks = 0
         elif self._leader_ticks >= self._period_ticks:
             self._rebuild_ticks = 0  # members of releases up to 0.5.0 send no reports
-
-
-def _vote_in(report: StateReport) -> Vote:
-    """Raises ValueError."""
-    if report.vote:
-        last_index, decided_index, *failures = report.vote
-        return Vote(Outcomes.decode(failures, last_index), min(decided_index, last_index))
-    return Vote(Outcomes.decode(report.failures, report.applied_index)) if report.failures else Vote()

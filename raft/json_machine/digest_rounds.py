@@ -41,19 +41,21 @@ class DigestRounds:
         self._steps: Steps[str] | None = None
         self._spent_s = self._duration_s = 0.0
         self._last_round_s = clock()
+        self.is_urgent = False
+        """Set this at the leader to begin the next round as soon as possible."""
 
     def is_due(self, suspect_index: LogIndex) -> bool:
         """At the leader: whether to begin a round. `suspect_index` is the highest index that a member needs
         to have compared before it can serve."""
         if self._steps is not None:
             return False
-        factor = URGENT_INTERVAL_PER_DURATION if suspect_index else INTERVAL_PER_DURATION
-        periods = 0 if suspect_index > self._requested_index else INTERVAL_PERIODS_MIN
+        factor = URGENT_INTERVAL_PER_DURATION if suspect_index or self.is_urgent else INTERVAL_PER_DURATION
+        periods = 0 if suspect_index > self._requested_index or self.is_urgent else INTERVAL_PERIODS_MIN
         return self._clock() - self._last_round_s >= max(factor * self._duration_s, periods * self._period_s)
 
     def request(self, index: LogIndex) -> None:
         """Set `last` when the state is at `index`, unless it is past that."""
-        self._last_round_s = self._clock()
+        self._last_round_s, self.is_urgent = self._clock(), False
         if self._steps is None and index >= self._replica.applied_index:
             self._applier.stop_index = self._requested_index = index
 

@@ -4,11 +4,13 @@
     failures.json     this member's vote (votes.py): which commands failed, including those after the image
     voted             how far the vote reaches, if only successes have followed the writing of failures.json
     rebuild.json      exists while the state must be replaced by another member's, and says why
-    diverged-*.json   the images of states that were replaced
+    digests.json      whether the state is a copy, and who disputes it (digest_history.py)
+    diverged-*.json   the images of states that differed from another member's, and were replaced
+    replaced-*.json   the images of states that were too far behind to be compared, and were replaced
 
 `voted` is overwritten in place, and is valid only with the failures.json whose checksum it has. The others
-are replaced atomically. A snapshot sets the old image aside, replaces it, and then removes rebuild.json.
-After a crash between these steps, the member asks for another snapshot.
+are replaced atomically. A snapshot sets the old image aside, removes digests.json, replaces the image, and
+then removes rebuild.json. After a crash between these steps, the member asks for another snapshot.
 
 Without a usable image, the log is replayed or another member sends its state. A vote cannot be recovered that
 way, so its loss fails the start, unless the image has all of its failures.
@@ -22,11 +24,12 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 from zlib import crc32
 
 from raft.core.errors import StorageError
 from raft.core.types import LogIndex
+from raft.json_machine.digest_history import DigestHistory
 from raft.json_machine.encoding import Encoded
 from raft.json_machine.outcomes import Outcomes
 from raft.json_machine.votes import Vote
@@ -41,10 +44,10 @@ IMAGE_NAME: Final = "state.json"
 FAILURES_NAME: Final = "failures.json"
 VOTED_NAME: Final = "voted"
 REBUILD_NAME: Final = "rebuild.json"
-DIVERGED_PREFIX: Final = "diverged-"
+DIGESTS_NAME: Final = "digests.json"
 
 DIVERGED_KEPT_MAX: Final = 10
-"""Older images are removed, since a faulty program may diverge again and again."""
+"""Older images of each kind are removed, since a faulty program may diverge again and again."""
 
 _VOTED: Final = Struct("<QQI")
 """The last index, the decided index, and a checksum of both and of the failures."""
@@ -161,15 +164,15 @@ class Files:
         with suppress(OSError):
             self._disk.unlink(f"{self.image_path}.{suffix}")
 
-    def set_aside(self, image: Image) -> None:
-        """Keep the image of a diverged state, and log where. Idempotent. Raises OSError."""
-        path = f"{self.path}/{DIVERGED_PREFIX}{image.applied_index}-{crc32(image.state.text):08x}.json"
+    def set_aside(self, image: Image, kind: Literal["diverged", "replaced"] = "diverged") -> None:
+        """Keep the image of a state that is given up, and log where. Idempotent. Raises OSError."""
+        path = f"{self.path}/{kind}-{image.applied_index}-{crc32(image.state.text):08x}.json"
         if not self._disk.exists(path):
             self.stage_image("diverged", image)
             self._disk.rename(f"{self.image_path}.diverged", path)
             self._disk.sync_directory(self.path)
-            logger.warning("the diverged state, as of index %d, is kept in %s", image.applied_index, path)
-        kept = [entry for entry in os.scandir(self.path) if entry.name.startswith(DIVERGED_PREFIX)]
+            logger.warning("the %s state, as of index %d, is kept in %s", kind, image.applied_index, path)
+        kept = [entry for entry in os.scandir(self.path) if entry.name.startswith(f"{kind}-")]
         for entry in sorted(kept, key=lambda entry: entry.stat().st_mtime_ns)[:-DIVERGED_KEPT_MAX]:
             logger.warning("removing %s, the oldest of the states that were set aside", entry.path)
             self._disk.unlink(entry.path)
@@ -236,8 +239,31 @@ class Files:
         self._write(REBUILD_NAME, {**rebuild._asdict(), "failed_index": 0})  # release 0.6.0 needs the field
 
     def remove_rebuild(self) -> None:
+        self._remove(REBUILD_NAME)
+
+    def read_history(self) -> DigestHistory:
+        """Raises FormatTooNew, OSError."""
+        try:
+            content = read_json(self._disk, self.path, DIGESTS_NAME)
+        except FileNotFoundError:
+            return DigestHistory()
+        except CorruptIdentity:
+            logger.warning("%s/%s is damaged. The next comparison replaces it", self.path, DIGESTS_NAME)
+            return DigestHistory()
+        matched, disputers = frozenset(content["matched"]), frozenset(content["disputers"])
+        return DigestHistory(content["is_copy"], matched, disputers)
+
+    def write_history(self, history: DigestHistory) -> None:
+        """Raises StorageError."""
+        members = {"matched": sorted(history.matched), "disputers": sorted(history.disputers)}
+        self._write(DIGESTS_NAME, {"is_copy": history.is_copy, **members})
+
+    def remove_history(self) -> None:
+        self._remove(DIGESTS_NAME)
+
+    def _remove(self, name: str) -> None:
         with suppress(FileNotFoundError):
-            self._disk.unlink(f"{self.path}/{REBUILD_NAME}")
+            self._disk.unlink(f"{self.path}/{name}")
             self._disk.sync_directory(self.path)
 
     def _write(self, name: str, content: dict[str, object]) -> None:
@@ -291,6 +317,7 @@ class Sink:
 
     def commit(self) -> None:
         self._set_aside()
+        self._files.remove_history()
         self._files.commit_image("incoming")
         self._files.remove_rebuild()
 

@@ -53,6 +53,17 @@ class HeldResults:
         # A proposal of an earlier term that is still held must not be taken for lost.
         self._proposals.applied_term(self._held[0].command.term if self._held else self._applied_term)
 
+    def void(self, first_index: LogIndex, last_index: LogIndex) -> None:
+        """Withdraw the results of these commands, since this member has adopted another one's outcomes."""
+        text = "the voters run different programs, and reached the same state with different results"
+        has_failed = self._replica.outcomes.has_failed
+        self._held = deque(
+            held._replace(result=OutcomeUnknown(text), has_failed=has_failed(held.command.index))
+            if first_index <= held.command.index <= last_index
+            else held
+            for held in self._held
+        )
+
     def forget_ended(self) -> None:
         """Drop the results whose proposals have ended otherwise, for example by their timeout."""
         self._held = deque(held for held in self._held if held.sequence in self._proposals)

@@ -34,7 +34,8 @@ class JsonMachine(CheckedMachine, Generic[S]):
 
     If members run different programs, a command takes effect only if it succeeds at a majority of the voters,
     and `propose` waits until that is decided. A member whose state then differs stops serving
-    (raft.StateDiverged) until it has fetched a voter's state.
+    (raft.StateDiverged) until it has fetched a voter's state. If no majority has independently reached
+    another state, it keeps its own, and `NodeStatus.state_problem` asks the operator to choose.
 
     `state` is the initial state of a new cluster, a dict or a list. A member that joins gets the cluster's
     state instead. Besides JSON's types, keys and values may be tuple, set, frozenset, bytes, deque, Counter,
@@ -45,6 +46,7 @@ class JsonMachine(CheckedMachine, Generic[S]):
     `version`, from 1 to 65535, is the version of `apply`. Commands carry their proposer's version. A member
     with a lower one, or none, stops serving at such a command until it is upgraded (raft.UpgradeRequired).
     With a version, a member also stops serving if its digest differs from that of a majority of the voters.
+    A learner refuses to propose a command that is too new for a voter (raft.ProposalDropped).
 
     `command_version(command)` returns the version that introduced a command, or 0 if the program had it
     before it had a version. The command then carries that one, so older members keep serving until a new
@@ -119,7 +121,7 @@ class JsonMachine(CheckedMachine, Generic[S]):
 
     def restore(self, sink: SnapshotSink, index: LogIndex) -> None:
         assert isinstance(sink, Sink) and sink.image.applied_index == index
-        self._replica.use(sink.image)
+        self._replica.use_copy(sink.image)
 
     def make_check(self, components: Components) -> StateCheck:
         return Comparison(self._replica, components)

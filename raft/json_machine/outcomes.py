@@ -52,7 +52,7 @@ class Outcomes:
         after, through = max(self.listed_after, other.listed_after), min(self.last_index, other.last_index)
         if through < after:
             return Match(0)
-        if self.origin == other.origin and self._count(after) != other._count(after):
+        if self.origin == other.origin and self.failure_count(after) != other.failure_count(after):
             return Match(0, after)
         own, others = self._between(after, through), other._between(after, through)
         if own == others:
@@ -60,7 +60,7 @@ class Outcomes:
         index = min(set(own) ^ set(others))
         return Match(index - 1, index)
 
-    def _count(self, through: LogIndex) -> int:
+    def failure_count(self, through: LogIndex) -> int:
         return self.unlisted_count + bisect_right(self.failures, through)
 
     def _between(self, after: LogIndex, through: LogIndex) -> tuple[LogIndex, ...]:
@@ -78,7 +78,7 @@ class Outcomes:
         if index <= self.listed_after:
             return self
         listed = self._between(index, self.last_index)
-        return Outcomes(self.last_index, self.origin, index, self._count(index), listed)
+        return Outcomes(self.last_index, self.origin, index, self.failure_count(index), listed)
 
     def followed_by(self, failures: Sequence[LogIndex], last_index: LogIndex) -> Outcomes:
         """Return the record with the commands up to `last_index` added, of which `failures` have failed."""

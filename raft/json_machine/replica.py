@@ -24,6 +24,7 @@ from raft.core.errors import Refused, StorageError, UpgradeRequired
 from raft.core.types import LogIndex
 from raft.json_machine.defaultdicts import Defaultdicts
 from raft.json_machine.digest import Steps, digest_steps
+from raft.json_machine.digest_history import DigestHistory
 from raft.json_machine.encoding import SCALARS, UnsupportedState, encode_state
 from raft.json_machine.files import Files, Image, Rebuild
 from raft.json_machine.outcomes import Outcomes
@@ -73,6 +74,7 @@ class Replica(Generic[S]):
         self._first_image = Image(Outcomes(), encode_state(state))
         self._flush_after_bytes = 1
         self.defaultdicts = Defaultdicts()
+        self.history = DigestHistory()
         self.vote = Vote()
         self.has_complete_vote = False
         """False in a new directory, and in one of an older release."""
@@ -86,7 +88,7 @@ class Replica(Generic[S]):
         try:
             image = files.read_image() or self._first_image
             self.vote, self.has_complete_vote = files.read_vote(image.outcomes)
-            rebuild = files.read_rebuild()
+            rebuild, self.history = files.read_rebuild(), files.read_history()
         except OSError as error:
             raise StorageError(f"the state cannot be read: {os_reason(error, path)}") from error
         self._require_version(image.version)
@@ -103,13 +105,19 @@ class Replica(Generic[S]):
         self.outcomes = image.outcomes
         self._failures: list[LogIndex] = []
         """Those of the commands that are being applied. `outcomes` does not have them yet."""
-        self._state_version = image.version
+        self.state_version = image.version
+        """The highest version of a command that was applied."""
         self.needed_version = 0
         """The version of a snapshot that was too new for this member."""
         self.rebuild = None
         self._digest = ""
         """That of the state, if it is known."""
         self._set_image(image)
+
+    def use_copy(self, image: Image) -> None:
+        """Switch to an image that another member has sent."""
+        self.use(image)
+        self.history = DigestHistory()
 
     def _set_image(self, image: Image) -> None:
         self._image = image
@@ -170,9 +178,9 @@ class Replica(Generic[S]):
 
     def _apply_one(self, command: Command) -> object:
         version = command.version if type(command) is VersionedCommand else 0
-        if version > self._state_version:
+        if version > self.state_version:
             self._require_version(version)
-            self._state_version = version
+            self.state_version = version
         try:
             decoded = decode_command(command.data)
         except ValueError as error:
@@ -289,7 +297,7 @@ class Replica(Generic[S]):
 
     def _renew_image(self, outcomes: Outcomes) -> None:
         try:
-            self._set_image(Image(outcomes, encode_state(self.state, self.defaultdicts), self._state_version))
+            self._set_image(Image(outcomes, encode_state(self.state, self.defaultdicts), self.state_version))
         except UnsupportedState as error:
             self._retry_after_bytes = self._kept_bytes + max(self._kept_bytes // 4, self._flush_after_bytes)
             self._record_unsupported(error)
@@ -328,10 +336,12 @@ class Replica(Generic[S]):
         self._require_version(image.version)
 
     def set_aside(self) -> None:
-        """Keep the state on disk if it has diverged or is suspect. Blocking. Raises StorageError."""
-        if self.files.path and self.applied_index and (self.rebuild is not None or self.suspect_index):
+        """Keep the state on disk before it is replaced. Even one that only lags may be the last with the
+        right effect of a command. Blocking. Raises StorageError."""
+        if self.files.path and self.applied_index:
+            differs = self.rebuild is not None or self.suspect_index or self.history.disputers
             try:
-                self.files.set_aside(self.take_image())
+                self.files.set_aside(self.take_image(), "diverged" if differs else "replaced")
             except OSError as error:
                 raise StorageError(
                     f"the state cannot be kept: {os_reason(error, self.files.path)}"

@@ -4,10 +4,12 @@ A voter's vote is its record of outcomes. It only grows, and is saved before any
 with another program cannot change it. A success is decided once a majority has the same record up to it, and
 a failure once no majority for its success is possible. So two decisions cannot contradict each other.
 
-A vote that contradicts a decision is void from there on, and is replaced by the decision.
+A vote that contradicts a decision is void from there on, and is replaced by the decision. The only other
+change is `reconcile`, between outcomes that have led to the same state.
 
-A voter that cannot apply commands, because its program is too old or its state is lost, copies another
-voter's vote. So the cluster still needs only a majority that runs.
+A voter that cannot apply commands, because its program is too old or its state is lost, copies the votes of
+the voters that can, as far as they all agree. So the cluster still needs only a majority that runs, and the
+copy takes no side.
 """
 
 from __future__ import annotations
@@ -81,6 +83,26 @@ def follow_decisions(own: Vote, votes: Mapping[NodeId, Vote], membership: Member
             own = own.continued_by(decided)
             own = Vote(own.outcomes, max(own.decided_index, own.outcomes.compare(decided).same_index))
     return own
+
+
+def copy_unanimous(own: Vote, records: Collection[Outcomes]) -> Vote:
+    """Return `own` with the outcomes added that all of `records` have."""
+    for record in records:
+        own = own.continued_by(record.through(min(record.compare(each).same_index for each in records)))
+    return own
+
+
+def reconcile(own: Vote, other: Outcomes, index: LogIndex) -> Vote:
+    """Return `own` with the outcomes of `other` up to `index`, where both have led to the same state, if the
+    first command on which they differ has failed there. The failure prevails since any program can replay
+    it."""
+    first = own.outcomes.compare(other).different_index
+    if not 0 < first <= index <= other.last_index:
+        return own
+    if own.outcomes.failure_count(first) > other.failure_count(first):
+        return own
+    outcomes = own.outcomes.through(first - 1).continued_by(other.through(index)).continued_by(own.outcomes)
+    return Vote(outcomes, min(own.decided_index, first - 1))
 
 
 def count_votes(

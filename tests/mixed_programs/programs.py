@@ -29,6 +29,11 @@ def upgraded(numbers: list, command: list) -> None:
     correct(numbers, ["add", command[1]] if command[0] == "new" else command)
 
 
+def forgetful(numbers: list, command: list) -> None:
+    """Has the right outcomes without their effects, so only a digest shows the bug."""
+    correct([], command)
+
+
 def idle(numbers: list, command: list) -> None:
     """For a learner that only follows the log."""
 

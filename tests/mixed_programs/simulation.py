@@ -2,7 +2,8 @@
 
 In half of the seeds only one voter, the canary, ever runs a faulty program. The other voters must then never
 diverge. In the other seeds any voter may get any program, also all at once after a crash. In the end all run
-a program that accepts every command, and must serve equal states.
+a program that accepts every command, and must serve equal states. Without a canary, they may need an operator
+for that.
 """
 
 from __future__ import annotations
@@ -24,7 +25,6 @@ from tests.mixed_programs.ledger import Ledger, Violation
 from tests.support.raft.cluster import Cluster, steady, url
 from tests.support.virtual_loop import run_virtually
 
-FAULTS = 12
 CALL_TIMEOUT_S = 3.0
 RECOVERY_S = 120.0
 FAULTY = (programs.lenient, programs.crashing, programs.upgraded)
@@ -66,9 +66,12 @@ class Disk:
 
 
 class Simulation(Cluster):
+    canary_share = 0.5
+    fault_count = 12
+
     def __init__(self, seed: int, path: Path) -> None:
         self.random = random = Random(seed)
-        has_canary = random.random() < 0.5
+        has_canary = random.random() < self.canary_share
         size = random.choice((3, 3, 5) if has_canary else (1, 2, 3, 3, 4))
         log_bytes = random.choice((4096, 1 << 16))
         super().__init__(
@@ -94,7 +97,7 @@ class Simulation(Cluster):
         async with self:
             await self._add_learner()
             clients = [asyncio.create_task(self._client()) for _ in range(3)]
-            for _ in range(FAULTS):
+            for _ in range(self.fault_count):
                 await asyncio.sleep(self.random.choice((0.05, 0.5, 2.0)))
                 await self._fault()
             for client in clients:
@@ -223,9 +226,18 @@ class Simulation(Cluster):
         with suppress(raft.UpgradeRequired):  # its state is too new for this program
             await self.start(node_id)
 
+    async def _discard_kept_states(self) -> None:
+        """Follow the advice of the members that contradict a decision, and that no majority overrules."""
+        for node_id, node in list(self.nodes.items()):
+            if "so it is kept" in node.status().state_problem:
+                self.counts["operator_choices"] += 1
+                await self._end(node_id)
+                (self.directory / f"n{node_id}/state/state.json").unlink()
+                await self.start(node_id)
+
     async def _recover(self) -> None:
         self.network.heal()
-        self.canary = 0  # the majority changes its program too
+        has_operator, self.canary = not self.canary, 0  # the majority changes its program too
         for node_id in self.programs:
             await self._end(node_id)
             await self._deploy(node_id, programs.lenient)
@@ -235,6 +247,8 @@ class Simulation(Cluster):
             if loop.time() > end_s:
                 problems = {node_id: node.status().state_problem for node_id, node in self.nodes.items()}
                 raise Violation(f"the voters do not serve again: {problems}")
+            if has_operator:
+                await self._discard_kept_states()
             await asyncio.sleep(1)
         if any(state != states[0] for state in states):
             raise Violation(f"the voters differ: {states}")

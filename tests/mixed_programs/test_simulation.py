@@ -8,20 +8,31 @@ from pathlib import Path
 import pytest
 
 from raft.json_machine import comparison, votes
+from raft.json_machine.digest_history import DigestHistory
 from raft.json_machine.files import Files
 from raft.json_machine.votes import Vote
 from tests.mixed_programs.ledger import Violation
+from tests.mixed_programs.silent_canary import SilentCanary
 from tests.mixed_programs.simulation import Simulation
 
 
-def run(seeds: range, path: Path) -> Counter[str]:
-    return sum((Simulation(seed, path / str(seed)).run() for seed in seeds), Counter())
+def run(seeds: range, path: Path, simulation: type[Simulation] = Simulation) -> Counter[str]:
+    return sum((simulation(seed, path / str(seed)).run() for seed in seeds), Counter())
 
 
 @pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 80), marks=pytest.mark.slow)], ids=str)
 def test_what_callers_were_told_stands(tmp_path: Path, seeds: range) -> None:
     counts = run(seeds, tmp_path)
     assert all(counts[name] for name in ("acknowledged", "Refused", "StateDiverged", "states_set_aside"))
+
+
+@pytest.mark.slow
+def test_a_silent_canary_overrules_nobody_unless_copies_count(tmp_path: Path, monkeypatch) -> None:
+    with monkeypatch.context() as patch, pytest.raises(Violation, match="given up"):
+        patch.setattr(DigestHistory, "counts_against", lambda *_: True)
+        for seed in range(300):
+            SilentCanary(seed, tmp_path / f"planted {seed}").run()
+    run(range(seed, seed + 10), tmp_path, SilentCanary)
 
 
 def trusts_itself(own: Vote, *_: object, **__: object) -> Vote:

@@ -189,6 +189,7 @@ def test_a_rollback_that_cannot_replay_a_command_does_not_serve(tmp_path: Path, 
         await cluster.restart(1, new)
         assert await cluster.read(1) == ["fire"]
         if size > 1:
+            await cluster.restart(2, new)
             assert await rebuilt(cluster, size) == ["fire"]
 
     cluster = VirtualJobs(tmp_path, size=size)

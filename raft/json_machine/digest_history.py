@@ -1,0 +1,49 @@
+"""What a member remembers of comparing digests, so that a copy never counts as a second opinion.
+
+A state that came by a snapshot has its sender's faults. So it is no evidence against another member until the
+two have had equal digests: only a later difference is the work of its own program. Once it has matched every
+voter, it counts against any member, like the state of a founder.
+
+A voter with another digest *disputes* this state. That lasts, also while it is down, until their digests
+match, a majority that counts against it shares this state, or it has given up its state or its vote.
+
+A snapshot resets the history before it replaces the state. A member without a history counts as a copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Set
+from typing import NamedTuple
+
+from raft.core.types import Membership, NodeId
+
+
+class DigestHistory(NamedTuple):
+    is_copy: bool = True
+    matched: frozenset[NodeId] = frozenset()
+    """Of a copy: the members whose digest it has matched."""
+    disputers: frozenset[NodeId] = frozenset()
+
+    def counts_against(self, node_id: NodeId) -> bool:
+        return not self.is_copy or node_id in self.matched
+
+    def after_round(
+        self,
+        own_id: NodeId,
+        equal: Mapping[NodeId, DigestHistory],
+        different: Set[NodeId],
+        membership: Membership,
+    ) -> DigestHistory:
+        """Return the history after a comparison with other members, whose digests were `equal` or
+        `different`."""
+        others = (membership.voters | membership.voters_outgoing) - {own_id}
+        matched = self.matched.union(equal) & membership.members
+        own = DigestHistory(True, matched) if self.is_copy and others - matched else DigestHistory(False)
+        side = {**equal, own_id: own}
+        disputers = self.disputers.union(different).difference(equal) & others
+        return own._replace(disputers=frozenset(i for i in disputers if not overrules(side, i, membership)))
+
+
+def overrules(side: Mapping[NodeId, DigestHistory], node_id: NodeId, membership: Membership) -> bool:
+    """Whether those members of `side` that count against this member are a majority of the voters."""
+    return membership.has_quorum(i for i, history in side.items() if history.counts_against(node_id))

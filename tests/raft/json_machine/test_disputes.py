@@ -1,0 +1,268 @@
+"""A copy is no second opinion, a learner stops no voter, and a majority with equal states serves."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import raft
+from raft.core.messages import StateReport
+from raft.json_machine import comparison
+from raft.json_machine.digest_history import DigestHistory
+from raft.json_machine.machine import replica_of
+from raft.json_machine.outcomes import Outcomes
+from raft.json_machine.votes import Vote, copy_unanimous, reconcile
+from tests.raft.runtime.job_cluster import Jobs, new, old
+from tests.raft.runtime.virtual_cluster import VirtualJobs
+from tests.support.raft.cluster import until, url
+
+slow = pytest.mark.slow
+
+THREE = raft.Membership(voters=frozenset({1, 2, 3}))
+ORIGINAL, COPY = DigestHistory(is_copy=False), DigestHistory()
+
+
+def forgetful(jobs: list, command: list) -> None:
+    old(list(jobs), command)
+
+
+def tolerant(jobs: list, command: list) -> None:
+    with suppress(raft.Refused):
+        old(jobs, command)
+
+
+class Growing(VirtualJobs):
+    def config(self, node_id: int, **settings) -> raft.NodeConfig:
+        return super().config(node_id, peer_urls=(url(node_id),), **settings)
+
+    async def add_learner(self, node_id: int, apply, **options) -> None:
+        await self.nodes[1].add_member(node_id, [url(node_id)], is_learner=True, timeout_s=30)
+        path = str(self.directory / f"n{node_id}")
+        raft.DataDirectory.open(
+            path, cluster_id=77, node_id=node_id, members=self.members, is_joining=True
+        ).close()
+        await self.restart(node_id, apply, **options)
+
+
+async def split(cluster: Jobs, version: int | None = 1) -> None:
+    """With member 3 down, member 2 acknowledges a command that the leader, member 1, forgets."""
+    await cluster.restart(1, forgetful, version=version)
+    await cluster.lead(1)
+    await cluster.stop(3)
+    await cluster.write(2, "add", "fire")
+
+
+async def copy_unnoticed(cluster: Jobs, version: int | None = 1) -> None:
+    """Member 2 stops before the digests are compared, and member 3 gets the state of member 1."""
+    await split(cluster, version)
+    await cluster.stop(2)
+    await cluster.nodes[1].compact_log()
+    await cluster.restart(3, old, version=version)
+    assert await cluster.read(3) == []
+
+
+def test_a_copy_counts_against_the_members_that_it_has_matched() -> None:
+    partly = COPY.after_round(3, {1: ORIGINAL}, set(), THREE)
+    assert partly.counts_against(1) and not partly.counts_against(2)
+    assert partly.after_round(3, {2: ORIGINAL}, set(), THREE) == ORIGINAL
+
+
+def test_a_dispute_lasts_until_an_independent_majority_settles_it() -> None:
+    disputed = ORIGINAL.after_round(1, {}, {2, 9}, THREE)
+    assert disputed.disputers == {2}
+    assert disputed.after_round(1, {3: COPY}, set(), THREE) == disputed
+    assert disputed.after_round(1, {3: ORIGINAL}, set(), THREE) == ORIGINAL
+    assert disputed.after_round(1, {2: COPY}, set(), THREE) == ORIGINAL
+
+
+def test_a_copied_vote_takes_no_side() -> None:
+    assert copy_unanimous(Vote(), [Outcomes(9), Outcomes(9, failures=(5,))]) == Vote(Outcomes(4))
+    assert copy_unanimous(Vote(), [Outcomes(9), Outcomes(6)]) == Vote(Outcomes(6))
+
+
+def test_only_one_side_yields_and_only_as_far_as_the_states_were_compared() -> None:
+    one, other = Vote(Outcomes(9, failures=(5, 8)), 2), Vote(Outcomes(9, failures=(3, 9)), 2)
+    assert reconcile(one, other.outcomes, 7) == Vote(Outcomes(9, failures=(3, 8)), 2)
+    assert reconcile(other, one.outcomes, 7) == other and reconcile(one, other.outcomes, 2) == one
+
+
+def test_a_new_member_waits_until_the_operator_has_chosen_a_side(tmp_path: Path) -> None:
+    async def scenario(cluster: Growing) -> None:
+        await split(cluster)
+        await cluster.add_learner(4, old, version=1)
+        assert "sent to nobody" in await cluster.problem(1) and "member 1" in await cluster.problem(2)
+        await until(lambda: cluster.nodes[1].stats.snapshots_failed, "it has withheld its state")
+        assert cluster.machines[4].is_lost
+        await cluster.stop(1)
+        (tmp_path / "n1/state/state.json").unlink()
+        await cluster.restart(1, old, version=1)
+        assert [await cluster.read(i) for i in (1, 2, 4)] == [["fire"]] * 3
+
+    Growing(tmp_path, version=1).run(scenario)
+
+
+@slow
+def test_a_dispute_outlasts_a_restart_and_the_absence_of_the_other_side(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await split(cluster)
+        await cluster.problem(1)
+        await cluster.nodes[1].compact_log()
+        await cluster.stop(2)
+        for node_id in (1, 3):
+            await cluster.restart(node_id, old, version=1)
+        await until(lambda: cluster.nodes[1].stats.snapshots_failed > 2, "it has withheld its state")
+        assert not cluster.nodes[3].stats.snapshots_installed
+
+    VirtualJobs(tmp_path, version=1).run(scenario)
+
+
+@pytest.mark.parametrize("version", [1, pytest.param(None, marks=slow)])
+def test_a_copy_overrules_neither_by_its_digest_nor_by_its_outcomes(tmp_path: Path, version) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await copy_unnoticed(cluster, version)
+        for node_id in (1, 3, 2):
+            await cluster.restart(node_id, old, version=version)
+        await until(lambda: cluster.nodes[2].status().mismatched == {1, 3}, "digests are compared")
+        assert await cluster.read(2) == ["fire"]
+        await cluster.write(1, "first", "mow")
+        with pytest.raises(raft.StateDiverged, match="so it is kept"):
+            await cluster.read(2)
+        assert cluster.machines[2].state == ["fire"] and not cluster.machines[2].is_lost
+
+    VirtualJobs(tmp_path, version=version).run(scenario)
+
+
+@slow
+def test_a_learner_that_is_promoted_is_still_a_copy(tmp_path: Path) -> None:
+    async def scenario(cluster: Growing) -> None:
+        await split(cluster)
+        cluster.drops = lambda m: isinstance(m, StateReport) and 2 in (m.sender, m.to)
+        await cluster.add_learner(4, old, version=1)
+        await until(lambda: not cluster.machines[4].is_lost, "it has a state")
+        cluster.drops = lambda _: False
+        await cluster.nodes[1].remove_member(3)
+        await cluster.read(4)
+        await cluster.nodes[1].promote_member(4)
+        await until(lambda: "member 1, 4" in cluster.nodes[2].status().state_problem, "it tells")
+        assert await cluster.read(2) == ["fire"]
+
+    Growing(tmp_path, version=1).run(scenario)
+
+
+@slow
+def test_a_state_that_lags_too_far_to_be_compared_is_kept(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await copy_unnoticed(cluster)
+        await cluster.restart(1, old, version=1)
+        await cluster.write(1, "add", "mow")
+        for node_id in (1, 3):
+            await cluster.read(node_id)
+            await cluster.nodes[node_id].compact_log()
+        await cluster.restart(2, old, version=1)
+        await cluster.read(2)
+
+    VirtualJobs(tmp_path, version=1).run(scenario)
+    [kept] = tmp_path.glob("n2/state/replaced-*")
+    assert kept.read_text().endswith('["fire"]')
+
+
+@slow
+def test_members_that_have_joined_overrule_a_later_canary(tmp_path: Path) -> None:
+    async def scenario(cluster: Growing) -> None:
+        for node_id in (2, 3):
+            await cluster.add_learner(node_id, old, version=1)
+            await cluster.read(node_id)
+            await cluster.nodes[1].promote_member(node_id)
+        await until(lambda: not replica_of(cluster.machines[3]).history.is_copy, "it was compared")
+        await split(cluster)
+        await cluster.restart(3, old, version=1)
+        await until(lambda: cluster.machines[1].is_lost, "the canary is overruled")
+        await cluster.restart(1, old, version=1)
+        assert await cluster.read(1) == ["fire"]
+
+    Growing(tmp_path, size=1, version=1).run(scenario)
+
+
+def test_a_learner_proposes_only_what_every_voter_can_apply(tmp_path: Path) -> None:
+    async def scenario(cluster: Growing) -> None:
+        await cluster.add_learner(4, new, version=2)
+        for node_id in (1, 2, 3):
+            for _ in ("before it has heard from the voters", "and after"):
+                with pytest.raises(raft.ProposalDropped, match="too new for a voter"):
+                    await cluster.nodes[4].propose(["add", "mow"], timeout_s=30)
+            assert await cluster.read(3) == []
+            await cluster.restart(node_id, new, version=2)
+            await cluster.restart(4, new, version=2)
+        await cluster.nodes[4].propose(["urgent", "fire"], timeout_s=30)
+
+    Growing(tmp_path, version=1).run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("size", "canary", "rolls_back"),
+    [
+        (3, 2, True),
+        *(pytest.param(*case, marks=slow) for case in [(3, 1, False), (5, 2, False), (4, 1, True)]),
+    ],
+)
+def test_a_majority_with_equal_states_serves(
+    tmp_path: Path, size: int, canary: int, rolls_back: bool
+) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.restart(canary, old)
+        await cluster.lead(1)
+        for node_id in range(size // 2 + 2, size + 1):
+            await cluster.stop(node_id)
+        with pytest.raises(raft.OutcomeUnknown, match="timed out" if rolls_back else "the same state"):
+            await cluster.nodes[3 - canary].propose(["unknown"], timeout_s=0.5 if rolls_back else 30)
+        if rolls_back:
+            await cluster.restart(canary, tolerant)
+        await cluster.write(1, "add", "mow")
+        await cluster.restart(size, tolerant)
+        for node_id, node in cluster.nodes.items():
+            assert await cluster.read(node_id) == ["mow"] and not node.stats.snapshots_installed
+
+    cluster = VirtualJobs(tmp_path, size=size)
+    cluster.make_machine = lambda _: raft.JsonMachine(tolerant, [])
+    cluster.run(scenario)
+
+
+@slow
+def test_a_voter_that_had_decided_otherwise_rejoins_the_reconciled_ones(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        for node_id in (1, 3):
+            await cluster.restart(node_id, tolerant)
+        await cluster.lead(1)
+        await cluster.read(3)
+        cluster.drops = lambda message: isinstance(message, StateReport) and message.sender == 3
+        await cluster.write(3, "unknown")
+        await cluster.stop(3)
+        cluster.drops = lambda _: False
+        await cluster.write(1, "add", "mow")
+        await cluster.stop(2)
+        await cluster.restart(3, tolerant)
+        await cluster.write(3, "add", "wash")
+        assert await cluster.read(1) == await cluster.read(3) == ["mow", "wash"]
+
+    VirtualJobs(tmp_path).run(scenario)
+
+
+@slow
+def test_the_backoff_starts_over_after_a_quiet_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.restart(2, new)
+        node, backoffs = cluster.nodes[2], []
+        for quiet_s in (0, 0, 6):
+            await asyncio.sleep(quiet_s)
+            await cluster.read(2)
+            with pytest.raises(raft.Refused):
+                await cluster.write(2, "urgent", "fire")
+            await until(lambda: node.stats.snapshots_installed > len(backoffs), "it is rebuilt")
+            backoffs.append(node._components.state_check._backoff_periods)
+        assert backoffs == [1, 3, 1]
+
+    monkeypatch.setattr(comparison, "BACKOFF_PERIODS_MAX", 5)
+    VirtualJobs(tmp_path).run(scenario)
