@@ -75,8 +75,8 @@ class _Cluster(NamedTuple):
     @classmethod
     def create(cls, founders: Sequence[Host]) -> _Cluster:
         token = f"quorumlog-{secrets.token_hex(8)}"
-        authorities = (Authority.create(f"{token} {name}") for name in ("members-ca", "store-ca"))
-        return cls(founders, token, secrets.token_hex(16), *authorities)
+        members_ca, store_ca = (Authority.create(f"{token} {name}") for name in ("members-ca", "store-ca"))
+        return cls(founders, token, secrets.token_hex(16), members_ca, store_ca)
 
     @classmethod
     def read(cls, folder: Path) -> _Cluster:
