@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from kvstore.storage.leveldb import LEVEL0_TABLES_MAX, directory_bytes
+from kvstore.storage.leveldb import LEVEL0_TABLES_MAX
 
 HEADROOM_FLUSHES = 2
 HEADROOM_BYTES_MAX = 128 * 1024 * 1024
@@ -46,12 +46,13 @@ def merge_pressure(level0_tables: int) -> float:
 
 
 def merge_progress(path: str) -> int:
-    """Return a number that changes while LevelDB writes tables: their size in the state directory `path`.
-    All slots count, because a snapshot that is arriving shares LevelDB's only thread."""
+    """Return a number that changes while LevelDB's thread works: the size of the files that only it writes,
+    in the state directory `path`. All slots count, because a snapshot that is arriving shares that thread."""
     total = 0
-    with suppress(OSError):  # a slot was just removed, or there is no free descriptor
-        for slot in filter(Path.is_dir, Path(path).iterdir()):
-            total += directory_bytes(str(slot), ".ldb")
+    with suppress(OSError):  # a file was just removed, or there is no free descriptor
+        for file in Path(path).glob("*/*"):
+            if file.suffix == ".ldb" or file.name.startswith("MANIFEST"):
+                total += file.stat().st_size
     return total
 
 

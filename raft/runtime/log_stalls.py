@@ -31,6 +31,10 @@ from raft.runtime.stats import NodeStats
 
 logger = logging.getLogger(__name__)
 
+FLUSH_STALL_FACTOR = 5
+"""A step of a flush may take this many times `stall_ticks`, since it can be several syncs of megabytes each.
+It gets at most half of `exit_ticks`, which leaves time to hand over."""
+
 
 class LogStalled(StorageError):
     """A write of the log or the state did not return within the limit. Fatal, and the process must exit: its
@@ -97,13 +101,15 @@ class StallDetector:
         self._state.tick(ticks, flush_progress)
         oldest = self._log if self._log.ticks >= self._state.ticks else self._state
         stalled_s = oldest.ticks * self._tick_s
+        flush_ticks_max = min(FLUSH_STALL_FACTOR * self._stall_ticks, self._exit_ticks // 2)
+        is_stalled = self._log.ticks >= self._stall_ticks or self._state.ticks >= flush_ticks_max
         if before < self._exit_ticks <= oldest.ticks:
             self._failed(oldest.error(self._path, stalled_s))
-        elif self.is_stalled and oldest.ticks < self._stall_ticks:
+        elif self.is_stalled and not is_stalled:
             logger.info("the disk answers again, after %.3g s", before * self._tick_s)
             self.is_stalled = False
             self._stall_changed(False)
-        elif not self.is_stalled and oldest.ticks >= self._stall_ticks:
+        elif is_stalled and not self.is_stalled:
             self.is_stalled = True
             self._stats.log_stalls += 1
             logger.warning(

@@ -64,7 +64,7 @@ async def test_a_dead_voter_is_unreachable_and_an_unmet_policy_fails_no_read(clu
             return (await client.ack_status(client.endpoints[0])).health.is_met is False
 
     async with cluster.client(*VOTERS) as client:
-        await client.ack_set(AckSettings(replicas=2, wait_point="before_apply"))
+        await client.ack_set(AckSettings(replicas=3, counts_learners=True, wait_point="before_apply"))
     assert await asyncio.to_thread(unreachable) == [0, 0]
     cluster.kill(2 if await cluster.leader() == 1 else 1)
     await wait_until(lambda: asyncio.to_thread(lambda: unreachable() == [0, 1]), "a voter is unreachable")

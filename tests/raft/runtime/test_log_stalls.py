@@ -86,9 +86,16 @@ def test_a_flush_without_progress_is_a_stall_whatever_the_log_does() -> None:
     assert end.told == [True] and isinstance(failure, LogStalled) and "of the state in n1" in str(failure)
 
 
+def test_a_step_of_a_flush_may_take_longer_than_a_write_of_the_log() -> None:
+    end = Watched(exit_ticks=200)
+    for tick in range(1000):
+        end.watch.tick(1, 0, tick // 50)
+    assert not end.told and not end.failures
+
+
 def test_a_stall_lasts_until_both_the_log_and_the_state_answer() -> None:
     end = Watched()
-    for job in [7] * 15 + [0] * 5:
+    for job in [7] * 25 + [0] * 5:
         end.watch.tick(1, job, "hung")
     assert end.told == [True]
     end.watch.tick(1, 0, None)
@@ -290,7 +297,7 @@ async def test_waiting_for_a_flush_is_a_stall_only_if_it_reports_no_progress(tmp
             writing = asyncio.create_task(added(node))
             await until(lambda: node._driver.applier.has_entries, "an entry waits")
             ticks = node.stats.ticks
-            await until(lambda: node.stats.ticks > ticks + 10, "it could have noticed")
+            await until(lambda: node.stats.ticks > ticks + 20, "it could have noticed")
             await until(lambda: node.status().is_log_stalled == (progress == "none"), "its status is right")
         finally:
             machine.released.set()
