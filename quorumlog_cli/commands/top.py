@@ -119,13 +119,13 @@ async def _readings(
     from kvstore.client import ClientError, Unavailable
     from quorumlog_cli.doctor.examination import examine
 
-    before, before_s = await examine(client, timeout_s, tls), time.monotonic()
+    before, before_s = await examine(client, timeout_s, tls, tries_reads=False), time.monotonic()
     if not before.members:
         raise Unavailable(f"no member answers: {before.seen[0].problem}", code="UNAVAILABLE")
     while True:
         await asyncio.sleep(interval_s)
         try:
-            now, now_s = await examine(client, timeout_s, tls), time.monotonic()
+            now, now_s = await examine(client, timeout_s, tls, tries_reads=False), time.monotonic()
         except ClientError:  # the asked member has just died: the next reading says so
             continue
         yield compare(before, now, now_s - before_s, datetime.now().astimezone())

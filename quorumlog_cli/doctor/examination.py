@@ -47,10 +47,15 @@ class _Page(NamedTuple):
     """From `presented`; empty without TLS."""
 
 
-async def examine(client: Client, timeout_s: float, tls: ssl.SSLContext | None) -> Facts:
-    """Ask the endpoints of `client`, and all members that these know. `tls` is for https endpoints."""
+async def examine(
+    client: Client, timeout_s: float, tls: ssl.SSLContext | None, *, tries_reads: bool = True
+) -> Facts:
+    """Ask the endpoints of `client`, and all members that these know. `tls` is for https endpoints.
+    `tries_reads`: also make a linearizable read at each, which may take until the timeout."""
     answers, members = await ask_members(client)
-    seen = await asyncio.gather(*(_seen(client, *answer, timeout_s, tls) for answer in answers.items()))
+    seen = await asyncio.gather(
+        *(_seen(client, *answer, timeout_s, tls, tries_reads=tries_reads) for answer in answers.items())
+    )
     if not members:
         return Facts(seen)
     unreadable = {key: problem for one in seen for key, problem in one.unreadable.items()}
@@ -93,6 +98,8 @@ async def _seen(
     answer: MemberStatus | ClientError,
     timeout_s: float,
     tls: ssl.SSLContext | None,
+    *,
+    tries_reads: bool,
 ) -> Observation:
     if isinstance(answer, ClientError):
         # A member that hangs must not double the wait.
@@ -113,7 +120,7 @@ async def _seen(
         unreadable=reported_unreadable(metrics.text),
         unserved=reported_unserved(metrics.text) if UNSERVED_FUNCTIONS in numbers else None,
         outsiders=reported_outsiders(metrics.text),
-        read_failure=await try_read(client, endpoint, answer, metrics.text),
+        read_failure=await try_read(client, endpoint, answer, metrics.text) if tries_reads else "",
     )
 
 
