@@ -69,6 +69,14 @@ def state_failed(path: str, error: Exception) -> StateFailed:
     )
 
 
+def wrong_base(path: str, base: bytes) -> StateFailed:
+    """Return the exception to raise for a state that was not restored from the backup `base`."""
+    what = "is not what this member was restored to" if base else "is from a backup, but this member is not"
+    return StateFailed(
+        path, f"it {what} (according to its file restored.json), and the log cannot rebuild the right state"
+    )
+
+
 class CommandUnknown(StateError):
     """The log holds a command of a later release. Nothing was changed."""
 

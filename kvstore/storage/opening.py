@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from kvstore.storage import leveldb, repair, slots, verification
 from kvstore.storage.collector import make_room_for_replay
 from kvstore.storage.database import Database, state_errors
-from kvstore.storage.errors import StateCorrupt
+from kvstore.storage.errors import StateCorrupt, wrong_base
 from raft import sync_path
 
 logger = logging.getLogger(__name__)
@@ -32,9 +32,9 @@ class Opened(NamedTuple):
     """Why the state on disk cannot be used, or "". If set, `database` is empty, and not active."""
 
 
-def open_state(path: str, should_stop: Callable[[], bool], lost_reason: str = "") -> Opened:
+def open_state(path: str, base: bytes | None, should_stop: Callable[[], bool], lost_reason: str) -> Opened:
     """Open the state in the directory `path`. Create an empty one if there is none, or if `lost_reason` says
-    why it cannot be used.
+    why it cannot be used. `base`: the backup that a state with data must come from; None accepts any.
 
     Raises StateError; StateWorkStopped if `should_stop` returned True while the state was being checked.
     """
@@ -44,6 +44,9 @@ def open_state(path: str, should_stop: Callable[[], bool], lost_reason: str = ""
         slot = None if lost_reason else slots.active_slot(path)
         if slot is not None:
             database = _open_slot(slot, should_stop)
+            on_error.callback(database.close)
+            if base is not None and database.facts.base != base and not database.facts.is_empty:
+                raise wrong_base(path, base)
         else:
             if retained and not lost_reason:
                 lost_reason = f"{os.path.join(path, slots.ACTIVE_NAME)} is missing"
