@@ -404,7 +404,7 @@ class Comparison(StateCheck):
             return
         for node_id in equal:
             replica.vote = reconcile(replica.vote, voters[node_id].vote.outcomes, index)
-        if first_index := replica.suspect_index:
+        if first_index := replica.outcomes.compare(replica.vote.outcomes).different_index:
             self._adopt_outcomes(index)
             self._results.void(first_index, index)
 

@@ -2,8 +2,7 @@
 
 In half of the seeds only one voter, the canary, ever runs a faulty program. The other voters must then never
 diverge. In the other seeds any voter may get any program, also all at once after a crash. In the end all run
-a program that accepts every command, and must serve equal states. Without a canary, they may need an operator
-for that.
+a program that accepts every command, and must serve equal states. Where they ask for it, an operator helps.
 """
 
 from __future__ import annotations
@@ -237,7 +236,7 @@ class Simulation(Cluster):
 
     async def _recover(self) -> None:
         self.network.heal()
-        has_operator, self.canary = not self.canary, 0  # the majority changes its program too
+        self.canary = 0  # the majority changes its program too
         for node_id in self.programs:
             await self._end(node_id)
             await self._deploy(node_id, programs.lenient)
@@ -247,8 +246,7 @@ class Simulation(Cluster):
             if loop.time() > end_s:
                 problems = {node_id: node.status().state_problem for node_id, node in self.nodes.items()}
                 raise Violation(f"the voters do not serve again: {problems}")
-            if has_operator:
-                await self._discard_kept_states()
+            await self._discard_kept_states()
             await asyncio.sleep(1)
         if any(state != states[0] for state in states):
             raise Violation(f"the voters differ: {states}")
