@@ -53,7 +53,7 @@ from kvstore.storage import leveldb, plyvel, repair, slots
 from kvstore.storage.damage import ValueDamaged
 from kvstore.storage.database import StateFacts, read_facts
 from kvstore.storage.engine import Engine
-from kvstore.storage.errors import StateCorrupt, StateError, reason_of
+from kvstore.storage.errors import StateCorrupt, StateError, reason_of, wrong_base
 from kvstore.store import Store
 from raft import Command, Inspection, ReplayedLog, StorageError, Verdict, replay_log
 
@@ -117,6 +117,8 @@ def salvage(
 ) -> tuple[ReplayedLog, Losses]:
     """Build a state in the empty directory `target` from what is intact in a data directory. The other
     arguments are as for StoppedMember. Raises StorageError, OSError."""
+    if not base:
+        _check_not_restored(found, work)
     problem = f"there is no state in {found.path} that could be salvaged"
     for number, slot in enumerate(_sources(found, has_log=has_log)):
         path = os.path.join(work, f"source-{number}")
@@ -132,6 +134,16 @@ def salvage(
     raise StorageError(problem)
 
 
+def _check_not_restored(found: Inspection, work: str) -> None:
+    """Raise StorageError if a state came from a backup. Its log would pass for a complete one."""
+    for number, slot in enumerate(_sources(found, has_log=False)):
+        path = os.path.join(work, f"probe-{number}")
+        with suppress(StateError, OSError), closing(_open_copy(slot, path, None)) as store:
+            if store.base:
+                raise StorageError(str(wrong_base(slot, b"")))
+        leveldb.wipe(path)
+
+
 def _sources(found: Inspection, *, has_log: bool) -> Iterator[str]:
     """Yield the slots to start from, the best first. "" is the empty state, for a log that is complete."""
     assert found.directory is not None, "the data directory is not initialized"
@@ -144,11 +156,12 @@ def _sources(found: Inspection, *, has_log: bool) -> Iterator[str]:
     yield from sorted(reversed(slots.complete_slots(path)), key=lambda slot: slot != active)
 
 
-def _open_copy(slot: str, path: str, base: bytes) -> _DamagedStore:
+def _open_copy(slot: str, path: str, base: bytes | None) -> _DamagedStore:
     os.mkdir(path, 0o700)
     if slot:
+        slots.activate(copy := slots.copy_slot(slot, path))
         with suppress(FileNotFoundError):
-            os.unlink(os.path.join(slots.copy_slot(slot, path), leveldb.CORRUPT_MARKER))
+            os.unlink(os.path.join(copy, leveldb.CORRUPT_MARKER))
     return _DamagedStore(path, base=base)
 
 

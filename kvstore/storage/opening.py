@@ -29,7 +29,7 @@ class Opened(NamedTuple):
     retained: set[str]
     """The other slots that may have data."""
     lost_reason: str
-    """Why the state on disk cannot be used, or "". If set, `database` is empty, and not active."""
+    """What is wrong with the state on disk, or "". If set, `database` is a substitute, and not active."""
 
 
 def open_state(path: str, base: bytes | None, should_stop: Callable[[], bool], lost_reason: str) -> Opened:
@@ -43,12 +43,12 @@ def open_state(path: str, base: bytes | None, should_stop: Callable[[], bool], l
         retained = set(slots.complete_slots(path))
         slot = None if lost_reason else slots.active_slot(path)
         if slot is not None:
-            database = _open_slot(slot, should_stop)
+            database, lost_reason = _open_active(slot, should_stop)
             on_error.callback(database.close)
             if base is not None and database.facts.base != base and not database.facts.is_empty:
                 raise wrong_base(path, base)
         else:
-            if retained and not lost_reason:
+            if any(map(os.listdir, retained)) and not lost_reason:
                 lost_reason = f"{os.path.join(path, slots.ACTIVE_NAME)} is missing"
             slots.remove_disposable(path)
             slot = slots.make_slot(path)
@@ -60,12 +60,30 @@ def open_state(path: str, base: bytes | None, should_stop: Callable[[], bool], l
                 slots.activate(slot)
             sync_path(os.path.dirname(os.path.abspath(path)))
         on_error.pop_all()
-    return Opened(database, retained - {slot}, lost_reason)
+    return Opened(database, retained - {database.slot}, lost_reason)
 
 
-def _open_slot(slot: str, should_stop: Callable[[], bool]) -> Database:
+def _open_active(slot: str, should_stop: Callable[[], bool]) -> tuple[Database, str]:
+    """Open the active slot, or a copy of it. Also return the reason for a copy.
+
+    LevelDB takes an incomplete record in its manifest for a torn write, and deletes the tables of all that
+    may follow. But the file may be truncated, or have a wrong length in it. Only the log can show whether
+    those tables are needed, so LevelDB gets a copy, which shares the large files.
+    """
     verification.check_access(slot)
-    manifest = verification.checked_manifest(slot)
+    manifest, is_incomplete = verification.check_manifest(slot)
+    if not is_incomplete:
+        return _open_slot(slot, manifest, should_stop), ""
+    reason = f"{manifest} ends in an incomplete record"
+    copy = slots.copy_slot(slot, os.path.dirname(slot))
+    slots.sync_slot(copy)
+    try:
+        return _open_slot(copy, manifest, should_stop), reason
+    except StateCorrupt as error:
+        raise StateCorrupt(slot, reason) from error
+
+
+def _open_slot(slot: str, manifest: Path, should_stop: Callable[[], bool]) -> Database:
     is_suspect = _had_corrupt_table(slot)
     is_repaired = repair.is_repaired(slot)
     try:
@@ -76,9 +94,10 @@ def _open_slot(slot: str, should_stop: Callable[[], bool]) -> Database:
         with state_errors(slot), ExitStack() as on_error:
             on_error.callback(engine.close)
             # LevelDB's lock is held by now, so these belong to no other process.
-            slots.remove_disposable(os.path.dirname(slot))
+            slots.remove_disposable(os.path.dirname(slot), [slot])
             if is_repaired:
                 repair.record_repaired(slot)
+            verification.check_table_sizes(engine)
             if is_suspect:
                 logger.info("verifying the tables in %s, since an earlier run found one corrupt", slot)
                 verification.check_tables(engine, should_stop)

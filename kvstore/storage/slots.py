@@ -173,11 +173,11 @@ def copy_active(path: str, target: str, link: Callable[[str, str], None] = os.li
     """
     slot = active_slot(path)
     if slot is not None:
-        copy_slot(slot, target, link)
+        activate(copy_slot(slot, target, link))
 
 
 def copy_slot(slot: str, target: str, link: Callable[[str, str], None] = os.link) -> str:
-    """Like `copy_active`, for any slot. Return the copy."""
+    """Like `copy_active`, for any slot. Return the copy, which is not activated."""
     copy = make_slot(target)
     for name in os.listdir(slot):
         source, place = os.path.join(slot, name), os.path.join(copy, name)
@@ -190,7 +190,6 @@ def copy_slot(slot: str, target: str, link: Callable[[str, str], None] = os.link
             except OSError:  # another file system, or one without links
                 pass
         shutil.copyfile(source, place)
-    activate(copy)
     return copy
 
 
@@ -220,6 +219,8 @@ def remove_slot(slot: str, should_stop: Callable[[], bool] = lambda: False) -> N
 
     Stops early if `should_stop`, which is checked before each file. The next start then removes the rest.
     """
+    if os.path.islink(slot):  # an operator has moved it to another disk
+        return os.unlink(slot)
     with suppress(FileNotFoundError):  # a rename, since a full disk may not take a new file
         os.rename(os.path.join(slot, LEVEL_DB_CURRENT), os.path.join(slot, _DISPOSABLE))
         sync_path(slot)

@@ -1,14 +1,14 @@
 """Checks the files of a state where LevelDB does not, and finds out which of them is damaged.
 
 Opening a LevelDB rewrites its manifest, and deletes the tables that the manifest does not list. So whatever
-could mislead it, or stop it halfway, is ruled out first. Nothing here changes the state.
+could mislead it, or stop it halfway, is looked for first. Nothing here changes the state.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
@@ -23,12 +23,10 @@ _REWRITTEN: Final = ("LOCK", REPAIRED_NAME)
 _MANIFEST_LINE: Final = re.compile(rb"(MANIFEST-[0-9]{1,20})\n")
 
 _BLOCK_BYTES: Final = 32 * 1024
-_RECORD_HEADER: Final = Struct("<IH")
-"""A manifest consists of blocks of records. Each record has a checksum, the length of its payload, a type of
-one byte, and the payload. The checksum covers type and payload, but not the length."""
-_CRC32C_POLYNOMIAL: Final = 0x82F63B78
-_CRC_MASK_DELTA: Final = 0xA282EAD8
-_32_BITS: Final = 0xFFFFFFFF
+_RECORD_HEADER: Final = Struct("<4xHx")
+"""A manifest consists of blocks of records. Each record has a checksum, the length of its payload, a type,
+and the payload. The checksum does not cover the length."""
+_LISTED_TABLE: Final = re.compile(rb"^ ([0-9]+):([0-9]+)\[", re.MULTILINE)
 
 
 def check_access(slot: str) -> None:
@@ -38,8 +36,9 @@ def check_access(slot: str) -> None:
             os.close(os.open(os.path.join(slot, name), os.O_RDWR if name in _REWRITTEN else os.O_RDONLY))
 
 
-def checked_manifest(slot: str) -> Path:
-    """Return the path of the manifest. Raises StateCorrupt, OSError."""
+def check_manifest(slot: str) -> tuple[Path, bool]:
+    """Return the path of the manifest, and whether its last record is incomplete. Raises
+    StateCorrupt, OSError."""
     current = Path(slot, slots.LEVEL_DB_CURRENT)
     match = _MANIFEST_LINE.fullmatch(current.read_bytes())
     if match is None:
@@ -51,32 +50,19 @@ def checked_manifest(slot: str) -> Path:
             last_block = file.read()
     except FileNotFoundError:
         raise StateCorrupt(slot, f"{current} names {manifest}, which is missing") from None
-    if _has_wrong_length(last_block):
-        raise StateCorrupt(slot, f"a record in {manifest} has a wrong length")
-    return manifest
-
-
-def _has_wrong_length(last_block: bytes) -> bool:
-    """Whether a record seems to extend beyond the end of the file, although its checksum shows that it is
-    complete. LevelDB would take it for a torn write, and silently drop it and all later records."""
     offset = 0
-    while (start := offset + _RECORD_HEADER.size) < len(last_block):
-        checksum, length = _RECORD_HEADER.unpack_from(last_block, offset)
-        offset = start + 1 + length
-        if offset > len(last_block):
-            return checksum in _prefix_checksums(last_block[start:])
-    return False
+    while offset + _RECORD_HEADER.size <= len(last_block):
+        offset += _RECORD_HEADER.size + _RECORD_HEADER.unpack_from(last_block, offset)[0]
+    return manifest, offset != len(last_block)
 
 
-def _prefix_checksums(data: bytes) -> Iterator[int]:
-    """Yield LevelDB's checksum, a masked CRC-32C, for each prefix of `data`."""
-    register = _32_BITS
-    for byte in data:
-        register ^= byte
-        for _ in range(8):
-            register = register >> 1 ^ (_CRC32C_POLYNOMIAL if register & 1 else 0)
-        crc = register ^ _32_BITS
-        yield ((crc >> 15 | crc << 17) + _CRC_MASK_DELTA) & _32_BITS
+def check_table_sizes(engine: Engine) -> None:
+    """Raise StateCorrupt if a table is truncated, which LevelDB would report as an I/O error."""
+    for number, size_bytes in _LISTED_TABLE.findall(engine.get_property(b"leveldb.sstables")):
+        table = Path(engine.name, f"{int(number):06}{slots.TABLE_SUFFIXES[0]}")
+        with suppress(FileNotFoundError):  # it has just been merged
+            if table.stat().st_size < int(size_bytes):
+                raise StateCorrupt(engine.name, f"{table} is truncated")
 
 
 def check_tables(engine: Engine, should_stop: Callable[[], bool]) -> None:

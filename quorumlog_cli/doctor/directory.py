@@ -20,7 +20,8 @@ SPACE_BYTES_MIN: Final = 1 << 30
 _ADVICE: Final[Mapping[str, tuple[str, Section]]] = {
     "recovering": (
         "Start it: it gets the lost data back from the others. The only member of a cluster does not start: "
-        "restore a backup, or continue with the remaining data: quorumlog force-new-cluster. Check its disk.",
+        "put the segment back, restore a backup, or continue with the remaining data: quorumlog "
+        "force-new-cluster. Check its disk.",
         Section.RECOVERING,
     ),
     "damaged": (

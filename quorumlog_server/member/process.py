@@ -58,7 +58,6 @@ from kvstore import (
     adopt_newest_format,
     allow_put_batches,
     build_methods,
-    open_or_rebuild,
     publish_labels,
     publish_member,
     shown_with_tls,
@@ -67,6 +66,7 @@ from kvstore.errors import SERVER_STOPPED, ApiError
 from kvstore.server import AnyMethod
 from kvstore.server.client_port import ClientPort
 from kvstore.server.http import Handler, StoreHttpServer
+from kvstore.store import open_provisionally
 from kvstore.tasks.publication import keep_urls_published
 from ngrpc.tls import server_credentials
 from quorumlog_server.compiled import CONSEQUENCE, REMEDY, missing_modules
@@ -495,7 +495,7 @@ class Member:
     async def _open_store(self, directory: DataDirectory, base: bytes) -> Store:
         """Open the state, which may take minutes after an upgrade."""
         open_store = partial(
-            open_or_rebuild,
+            open_provisionally,
             directory.state_path,
             base=base,
             flush_bytes=_own_flush_bytes(self._config.state_flush_bytes, directory),
@@ -579,7 +579,7 @@ class Member:
             raise _EndedEarly
         if not store.is_lost:
             self._is_state_discarded = False
-        if not (store.is_lost or store.lost_reason or node.status().is_recovering):
+        if not (store.is_lost or node.status().is_recovering):
             await asyncio.to_thread(store.remove_damaged)
 
     async def _serve_clients(
@@ -729,6 +729,7 @@ class Member:
             coordinator_urls=coordinator_urls,
             is_upgrade_finished=config.is_upgrade_finished,
         )
+        await asyncio.to_thread(context.store.remove_damaged)  # if the replay alone could not justify that
         # Everything that exists now lives as long as the process: the garbage collector need not look at it.
         gc.collect()
         gc.freeze()

@@ -128,6 +128,11 @@ class DataDirectory:
         self._incarnations = incarnations
         self.starts = Starts.read(disk, path)
         self.terms = PastTerms(disk, path)
+        self._has_state_without_log = (  # now, before a state machine creates its files
+            not disk.exists(f"{self.log_path}/{HIGH_WATER_NAME}")
+            and disk.exists(self.state_path)
+            and bool(disk.listdir(self.state_path))
+        )
 
     @staticmethod
     def is_used(path: str) -> bool:
@@ -223,9 +228,12 @@ class DataDirectory:
     def check_log(self) -> None:
         """Raise LostDurableData if the log has disappeared. A member that has started before had one.
         Without this check it would start with an empty log under its old incarnation, which its peers accept.
-        It could vote twice, and would lack entries that it acknowledged."""
-        has_started = self.starts.own or self._incarnations
-        if not has_started or self.disk.exists(f"{self.log_path}/{HIGH_WATER_NAME}"):
+        It could vote twice, and would lack entries that it acknowledged.
+
+        A member without peers may be reset, by deleting both its log and its state.
+        """
+        needs_log = self._incarnations or (self.starts.own and self._has_state_without_log)
+        if not needs_log or self.disk.exists(f"{self.log_path}/{HIGH_WATER_NAME}"):
             return
         # If there are segments, high_water.py raises the more precise error.
         if not self.disk.exists(self.log_path) or not list_segments(self.disk, self.log_path):

@@ -322,10 +322,11 @@ class LogStore:
         only from the next append, which an idle member does not make.
         """
         self._check_usable()
+        if self._unrecorded_lost_batch:
+            return  # see `compactable_index`
         if commit_index > self._hard_state.commit_index:
             self._hard_state = self._hard_state._replace(commit_index=commit_index)
         try:
-            self._record_loss()
             is_open = any(span.first_index <= index <= span.last_index for span in self.segments()[-1:])
             if is_open and (self._generation + 1 in self._files or self._has_room_for_spare):
                 self._make_room(self._options.segment_bytes)
@@ -369,6 +370,8 @@ class LogStore:
     def compactable_index(self, flushed_index: LogIndex, log_bytes_max: int) -> LogIndex:
         """Return the index to give to `compact` so that the log shrinks to `log_bytes_max`, or 0 if there is
         nothing to do. See compaction.compactable_index. Does not touch the disk."""
+        if self._unrecorded_lost_batch:
+            return 0  # after any write, the lost segment could not be put back
         return compactable_index(self.segments(), flushed_index, log_bytes_max)
 
     def discard_dropped(self) -> int:

@@ -65,7 +65,8 @@ def _plant(kind: type[_Database]) -> Callable[[], None]:
 
 
 def _slots_are_not_synced() -> None:
-    slots.sync_slot = lambda slot: None
+    sync_path = slots.sync_path
+    slots.sync_path = lambda path: None if "/slot-0" in path else sync_path(path)
 
 
 def _nothing_is_flushed() -> None:

@@ -28,15 +28,15 @@ class Disk:
 
     def __init__(self, place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.is_full = False
-        open_state = member_module.open_or_rebuild
+        open_state = member_module.open_provisionally
 
-        def open_or_rebuild(path: str, **how: Any) -> Any:
+        def open_provisionally(path: str, **how: Any) -> Any:
             if self.is_full:
                 raise StateFailed(path, os.strerror(errno.ENOSPC))
             return open_state(path, **how)
 
         place.mkdir()
-        monkeypatch.setattr(member_module, "open_or_rebuild", open_or_rebuild)
+        monkeypatch.setattr(member_module, "open_provisionally", open_provisionally)
         monkeypatch.setattr(disk_reserve, "free_bytes", lambda _: 0 if self.is_full else 1 << 40)
         monkeypatch.setattr(full_disk, "_roomy_place", lambda _: str(place))
         monkeypatch.setattr(full_disk, "_places", lambda: [str(place)])

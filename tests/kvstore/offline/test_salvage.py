@@ -119,6 +119,13 @@ async def test_a_damaged_value_costs_its_key_and_an_old_version_nothing(tmp_path
     assert await member.salvage() == (expected, Losses(keys=[(b"large2", revision)]))
 
 
+async def test_a_restored_member_that_has_lost_its_note_is_not_rebuilt_from_its_log(tmp_path):
+    member = Member(tmp_path)
+    member.base = b""
+    with pytest.raises(StorageError, match=r"restored\.json"):
+        await member.salvage()
+
+
 async def test_a_lost_file_costs_its_values(tmp_path):
     member = Member(tmp_path)
     member.files[0].unlink()

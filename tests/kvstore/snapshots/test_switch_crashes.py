@@ -15,7 +15,7 @@ import pytest
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.storage import slots
 from kvstore.storage.errors import StateCorrupt, StateFailed
-from kvstore.store import Store, open_or_rebuild
+from kvstore.store import Store, open_provisionally
 from tests.kvstore.transfer import committed, records, taken, written
 from tests.support.kvstore.files import active_slot, copy_state, tables
 from tests.support.kvstore.helpers import fill, put
@@ -62,7 +62,7 @@ class Crashes:
         found = []
         for number, step in enumerate(self.steps):
             path = str(self._copies / str(number))
-            store = open_or_rebuild(path, **options)
+            store = open_provisionally(path, **options)
             found.append((store.applied_index, records(store)))
             fill(store, PutRequest(key=b"it goes on"))
             slot = os.path.basename(active_slot(path))
@@ -138,7 +138,7 @@ def test_at_each_step_of_a_rebuild(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     os.unlink(tables(path)[0])
     crashes = Crashes(path, tmp_path / "crashes")
     crashes.install(monkeypatch)
-    store = open_or_rebuild(path)
+    store = open_provisionally(path)
     assert store.applied_index == 0
     store.apply([put(1)], 1)
     store.remove_damaged()
@@ -162,7 +162,7 @@ def test_at_each_step_into_a_state_that_was_lost(tmp_path: Path, monkeypatch: py
     monkeypatch.undo()
     lost = []
     for number in range(len(crashes.steps)):
-        again = open_or_rebuild(str(tmp_path / "crashes" / str(number)), base=b"base")
+        again = open_provisionally(str(tmp_path / "crashes" / str(number)), base=b"base")
         assert again.is_lost == (again.applied_index == 0) == (again.base != b"base")
         lost.append(again.is_lost)
         again.close()
@@ -181,7 +181,7 @@ def test_a_damaged_pointer_is_never_guessed(tmp_path: Path, content: bytes) -> N
     Path(path, "active").write_bytes(content)
     with pytest.raises(StateCorrupt, match="active"):
         Store(path)
-    store = open_or_rebuild(path)
+    store = open_provisionally(path)
     assert store.applied_index == 0
     store.close()
     assert sorted(os.listdir(path)) == ["active", "slot-000001"]
@@ -211,7 +211,7 @@ def test_a_state_of_the_old_layout_is_left_alone(tmp_path: Path) -> None:
     (path / "active").unlink()
     before = sorted(os.listdir(path))
     with pytest.raises(StateFailed, match="make the directory slot-000001"):
-        open_or_rebuild(str(path))
+        open_provisionally(str(path))
     assert sorted(os.listdir(path)) == before
     slot.mkdir()  # what it says to do
     for each in list(path.iterdir()):

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import StateCorrupt, Store, open_or_rebuild
+from kvstore import Store
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.storage.errors import StateFailed
+from kvstore.store import open_or_rebuild, open_provisionally
 from tests.kvstore.transfer import committed, records, taken, written
 from tests.support.file_troubles import permissions_enforced
 from tests.support.kvstore.files import copy_state, flip, tables
@@ -44,7 +45,7 @@ def test_a_lack_of_permission_changes_nothing(state, pattern):
     before, path = files(state), next(state.rglob(pattern))
     path.chmod(0)
     with permissions_enforced(), pytest.raises(StateFailed, match=rf"Permission denied \({path}\)"):
-        open_or_rebuild(str(state))
+        open_provisionally(str(state))
     path.chmod(0o700)
     assert files(state) == before
 
@@ -56,7 +57,7 @@ def test_a_lack_of_descriptors_is_not_damage(state):
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limits[1]))
         try:
             with suppress(StateFailed):
-                opened.append(open_or_rebuild(str(state)))
+                opened.append(open_provisionally(str(state)))
                 break
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
@@ -71,15 +72,40 @@ def test_no_wrong_bit_in_the_manifest_costs_a_table(state):
     [manifest] = state.rglob("MANIFEST-*")
     for offset in range(manifest.stat().st_size):
         flip(str(manifest), offset)
-        with pytest.raises(StateCorrupt, match=manifest.name):
-            Store(str(state))
+        with closing(open_provisionally(str(state))) as store:
+            assert str(manifest) in store.lost_reason
         flip(str(manifest), offset)
     assert_whole(state)
 
 
-def test_a_torn_manifest_is_not_damage(state):
+@pytest.mark.parametrize("pattern", ["MANIFEST-*", "*.ldb"])
+def test_a_truncated_file_is_named_and_can_be_put_back(state, pattern):
+    path = next(state.rglob(pattern))
+    intact = path.read_bytes()
+    for size in (0, 60, len(intact) - 1):
+        path.write_bytes(intact[:size])
+        with closing(open_provisionally(str(state))) as store:
+            assert str(path) in store.lost_reason
+            store.remove_damaged()
+    path.write_bytes(intact)
+    assert_whole(state)
+
+
+def test_a_torn_manifest_is_accepted_once_the_log_continues_the_state(state):
     [manifest] = state.rglob("MANIFEST-*")
     manifest.write_bytes(manifest.read_bytes() + manifest.read_bytes()[:20])
+    with closing(Store(str(state))) as store:
+        fill(store, PutRequest(key=b"later"))
+        store.remove_damaged()
+    assert sorted(os.listdir(state)) == ["active", "slot-000002"]
+    assert_whole(state)
+
+
+def test_open_or_rebuild_leaves_a_state_that_opens_and_keeps_the_old_one(state):
+    (state / "active").write_bytes(b"?")
+    open_or_rebuild(str(state)).close()
+    Store(str(state)).close()
+    (state / "active").write_bytes(b"slot-000001\n")
     assert_whole(state)
 
 
@@ -89,10 +115,10 @@ def test_a_marked_state_opens_again_only_if_its_fault_is_provably_gone(state, is
         store.condemn("Corruption: block checksum mismatch" if is_verifiable else "its hash differs")
     table = tables(str(state))[0]
     flip(table, 10)
-    with closing(open_or_rebuild(str(state))) as store:
+    with closing(open_provisionally(str(state))) as store:
         assert store.lost_reason.endswith(f" in {table}" if is_verifiable else "its hash differs")
     flip(table, 10)
-    with closing(open_or_rebuild(str(state))) as store:
+    with closing(open_provisionally(str(state))) as store:
         assert bool(store.applied_index) == is_verifiable
 
 
@@ -110,14 +136,14 @@ def test_a_state_without_its_pointer_outlasts_failed_transfers_but_not_a_complet
     before = files(state)
     with closing(Store(str(tmp_path / "sender"))) as sender:
         fill(sender, PutRequest(key=b"new"))
-        with closing(open_or_rebuild(str(state))) as store:
+        with closing(open_provisionally(str(state))) as store:
             written(store, taken(sender))
             written(store, taken(sender))
             crashed = copy_state(str(state), str(tmp_path / "crashed"))
         assert files(state) == before
-        open_or_rebuild(crashed).close()
+        open_provisionally(crashed).close()
         assert os.listdir(crashed) == ["slot-000001"]
-        with closing(open_or_rebuild(str(state))) as store:
+        with closing(open_provisionally(str(state))) as store:
             store.restore(committed(store, taken(sender)), 1)
     with closing(Store(str(state))) as store:
         assert store.applied_index == 1 and sorted(os.listdir(state)) == ["active", "slot-000003"]

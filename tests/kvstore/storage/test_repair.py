@@ -21,7 +21,7 @@ from kvstore.storage.errors import StateWorkStopped
 from kvstore.storage.leveldb import MEMTABLE_BYTES_MAX
 from kvstore.storage.repair import split_records
 from kvstore.storage.value_files import ValueFiles
-from kvstore.store import Store, open_or_rebuild
+from kvstore.store import Store, open_provisionally
 from tests.kvstore.transfer import install, records
 from tests.support.kvstore.files import active_slot, copy_state
 from tests.support.kvstore.helpers import compact_request, fill
@@ -134,7 +134,7 @@ def test_a_state_that_has_lost_an_older_value_is_corrupt(
     lost_at(store, EVENT, 8)
     for _ in range(2):
         caplog.clear()
-        again = open_or_rebuild(store._path)
+        again = open_provisionally(store._path)
         assert not records(again).keys() & {LATEST + b"a", LATEST + b"b"}
         assert re.search("it has lost what was put at revision 8.* its files are kept", caplog.text)
         again.close()

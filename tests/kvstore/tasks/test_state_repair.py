@@ -8,11 +8,12 @@ from random import Random
 
 import pytest
 
-from kvstore import ApiContext, StateCorrupt, StateRepair, Store, open_or_rebuild
+from kvstore import ApiContext, StateCorrupt, StateRepair, Store
 from kvstore.commands import CommandKind
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
 from kvstore.snapshots import queries
 from kvstore.state import State, ValueUnavailable
+from kvstore.store import open_provisionally
 from kvstore.tasks import state_repair
 from raft import InitialMember, MemoryNetwork, Node, NodeConfig, QueriesUnsupported, QueryFailed
 from tests.support.kvstore.helpers import ask, compact_request, everything, until
@@ -40,7 +41,7 @@ class Cluster:
             stop_drain_s=0.1,
             snapshot_retry_s=0.05,
         )
-        store = open_or_rebuild(str(self.path / f"state{member}"))
+        store = open_provisionally(str(self.path / f"state{member}"))
         self.stores[member], store.has_space = store, has_space
         if not store.applied_index:
             with_value_files(store)

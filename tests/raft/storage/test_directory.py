@@ -449,6 +449,18 @@ def test_a_member_that_has_met_others_does_not_start_without_its_log(tmp_path: P
     again.close()
 
 
+def test_a_single_member_does_not_start_without_its_log_unless_its_state_is_gone_too(tmp_path: Path) -> None:
+    first = DataDirectory.open(str(tmp_path), cluster_id=0xC1, node_id=0xA1, members=MEMBERS)
+    open_log(first.disk, first.log_path, first.identity).close()
+    first.begin_start(1)
+    first.close()
+    (tmp_path / "state" / "data").touch()
+    shutil.rmtree(tmp_path / "log")
+    assert inspect_directory(str(tmp_path)).verdict.value == "damaged"
+    shutil.rmtree(tmp_path / "state")
+    assert inspect_directory(str(tmp_path)).verdict.value == "sound"
+
+
 def test_a_parent_directory_that_cannot_be_synced_does_not_prevent_the_first_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -90,12 +90,28 @@ def test_putting_the_segment_back_ends_the_loss_until_the_log_is_written_again(h
     assert log.last_index == 5 and bool(log.lost_batch) == has_written
 
 
-@pytest.mark.parametrize("first", ["write", "seal", "compact"])
+@pytest.mark.parametrize("first", ["write", "compact"])
 def test_the_loss_is_recorded_before_any_kind_of_write(damaged, first):
     log, append = open_log(damaged), make_append(make_entries(4, 1, term=7))
     assert not log.can_stage([append])
-    getattr(log, first)(*{"write": [[append]], "seal": [2, 2], "compact": [2]}[first])
+    getattr(log, first)(*{"write": [[append]], "compact": [2]}[first])
     assert HighWater.open(damaged, DIRECTORY).mark.is_recovering
+
+
+def test_a_log_with_an_unrecorded_loss_is_not_compacted():
+    disk = MemoryDisk()
+    log = open_log(disk)
+    for first in (1, 3):
+        write(log, make_append(make_entries(first, 2), HardState(1, 0xA1, first + 1)))
+        log.seal(first, first + 1)
+    log.close()
+    disk.unlink(f"{DIRECTORY}/{segment_names(disk)[-1]}")
+    log = open_log(disk)
+    before = files(disk)
+    log.seal(4, 4)
+    assert log.compactable_index(2, 0) == 0 and files(disk) == before
+    log.write([])
+    assert log.compactable_index(2, 0) == 2
 
 
 def test_recovering_is_remembered_until_it_ends(damaged):
