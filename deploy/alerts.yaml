@@ -3,8 +3,8 @@ groups:
   - name: members
     rules:
       - alert: MemberDown
-        # For every target that was a member within the last day.
-        expr: up == 0 and on (job, instance) max_over_time(quorumlog_raft_term[1d])
+        # For every target that was a member within the last 30 days.
+        expr: up == 0 and on (job, instance) max_over_time(quorumlog_raft_term[30d])
         for: 3m
         annotations: {summary: "{{ $labels.instance }} does not answer. See quorumlog doctor"}
       - alert: VoterUnreachable

@@ -5,6 +5,7 @@ Most programs need only `Node.admit` and `Node.join`.
 """
 
 from raft.runtime.membership.auto_join import Discovery, JoinPolicy, finish_joining
+from raft.runtime.membership.evictions import former_members
 from raft.runtime.membership.join_rules import Decision, EmptyMember, Step, founder_id, has_name, id_with_name
 from raft.runtime.membership.joining import Place
 from raft.runtime.membership.rejoining import Rejoining
@@ -28,6 +29,7 @@ __all__ = [
     "discard_blank",
     "find_owner",
     "finish_joining",
+    "former_members",
     "founder_id",
     "has_name",
     "holding_address",

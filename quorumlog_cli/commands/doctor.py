@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from ngrpc.tls import channel_credentials
 from quorumlog_cli.commands.wal import inspect
 from quorumlog_cli.console.arguments import add_command, tls_files
-from quorumlog_cli.console.exits import Exit, UsageError
+from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally, run
 
@@ -74,6 +74,9 @@ def _cluster(args: argparse.Namespace) -> Exit:
                 facts = await examine(wider, args.timeout, tls)
         found = diagnose(facts)
         _show(output, found, "all is well")
+        voters = sum(not member.is_learner for member in facts.members)
+        if not (found or output.is_json or voters % 2):  # no finding: monitors expect none of such a cluster
+            complain("quorumlog doctor", f"{voters} voters tolerate no more failures than {voters - 1}")
         return _status(found) if any(seen.status for seen in facts.seen) else Exit.UNAVAILABLE
 
     return run(args, action, is_write=False, default_output="table")

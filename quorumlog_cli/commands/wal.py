@@ -255,6 +255,8 @@ def _print_beginnings(output: Output, found: Inspection) -> None:
 
 
 def _print_memberships(output: Output, found: Inspection) -> None:
+    from raft import bootstrap
+
     memberships = found.memberships()
     if memberships:
         output.line("")
@@ -266,7 +268,7 @@ def _print_memberships(output: Output, found: Inspection) -> None:
                     _ids(membership.voters),
                     _ids(membership.learners | membership.learners_next),
                     _ids(membership.voters_outgoing),
-                    _ids(membership.removed),
+                    _ids(bootstrap.former_members(membership)),
                 )
                 for index, membership in memberships
             ],
@@ -317,6 +319,8 @@ def _print_findings(output: Output, found: Inspection) -> None:
 
 
 def _json(found: Inspection) -> dict[str, Any]:
+    from raft import bootstrap
+
     fields: dict[str, Any] = {
         "directory": found.path,
         "verdict": found.verdict.value,
@@ -350,7 +354,7 @@ def _json(found: Inspection) -> dict[str, Any]:
                 "learners": sorted(membership.learners),
                 "voters_outgoing": sorted(membership.voters_outgoing),
                 "learners_next": sorted(membership.learners_next),
-                "removed": list(membership.removed),
+                "removed": list(bootstrap.former_members(membership)),
             }
             for index, membership in found.memberships()
         ],

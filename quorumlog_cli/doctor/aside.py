@@ -18,8 +18,9 @@ ADVICE: Mapping[Cause, tuple[str, Section]] = {
     Cause.FULL_DISK: _MAKE_ROOM,
     Cause.NO_ROOM_FOR_SNAPSHOT: _MAKE_ROOM,
     Cause.UNUSABLE_DIRECTORY: (
-        "It does so by itself within seconds, if the others have a majority. Otherwise its log and /readyz "
-        "say what it waits for. Keep the directory until then.",
+        "It does so by itself within seconds, if the others have a majority. One that was removed as dead "
+        "waits until they need a voter. Its log and /readyz say what it waits for. Keep the directory until "
+        "then.",
         Section.REJOINING,
     ),
 }

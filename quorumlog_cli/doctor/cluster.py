@@ -21,7 +21,7 @@ from quorumlog_cli.doctor.records import diagnose_records
 from quorumlog_cli.doctor.rejoining import diagnose_set_aside
 from quorumlog_cli.doctor.space import diagnose_space
 from quorumlog_cli.doctor.transactions import diagnose_transactions
-from quorumlog_cli.doctor.voters import diagnose_even_voters, diagnose_voters
+from quorumlog_cli.doctor.voters import diagnose_voters
 from quorumlog_server.compiled import CONSEQUENCE, MISSING_METRIC, REMEDY
 
 LAG_ENTRIES: int = 10_000
@@ -186,8 +186,6 @@ def diagnose(facts: Facts) -> list[Finding]:
         *diagnose_transactions(facts),
         *diagnose_records(facts.unreadable),
     ]
-    if not found:  # only a healthy cluster should change its size
-        return list(diagnose_even_voters(facts))
     return sorted(found, key=lambda finding: not finding.is_urgent)
 
 

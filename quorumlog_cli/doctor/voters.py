@@ -1,4 +1,4 @@
-"""Reports on the number of voters, and on clusters that remove their dead voters (`--target-voters`)."""
+"""Reports on clusters that remove their dead voters (`--target-voters`)."""
 
 from __future__ import annotations
 
@@ -42,18 +42,6 @@ def diagnose_voters(facts: Facts, names: Mapping[int, str]) -> Iterator[Finding]
             f"there are {voters} voters, but --target-voters is {target}: one that stays down is removed",
             "Remove a member, or raise the setting. If a dead voter is not removed, the leader's log says "
             "why: the ack policy may need its labels.",
-        )
-
-
-def diagnose_even_voters(facts: Facts) -> Iterator[Finding]:
-    voters = sum(not member.is_learner for member in facts.members)
-    if voters and voters % 2 == 0:
-        yield Finding(
-            "",
-            f"the cluster works, but {voters} voters tolerate no more failures than {voters - 1}",
-            "Unless you want an even number, add a voter or remove one.",
-            Section.GROWING,
-            is_urgent=False,
         )
 
 

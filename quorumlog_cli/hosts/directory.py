@@ -150,11 +150,13 @@ def configure(
                     changes.append(_updated_host(directory, cluster, host, edit, host_files))
                 else:
                     changes.append(_new_host(directory, cluster, host, members, host_files))
-            edit = partial(edits.variables_with_hosts, added=hosts, members=members)
-            updated = _updated_clients(directory, cluster, edit) if hosts else {}
+            added = [host for host in hosts if host not in present]
+            edit = partial(edits.variables_with_hosts, added=added, members=members)
+            updated = _updated_clients(directory, cluster, edit) if added else {}
             for name in dict.fromkeys([ADMIN, *clients, *updated]):
                 changes.append(updated.get(name) or _client(directory, cluster, name, members))
-        _write(directory, changes)
+        # Hosts last: once a host has a folder, no later run adds it to the endpoints.
+        _write(directory, sorted(changes, key=lambda each: each.folder.parent == directory / "hosts"))
         return changes
 
 

@@ -167,6 +167,12 @@ def test_endpoints_that_name_no_member_are_left_alone() -> None:
     assert configure("n4=10.0.0.4") == {"n4": "created", "admin": "updated"}
 
 
+def test_a_repeated_run_keeps_edited_endpoints() -> None:
+    configure(*THREE)
+    edit("clients/admin/env", "https://10.0.0.1:2379,", "")
+    assert set(configure(*THREE).values()) == {"unchanged"}
+
+
 def test_load_balancers_stay_in_all_certificates() -> None:
     configure(*THREE, "--load-balancer", "DB.example")
     before = files()

@@ -1,4 +1,4 @@
-"""What `quorumlog doctor` says about the number of voters, and a cluster that removes its dead voters."""
+"""What `quorumlog doctor` says about a cluster that removes its dead voters."""
 
 from __future__ import annotations
 
@@ -28,12 +28,7 @@ def test_more_voters_than_the_target() -> None:
     members = [*MEMBERS, replace(MEMBERS[0], member_id=4, name="n4")]
     [what] = said(*[{TARGET: 3}] * 4, members=members)
     assert "4 voters, but --target-voters is 3" in what
-
-
-def test_an_even_number_of_voters() -> None:
-    members = [*MEMBERS, replace(MEMBERS[0], member_id=4, name="n4")]
-    [what] = said(*[{TARGET: 0}] * 4, members=members)
-    assert "4 voters tolerate no more failures than 3" in what
+    assert not said(*[{TARGET: 0}] * 4, members=members)
 
 
 def test_members_with_different_targets() -> None:
