@@ -236,8 +236,9 @@ class Comparison(StateCheck):
             return replica.version
         for node_id in self._parts.transport.stats.legacy_peers:
             self._versions.record(node_id, None)
-        lowest = self._versions.lowest(self._core.membership.committed, needs_all=not self._has_met_others)
-        return None if lowest is None else max(lowest, replica.state_version)
+        membership = self._core.membership.committed
+        version = self._versions.of_majority(membership, needs_all=not self._has_met_others)
+        return None if version is None else max(version, replica.state_version)
 
     # Reports
 

@@ -46,7 +46,7 @@ class JsonMachine(CheckedMachine, Generic[S]):
     `version`, from 1 to 65535, is the version of `apply`. Commands carry their proposer's version. A member
     with a lower one, or none, stops serving at such a command until it is upgraded (raft.UpgradeRequired).
     With a version, a member also stops serving if its digest differs from that of a majority of the voters.
-    A learner refuses to propose a command that is too new for a voter (raft.ProposalDropped).
+    A learner refuses to propose a command that no majority of the voters can apply (raft.ProposalDropped).
 
     `command_version(command)` returns the version that introduced a command, or 0 if the program had it
     before it had a version. The command then carries that one, so older members keep serving until a new

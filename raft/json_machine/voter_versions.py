@@ -1,4 +1,4 @@
-"""Keeps a learner from proposing a command that is too new for a voter, which would stop serving at it."""
+"""Keeps a learner from proposing a command that no majority of the voters can apply."""
 
 from __future__ import annotations
 
@@ -22,17 +22,18 @@ class VoterVersions:
     def keep_only(self, members: Iterable[NodeId]) -> None:
         self._versions = {i: self._versions[i] for i in members if i in self._versions}
 
-    def lowest(self, membership: Membership, *, needs_all: bool) -> int | None:
-        """Return the lowest version of a voter. None until a majority has reported, or all if `needs_all`."""
+    def of_majority(self, membership: Membership, *, needs_all: bool) -> int | None:
+        """Return the highest version that a majority of the voters can apply. None until a majority has
+        reported, or all if `needs_all`."""
         voters = membership.voters | membership.voters_outgoing
         known = voters.intersection(self._versions)
         if not known or not membership.has_quorum(known) or (needs_all and known != voters):
             return None
-        return min(self._versions[i] for i in known)
+        return membership.quorum_index(self._versions)
 
 
 def too_new() -> ProposalDropped:
     return ProposalDropped(
-        "this member is a learner, and the command is too new for a voter's program, so it was not proposed. "
+        "this member is a learner, and the command is too new for the voters, so it was not proposed. "
         "What to do: upgrade the voters, or pass command_version to the JsonMachine if they know the command"
     )

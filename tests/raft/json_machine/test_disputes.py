@@ -186,12 +186,12 @@ def test_members_that_have_joined_overrule_a_later_canary(tmp_path: Path) -> Non
     Growing(tmp_path, size=1, version=1).run(scenario)
 
 
-def test_a_learner_proposes_only_what_every_voter_can_apply(tmp_path: Path) -> None:
+def test_a_learner_proposes_only_what_a_majority_can_apply(tmp_path: Path) -> None:
     async def scenario(cluster: Growing) -> None:
         await cluster.add_learner(4, new, version=2)
-        for node_id in (1, 2, 3):
+        for node_id in (1, 2):
             for _ in ("before it has heard from the voters", "and after"):
-                with pytest.raises(raft.ProposalDropped, match="too new for a voter"):
+                with pytest.raises(raft.ProposalDropped, match="too new for the voters"):
                     await cluster.nodes[4].propose(["add", "mow"], timeout_s=30)
             assert await cluster.read(3) == []
             await cluster.restart(node_id, new, version=2)
