@@ -70,3 +70,16 @@ async def test_a_dead_voter_is_unreachable_and_an_unmet_policy_fails_no_read(clu
     await wait_until(lambda: asyncio.to_thread(lambda: unreachable() == [0, 1]), "a voter is unreachable")
     await wait_until(is_unmet, "the policy is unmet")
     assert not await failing_reads(cluster)
+
+
+async def test_an_even_number_of_voters_gets_a_remark_but_no_finding(make_cluster) -> None:
+    cluster = make_cluster(size=2)
+    cluster.start(0, 1)
+    await cluster.wait_healthy()
+
+    async def remark() -> str:
+        endpoints = f"--endpoints={cluster.endpoints[0]}"
+        status, out, err = await run(sys.executable, "-m", "quorumlog", "doctor", endpoints)
+        return err if (status, out) == (0, "all is well\n") else ""
+
+    assert "2 voters tolerate no more failures than 1" in await wait_until(remark, "doctor finds nothing")
