@@ -391,6 +391,7 @@ def test_the_manual_has_each_section_and_each_section_its_state() -> None:
         "Priorities",
     }
     assert headings("docs/reference/failures.md", start="## Lost or damaged data") - explained == {
+        "Put a file back",  # for the last line of a member that does not start
         "Verdicts of wal verify",
         "A disk is an older copy",
         "Two histories",

@@ -21,7 +21,7 @@ def test_import(module: str) -> None:
 
 def test_plyvel_is_found_under_its_other_name(monkeypatch: pytest.MonkeyPatch) -> None:
     other = ModuleType("plyvel_next")
-    for name in ("DB", "CorruptionError", "Error", "IOError"):
+    for name in ("DB", "CorruptionError", "Error", "IOError", "repair_db"):
         setattr(other, name, f"plyvel_next.{name}")
     monkeypatch.setitem(sys.modules, "plyvel", None)
     monkeypatch.setitem(sys.modules, "plyvel_next", other)
