@@ -274,7 +274,7 @@ class State(ABC):
         """Answer a range, as of now or as of request.revision. Raises ApiError.
 
         `share`: the response's share of the memory budget for responses. `hidden`: keys to skip.
-        `page_bytes`: lets a request with a limit end early, with `more`, at this size or for lack of memory.
+        `page_bytes`: lets a request with a limit end early, with `more`, at this size.
         """
         return await self.read(lambda view: range_over(view, request, self._pages, share, hidden, page_bytes))
 

@@ -20,7 +20,7 @@ from kvstore.client.results import KeyValue, RangeResult, range_from
 
 
 async def read_page(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResult:
-    """Send one request. A member that is short of memory may return fewer keys than the limit."""
+    """Send one request. A page that would be too large has fewer keys than the limit."""
     metadata = () if operation.serializable else REQUIRE_LEADER
     return range_from(await calls.read(RANGE, operation.to_request(), timeout_s, metadata))
 

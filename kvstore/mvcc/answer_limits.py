@@ -1,15 +1,23 @@
 """A memory budget for all responses together, while they are built and sent.
 
 Each response has its own limit (`kvstore.mvcc.ranges`), but a few dozen below it would still fill the
-machine's memory. So each takes a share of `AnswerMemory` as it grows, and releases it when it is sent. When
-the budget is exhausted, a page in key order ends early. Another read is refused, and the client may retry.
-Small responses are not counted and never refused.
+machine's memory. So each takes a share of `AnswerMemory` as it grows, and releases it when it is sent.
+Small responses are not counted.
+
+A read that exhausts the budget frees its share, waits until more than that is free, and starts over. Since a
+waiting read holds nothing, reads cannot deadlock, and memory pressure never changes what a read returns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, TypeVar
+
+from kvstore.errors import TOO_MANY_REQUESTS, ApiError
+
+T = TypeVar("T")
 
 MIB: Final = 1024 * 1024
 
@@ -24,20 +32,36 @@ MEDIUM_BYTES: Final = 4 * MIB
 HEADROOM_BYTES: Final = 64 * MIB
 """Responses of up to `MEDIUM_BYTES` may exceed the budget by this, since large pages can take all of it."""
 
+WAITING_READS_MAX: Final = 4096
+WAIT_S_MAX: Final = 30.0
+
+
+def _budget_for(size_bytes: int) -> int:
+    return ANSWERS_BYTES_MAX + (HEADROOM_BYTES if size_bytes <= MEDIUM_BYTES else 0)
+
 
 class AnswerMemory:
     """The memory that all responses of one member have reserved."""
 
-    __slots__ = ("taken_bytes",)
+    __slots__ = ("taken_bytes", "waiting")
 
     def __init__(self) -> None:
         self.taken_bytes = 0
+        self.waiting: dict[AnswerShare, asyncio.Event] = {}
+        """In the order of arrival."""
+
+    def free(self, size_bytes: int) -> None:
+        """Pass freed memory on to the waiting reads. One that does not fit yet blocks no smaller one."""
+        self.taken_bytes -= size_bytes
+        for share in list(self.waiting):
+            if share.reserve_for_retry():
+                self.waiting.pop(share).set()
 
 
 class AnswerShare:
     """One response's reservation in `AnswerMemory`."""
 
-    __slots__ = ("_memory", "_size_bytes", "_taken_bytes", "_when_sent")
+    __slots__ = ("_is_exhausted", "_memory", "_size_bytes", "_taken_bytes", "_when_sent")
 
     def __init__(self, memory: AnswerMemory, when_sent: Callable[[Callable[[], None]], None]) -> None:
         """`when_sent` registers a function to call once the answer is sent, or will never be."""
@@ -45,22 +69,74 @@ class AnswerShare:
         self._when_sent = when_sent
         self._size_bytes = 0
         self._taken_bytes = 0
+        self._is_exhausted = False
+
+    async def run(self, read: Callable[[], Awaitable[T]], time_left_s: float | None) -> T:
+        """Run `read`, which grows this share, and retry it whenever it had to wait for memory.
+
+        Raises TOO_MANY_REQUESTS after half of `time_left_s`, so that the client can still try another member.
+        """
+        wait_s = WAIT_S_MAX if time_left_s is None else min(WAIT_S_MAX, time_left_s / 2)
+        end_s = asyncio.get_running_loop().time() + wait_s
+        try:
+            while True:
+                try:
+                    result = await read()
+                    break
+                except ApiError:
+                    if not self._is_exhausted:
+                        raise
+                await self._wait(end_s)  # outside the handler, whose traceback holds the items
+        except BaseException:
+            self._shrink()
+            raise
+        self._shrink(self._size_bytes)
+        return result
 
     def try_grow(self, size_bytes: int) -> bool:
         """Reserve `size_bytes` more. Return False if the budget is exhausted."""
         self._size_bytes += size_bytes
-        if self._size_bytes <= SMALL_BYTES:
+        if self._size_bytes <= max(SMALL_BYTES, self._taken_bytes):
             return True
-        memory, wanted = self._memory, self._size_bytes - self._taken_bytes
-        headroom_bytes = HEADROOM_BYTES if self._size_bytes <= MEDIUM_BYTES else 0
-        if memory.taken_bytes + wanted > ANSWERS_BYTES_MAX + headroom_bytes:
-            return False
         if not self._taken_bytes:
-            self._when_sent(self._release)
-        memory.taken_bytes += wanted
-        self._taken_bytes += wanted
+            self._when_sent(self._shrink)
+        wanted_bytes = self._size_bytes - self._taken_bytes
+        self._is_exhausted = wanted_bytes > self._free_bytes()
+        if not self._is_exhausted:
+            self._take(wanted_bytes)
+        return not self._is_exhausted
+
+    def reserve_for_retry(self) -> bool:
+        """If a retry can get further than the last attempt, reserve up to twice as much, and return True."""
+        if (free_bytes := self._free_bytes()) < self._size_bytes:
+            return False
+        self._take(min(free_bytes, 2 * self._size_bytes))
+        self._size_bytes, self._is_exhausted = 0, False
         return True
 
-    def _release(self) -> None:
-        self._memory.taken_bytes -= self._taken_bytes
-        self._taken_bytes = 0
+    async def _wait(self, end_s: float) -> None:
+        """Free this share, and wait until memory is reserved for a retry. Raises TOO_MANY_REQUESTS."""
+        waiting = self._memory.waiting
+        if len(waiting) < WAITING_READS_MAX and self._size_bytes <= _budget_for(self._size_bytes):
+            self._shrink()
+            granted = waiting[self] = asyncio.Event()
+            try:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(end_s):
+                        await granted.wait()
+            finally:
+                waiting.pop(self, None)
+        if self._is_exhausted:
+            raise TOO_MANY_REQUESTS.error()
+
+    def _free_bytes(self) -> int:
+        return _budget_for(self._size_bytes) - self._memory.taken_bytes
+
+    def _take(self, size_bytes: int) -> None:
+        self._memory.taken_bytes += size_bytes
+        self._taken_bytes += size_bytes
+
+    def _shrink(self, size_bytes: int = 0) -> None:
+        if (surplus_bytes := self._taken_bytes - size_bytes) > 0:
+            self._taken_bytes = size_bytes
+            self._memory.free(surplus_bytes)

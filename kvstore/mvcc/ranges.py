@@ -8,9 +8,8 @@ The rules are those of etcd 3.5, including its quirks, since clients rely on the
 * Equal sort values stay in key order, ascending or descending. (etcd leaves their order open.)
 
 Unlike in etcd, a response has a size limit. A *page*, which is a Range request with a `limit`, ends early at
-that size, with `more`. Any other read fails there. A page in key order also ends early if memory is short.
-A sorted one is refused then: released clients ask for the last two waiters of a lock, and take a single key
-to mean that they hold it.
+that size, with `more`. Any other read fails there. A page never ends early for any other reason, since many
+clients of etcd take a short page for the last one.
 """
 
 from __future__ import annotations
@@ -233,9 +232,7 @@ def _collect(
         if worked >= SLICE_BYTES:
             worked = 0
             if share is not None and not share.try_grow(collected - shared):
-                if not (page_bytes and fetch):  # not a page in key order
-                    raise TOO_MANY_REQUESTS.error()
-                bytes_max = collected
+                raise TOO_MANY_REQUESTS.error()
             shared = collected
             yield
         if wanted is not None and not wanted(stored):

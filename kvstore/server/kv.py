@@ -130,7 +130,11 @@ class KvService:
             if context.store.looks_small(request) and (reply := await run_sliced(self._small_range(request))):
                 return reply
         page_bytes = RESPONSE_BYTES_MAX if request.limit > 0 else 0
-        result = await context.store.range(request, context.share_for(call), hidden, page_bytes)
+        share = context.share_for(call)
+        result = await share.run(
+            lambda: context.store.range(request, share, context.access.hidden_from(call), page_bytes),
+            call.time_left_s(),
+        )
         response = RangeResponse(count=result.count, more=result.more)
         context.fill_header(response.header, result.revision)
         parts = [response.SerializeToString()]
@@ -215,7 +219,8 @@ class KvService:
             refuse_ack_options(call)
             if not is_serializable(request):
                 await context.read_barrier(call)
-            response = await context.store.txn(request, context.share_for(call))
+            share = context.share_for(call)
+            response = await share.run(lambda: context.store.txn(request, share), call.time_left_s())
         else:
             response = await context.propose(CommandKind.TXN, call, request, tag=tag)
         assert isinstance(response, TxnResponse)

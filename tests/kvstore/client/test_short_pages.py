@@ -1,4 +1,4 @@
-"""A member that is short of memory returns short pages. The client fetches the rest."""
+"""A member ends a page early at the size limit. The client fetches the rest."""
 
 import asyncio
 
@@ -6,7 +6,6 @@ import pytest
 
 from kvstore import ApiContext, GrpcServer, GrpcServerSettings, build_methods
 from kvstore.client import Client, RequestRefused, Unavailable
-from kvstore.mvcc import answer_limits
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalReplica
@@ -30,13 +29,12 @@ async def client(endpoint):
 
 
 @pytest.fixture
-def exhaust_memory(store, monkeypatch):
-    """Return a function that exhausts the member's memory for responses, and returns a list that collects
+def shorten_pages(store, monkeypatch):
+    """Return a function that lowers the size limit of pages, and returns a list that collects
     the short pages. It takes writes, which are applied after the first of these."""
 
-    def exhaust(*writes):
-        monkeypatch.setattr(answer_limits, "ANSWERS_BYTES_MAX", 0)
-        monkeypatch.setattr(answer_limits, "HEADROOM_BYTES", 0)
+    def shorten(*writes):
+        monkeypatch.setattr("kvstore.server.kv.RESPONSE_BYTES_MAX", 4 * len(VALUE))
         read, short_pages = store.range, []
 
         async def read_then_write(request, *args):
@@ -50,7 +48,7 @@ def exhaust_memory(store, monkeypatch):
         monkeypatch.setattr(store, "range", read_then_write)
         return short_pages
 
-    return exhaust
+    return shorten
 
 
 @pytest.mark.parametrize("limit", [13, 20, 2**63 - 1])
@@ -64,35 +62,35 @@ def exhaust_memory(store, monkeypatch):
         {"min_mod_revision": 4, "max_create_revision": 18},
     ],
 )
-async def test_the_result_is_the_same_despite_writes(client, exhaust_memory, limit, options):
+async def test_the_result_is_the_same_despite_writes(client, shorten_pages, limit, options):
     whole = await client.range("k", "l", limit=limit, **options)
-    short_pages = exhaust_memory(PutRequest(key=b"k10a"), DeleteRangeRequest(key=b"k11"))
+    short_pages = shorten_pages(PutRequest(key=b"k10a"), DeleteRangeRequest(key=b"k11"))
     assert await client.range("k", "l", limit=limit, **options) == whole
     assert short_pages
 
 
-async def test_a_compaction_restarts_the_read(store, client, exhaust_memory):
-    exhaust_memory(DeleteRangeRequest(key=KEYS[0]), CompactionRequest(revision=store.revision + 1))
+async def test_a_compaction_restarts_the_read(store, client, shorten_pages):
+    shorten_pages(DeleteRangeRequest(key=KEYS[0]), CompactionRequest(revision=store.revision + 1))
     found = await client.range("k", "l", limit=20)
     assert ([kv.key for kv in found], found.count, found.header.revision) == (KEYS[1:], 19, store.revision)
 
 
-async def test_a_compaction_of_the_chosen_revision_fails_the_read(store, client, exhaust_memory):
-    exhaust_memory(PutRequest(key=b"x"), CompactionRequest(revision=store.revision + 1))
+async def test_a_compaction_of_the_chosen_revision_fails_the_read(store, client, shorten_pages):
+    shorten_pages(PutRequest(key=b"x"), CompactionRequest(revision=store.revision + 1))
     with pytest.raises(RequestRefused, match="compacted"):
         await client.range("k", "l", limit=20, revision=store.revision)
 
 
-async def test_the_size_limit_is_for_all_pages_together(endpoint, exhaust_memory):
-    exhaust_memory()
+async def test_the_size_limit_is_for_all_pages_together(endpoint, shorten_pages):
+    shorten_pages()
     async with Client(endpoint, timeout_s=60, response_bytes_max=15 * len(VALUE)) as client:
         assert len(await client.range("k", "l", limit=14)) == 14
         with pytest.raises(RequestRefused, match="larger than this client accepts"):
             await client.range("k", "l", limit=16)
 
 
-async def test_the_timeout_is_for_all_pages_together(client, exhaust_memory, monkeypatch):
-    exhaust_memory()
+async def test_the_timeout_is_for_all_pages_together(client, shorten_pages, monkeypatch):
+    shorten_pages()
     short = await anext(client.range_pages("k", "l"))
     monkeypatch.setattr("kvstore.client.ranges.read_page", lambda *_: asyncio.sleep(0.01, short))
     with pytest.raises(Unavailable, match=r"only a part of the keys arrived within 0\.05 s"):

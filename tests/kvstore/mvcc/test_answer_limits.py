@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 
 import pytest
@@ -9,9 +10,9 @@ import pytest
 from kvstore import ApiContext, ApiError, Store, build_methods
 from kvstore.mvcc import answer_limits
 from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
-from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest
+from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.server import answer
-from tests.support.kvstore.helpers import everything, fill
+from tests.support.kvstore.helpers import everything, fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalReplica
 
 LARGE = 100_000
@@ -42,8 +43,9 @@ def test_a_share_grows_while_there_is_memory_and_is_given_back() -> None:
     assert memory.taken_bytes == 0
 
 
-async def test_reads_that_are_not_sent_yet_hold_their_memory(store: Store) -> None:
+async def test_reads_that_are_not_sent_yet_hold_their_memory(store: Store, monkeypatch) -> None:
     """For ranges, sorted ranges, and ranges in a txn. Small answers are not counted."""
+    monkeypatch.setattr(answer_limits, "WAIT_S_MAX", 0)
     fill(store, *(PutRequest(key=b"%d" % i, value=bytes(LARGE)) for i in range(6)))
     methods = build_methods(ApiContext(store, LocalReplica(store)))
 
@@ -54,7 +56,8 @@ async def test_reads_that_are_not_sent_yet_hold_their_memory(store: Store) -> No
         return call
 
     newest = everything(sort_order=RangeRequest.DESCEND, sort_target=RangeRequest.MOD, limit=6)
-    for request in (everything(), newest, TxnRequest(success=[RequestOp(request_range=everything())])):
+    txn = TxnRequest(success=[RequestOp(request_range=everything())])
+    for request in (everything(), everything(limit=6), newest, txn):
         first = await read(request)
         with pytest.raises(ApiError, match="too many requests") as caught:
             await read(request)
@@ -73,13 +76,61 @@ def test_large_responses_leave_headroom_for_medium_ones() -> None:
     assert granted == [True, False, True, True, False]
 
 
-async def test_pages_get_shorter_while_memory_is_short(store: Store) -> None:
-    keys = [b"%d" % i for i in range(6)]
-    fill(store, *(PutRequest(key=key, value=bytes(LARGE)) for key in keys))
-    method = build_methods(ApiContext(store, LocalReplica(store)))["/etcdserverpb.KV/Range"]
-    request = everything(limit=6).SerializeToString()
-    pages = [RangeResponse.FromString(await answer(method, LocalCall(request))) for _ in range(5)]
-    assert (len(pages[0].kvs), len(pages[-1].kvs)) == (6, 1)
-    for page in pages:
-        assert [kv.key for kv in page.kvs] == keys[: len(page.kvs)]
-        assert (page.count, page.more) == (6, len(page.kvs) < 6)
+class Member:
+    """Has memory for one response with all of its keys, but not for two."""
+
+    def __init__(self, store):
+        fill(store, *(PutRequest(key=b"%d" % i, value=bytes(LARGE)) for i in range(8)))
+        context = ApiContext(store, LocalReplica(store))
+        self.memory, self._methods = context._answers, build_methods(context)
+
+    async def read_unsent(self, request):
+        """Return the response, and a function that reports it as sent."""
+        path = "Txn" if isinstance(request, TxnRequest) else "Range"
+        call = LocalCall(request.SerializeToString())
+        response = await answer(self._methods[f"/etcdserverpb.KV/{path}"], call)
+        return response, lambda: [sent() for sent in call.sent_callbacks]
+
+    async def read(self, request):
+        response, send = await self.read_unsent(request)
+        await asyncio.sleep(0)
+        send()
+        return response
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        everything(),
+        everything(limit=7),
+        everything(limit=7, sort_order=RangeRequest.DESCEND, sort_target=RangeRequest.MOD),
+        TxnRequest(success=[RequestOp(request_range=everything(limit=4))] * 2),
+    ],
+)
+async def test_reads_wait_for_memory_and_return_the_same(store, read):
+    member = Member(store)
+    alone, send = await member.read_unsent(read)
+    reads = asyncio.gather(*(member.read(read) for _ in range(20)))
+    await until(lambda: len(member.memory.waiting) == 20)
+    assert await member.read(everything(limit=1)), "a read that fits does not wait for the others"
+    send()
+    assert set(await reads) == {alone}
+    assert member.memory.taken_bytes == 0
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+async def test_the_queue_is_limited_and_a_cancelled_read_leaves_it(store, monkeypatch, is_granted):
+    monkeypatch.setattr(answer_limits, "WAITING_READS_MAX", 1)
+    monkeypatch.setattr(answer_limits, "WAIT_S_MAX", 3600)
+    member = Member(store)
+    _, send = await member.read_unsent(everything())
+    waiting = asyncio.create_task(member.read(everything()))
+    await until(lambda: member.memory.waiting)
+    with pytest.raises(ApiError, match="too many requests"):
+        await member.read(everything())
+    if is_granted:
+        send()
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    send()
+    assert (member.memory.taken_bytes, member.memory.waiting) == (0, {})
