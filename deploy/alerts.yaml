@@ -3,8 +3,10 @@ groups:
   - name: members
     rules:
       - alert: MemberDown
-        # For every target that was a member within the last 30 days.
-        expr: up == 0 and on (job, instance) max_over_time(quorumlog_raft_term[30d])
+        # For a target that has been a member. The alert's own series keeps it firing, however long that is ago.
+        expr: >-
+          up == 0 and on (job, instance)
+          (max_over_time(quorumlog_raft_term[30d]) or max_over_time(ALERTS{alertname="MemberDown", alertstate="firing"}[1d]))
         for: 3m
         annotations: {summary: "{{ $labels.instance }} does not answer. See quorumlog doctor"}
       - alert: VoterUnreachable

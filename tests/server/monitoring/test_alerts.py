@@ -66,6 +66,14 @@ HEALTHY = dict.fromkeys((UP, TERM, MET, LEADER, SYNC), "1x20") | dict.fromkeys(
     ],
 )
 def test_what_fires_after_twenty_minutes(tmp_path, series, firing):
+    check_alerts(tmp_path, series, firing)
+
+
+def test_a_member_is_still_down_after_forty_days(tmp_path):
+    check_alerts(tmp_path, {UP: "1 0x160", TERM: "1"}, ["MemberDown"], interval="6h", after="40d")
+
+
+def check_alerts(tmp_path, series, firing, interval="1m", after="20m"):
     inputs = [
         {"series": f'{name}job="q",instance="{instance}"}}', "values": values}
         for instance, own in (("n1", HEALTHY | series), ("n2", HEALTHY))
@@ -73,12 +81,13 @@ def test_what_fires_after_twenty_minutes(tmp_path, series, firing):
     ]
     check = {
         "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
-        "eval_time": "20m",
+        "eval_time": after,
         "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in firing],
     }
-    tests = [{"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}]
+    tests = [{"interval": interval, "input_series": inputs, "promql_expr_test": [check]}]
     path = tmp_path / "test.yaml"
-    path.write_text(json.dumps({"rule_files": [str(ROOT / "deploy" / "alerts.yaml")], "tests": tests}))
+    rules = [str(ROOT / "deploy" / "alerts.yaml")]
+    path.write_text(json.dumps({"rule_files": rules, "evaluation_interval": interval, "tests": tests}))
     done = subprocess.run(
         [find("promtool"), "test", "rules", path], capture_output=True, text=True, check=False
     )
