@@ -211,13 +211,13 @@ def mark_corrupt(slot: str, reason: str) -> None:
         logger.exception("cannot leave the marker %s in %s", CORRUPT_MARKER, slot)
 
 
-def wipe(path: str) -> None:
+def wipe(path: str, *, keeps_retained: bool = False) -> None:
     """Remove any state in `path`. If interrupted by a crash, this leaves no state, or one to wipe again.
 
     Raises StateFailed.
     """
     try:
-        slots.remove_all(path)
+        slots.remove_all(path, keeps_retained=keeps_retained)
     except OSError as error:
         raise state_failed(path, error) from error
 

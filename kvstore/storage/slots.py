@@ -13,8 +13,9 @@ A slot is in one of three conditions:
                  removed once a complete state has replaced it (`Store.remove_damaged`)
 
 If the state is corrupt, or `active` is damaged or missing, a start leaves both as they are, and continues
-with an empty, disposable slot. That is activated only if the log can rebuild the state. Until then, or until
-a snapshot arrives, putting the damaged file back restores everything.
+with an empty, disposable slot. The server activates that only if the log can rebuild the state. Until then, or
+until a snapshot arrives, putting the damaged file back restores everything. `Store.open_or_rebuild` knows
+nothing of the log, and activates it at once.
 
 What a crash leaves, and what the next start finds (each line: the last step that was done):
 
@@ -193,15 +194,18 @@ def copy_slot(slot: str, target: str, link: Callable[[str, str], None] = os.link
     return copy
 
 
-def remove_all(path: str) -> None:
-    """Remove all slots, so that the next start finds no state. Raises OSError."""
+def remove_all(path: str, *, keeps_retained: bool = False) -> None:
+    """Remove the slots, so that the next start finds no active state. Raises OSError."""
     if not _names_in(path):
         return
+    kept = set(complete_slots(path) if keeps_retained else ())
+    kept.discard(os.path.join(path, _active_name(path) or ""))
     with suppress(FileNotFoundError):
         os.unlink(os.path.join(path, ACTIVE_NAME))
     sync_path(path)
     for slot in all_slots(path):
-        remove_slot(slot)
+        if slot not in kept:
+            remove_slot(slot)
 
 
 def remove_disposable(path: str, keep: Collection[str] = ()) -> None:

@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 
 from kvstore import Store
 from kvstore.replica import ReplicaMember
-from kvstore.storage.leveldb import directory_bytes
+from kvstore.storage.leveldb import directory_bytes, wipe
 from kvstore.storage.slots import all_slots
 from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.member.certificates import transport_options
@@ -192,7 +192,7 @@ def _discard_state(directory: DataDirectory) -> None:
         "discarding the state in %s: a majority has a newer one, which fits on this disk only in its place",
         directory.state_path,
     )
-    Store.wipe(directory.state_path)
+    wipe(directory.state_path)
 
 
 async def report_state_size(node: Node, store: Store) -> None:

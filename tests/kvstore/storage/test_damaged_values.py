@@ -72,3 +72,17 @@ def test_what_was_set_aside_goes_when_the_state_is_whole_again(tmp_path: Path) -
     assert not slot.exists() and not store.has_set_aside()
     store.close()
     Store(str(path)).close()
+
+
+def test_a_wipe_keeps_what_was_set_aside(tmp_path: Path) -> None:
+    Store(str(tmp_path)).close()
+    [slot] = tmp_path.glob("slot-*")
+    (slot / "CORRUPT").write_bytes(b"a read met it\n")
+    store = open_or_rebuild(str(tmp_path))
+    fill(store, PutRequest(key=b"k"))
+    store.close()
+    Store.wipe(str(tmp_path))
+    assert list(tmp_path.iterdir()) == [slot]
+    store = Store(str(tmp_path))
+    assert store.applied_index == 0 and store.has_set_aside()
+    store.close()
