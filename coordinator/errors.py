@@ -26,22 +26,12 @@ class Forbidden(Denied):
 class AlreadyDecided(Conflict):
     """The transaction was decided otherwise. Carries its status, and the reason if it was rolled back."""
 
-    def __init__(
-        self,
-        text: str,
-        status: str,
-        rollback_reason: str,
-        *,
-        is_stopped: bool,
-        call_digests: tuple[str, ...] = (),
-    ) -> None:
-        """`is_stopped` means that an operator ended it, so its completed steps were not compensated. With
-        `call_digests`, an initiator can tell whether it repeats the TCC or XA block that has committed."""
+    def __init__(self, text: str, status: str, rollback_reason: str, *, is_stopped: bool) -> None:
+        """`is_stopped` means that an operator ended it, so its completed steps were not compensated."""
         super().__init__(text)
         self.status = status
         self.rollback_reason = rollback_reason
         self.is_stopped = is_stopped
-        self.call_digests = call_digests
 
 
 class TooMany(CoordinatorError):

@@ -25,6 +25,7 @@ from coordinator.models.orders import Cycle, simplified
 from coordinator.participants.protocol import check_query, is_json_rpc
 from coordinator.transaction import DEFAULT_OPTIONS, TWO_PHASE, Branch, Options, Status, Transaction
 from kvstore.text.words import plain
+from quorumlog._protocol import fingerprints
 from quorumlog._protocol.commands import read_gid as read_gid
 from quorumlog._protocol.headers import check_headers
 from quorumlog._protocol.limits import REQUEST_BYTES_MAX as REQUEST_BYTES_MAX
@@ -48,7 +49,6 @@ CheckUrl: TypeAlias = Callable[[str], object]
 
 _PROTOCOLS: Final = frozenset({"", "http", "grpc", "json-rpc"})
 _BRANCH_ID: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
-_CALL_DIGEST: Final = re.compile(r"[0-9a-z:]{1,24}")
 _NO_CUSTOM_DATA: Final = Fields({}, "custom_data")
 _RARE_OPTIONS: Final = (
     "timeout_to_fail",
@@ -110,8 +110,8 @@ def read_transaction(body: Fields, check_url: CheckUrl) -> Transaction:
         transaction.query_prepared = read_url(body, "query_prepared", check_url, check_back)
     if "tags" in names:
         transaction.tags = _tags(body)
-    if model in TWO_PHASE:
-        transaction.call_digests = _call_digests(body)
+    if fingerprints.FIELD in names:
+        transaction.fingerprint_hash = fingerprints.read_hash(body)
     if model != "xa":
         urls = (each.urls.get("action") or each.urls.get("then", "") for each in branches)
         calls = calls_of_steps(urls, [each.payload for each in branches])
@@ -300,13 +300,6 @@ def _tags(body: Fields) -> tuple[str, ...]:
         if not 0 < len(tag) <= TAG_CHARACTERS_MAX or not tag.isprintable():
             raise BadRequest(f"tags must have 1 to {TAG_CHARACTERS_MAX} printable characters")
     return tags
-
-
-def _call_digests(body: Fields) -> tuple[str, ...]:
-    digests = tuple(body.texts("call_digests")[:STEPS_MAX])
-    if not all(map(_CALL_DIGEST.fullmatch, digests)):
-        raise BadRequest("call_digests must have 1 to 24 lowercase letters, digits and colons each")
-    return digests
 
 
 def check_new_message(message: Transaction) -> None:

@@ -21,6 +21,7 @@ from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Unavailable
 from coordinator.storage.digests import digest
 from coordinator.transaction import TWO_PHASE, Result, Status, Transaction
+from quorumlog._protocol import fingerprints
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 from quorumlog._protocol.redaction import redact, redact_url
 from quorumlog._protocol.trace_context import read_trace
@@ -60,7 +61,11 @@ class Transactions:
         return asyncio.get_running_loop()  # which makes a system call
 
     def routes(self) -> list[Route]:
-        aliases = {"registerXaBranch": self._register, "registerTccBranch": self._register}
+        aliases: dict[str, Operation] = {
+            "registerXaBranch": self._register,
+            "registerTccBranch": self._register,
+        }
+        aliases |= {alias: self.operations[name] for name, alias in fingerprints.ENDPOINTS.items()}
         return [
             Route("GET", f"{BASE}/newGid", Role.SUBMIT, Rule.NO_SERVICE, _new_gid),
             Route("POST", PREPARE_WORKFLOW, Role.SUBMIT, Rule.IN_HANDLER, self._workflows.prepare),

@@ -18,6 +18,7 @@ from coordinator.api.fields import Fields, parse_object
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
 from coordinator.errors import BadRequest
+from quorumlog._protocol import fingerprints
 
 UNKNOWN_MAX: Final = 16
 """How many unknown fields of an object are examined. Each takes about 0.1 ms the first time."""
@@ -36,11 +37,11 @@ def _names(text: str) -> frozenset[str]:
 DTM_FIELDS: Final = _names(
     "gid trans_type steps payloads query_prepared tags timeout_to_fail request_timeout retry_interval"
     " retry_limit branch_headers passthrough_headers wait_result concurrent protocol custom_data"
-    " branch_id confirm cancel url data op status rollback_reason req_extra payload_digest call_digests"
+    " branch_id confirm cancel url data op status rollback_reason req_extra payload_digest fingerprint_hash"
 )
 """The fields of all of DTM's requests, since its clients send the same object to each endpoint."""
-_IGNORED: Final = _names("try dtm id retry_count bin_payloads branch_prefix sub_branch_id")
-"""What DTM's clients also send. These get no warning, and are not suggested."""
+_IGNORED: Final = _names("try dtm id retry_count bin_payloads branch_prefix sub_branch_id call_digests")
+"""What DTM's clients, and ours of 0.7.0, also send. These get no warning, and are not suggested."""
 _CUSTOM_DATA: Final = _names("concurrent orders delay results name data")
 _CALL: Final = _names("service process function arguments at_once per_minute")
 _DELIVERY: Final = _names("service process gid data")
@@ -50,9 +51,9 @@ FIELDS: Final[Mapping[str, frozenset[str]]] = {
         f"/api/dtmsvr/{name}": DTM_FIELDS
         for name in _names(
             "prepare submit abort registerBranch registerTccBranch registerXaBranch prepareWorkflow"
-        )
+        ).union(fingerprints.ENDPOINTS.values())
     },
-    "/v1/workflows/start": _CALL | _names("gid fingerprint payload_digest"),
+    "/v1/workflows/start": _CALL | _names("gid fingerprint payload_digest fingerprint_hash"),
     "/v1/workflows/schedule": _CALL | _names("schedule cron zone missed"),
     "/v1/workflows/send": _DELIVERY | _names("event"),
     "/v1/workflows/message": _DELIVERY | _names("name message_id"),

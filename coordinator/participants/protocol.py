@@ -19,7 +19,7 @@ from urllib.parse import parse_qs, parse_qsl, quote, urljoin
 
 from coordinator.participants.target import Target, parse_url
 from coordinator.transaction import Result
-from quorumlog._protocol import payload_digests
+from quorumlog._protocol import fingerprints, payload_digests
 from quorumlog._protocol.answers import result_in
 from quorumlog._protocol.headers import check_headers, merged
 from quorumlog._protocol.signing import Keys, signature_headers
@@ -60,6 +60,7 @@ class Request:
     attempt: int
     protocol: str = ""
     digest: str = ""
+    fingerprint_hash: str = ""
     """Lets a barrier tell two uses of one `gid` apart; "" if there is none."""
 
     def is_post(self) -> bool:
@@ -114,6 +115,8 @@ def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
         call += _call_parameters(request.trans_type, request.branch_id, request.op)
         if request.digest:
             call += f"&{payload_digests.PARAMETER}={_quote(request.digest)}"
+        if request.fingerprint_hash:
+            call += f"&{fingerprints.PARAMETER}={_quote(request.fingerprint_hash)}"
         if not target.query.endswith(call):  # after a redirect, it may be there
             path += f"{'&' if target.query else '?'}{call}"
     method, length = ("POST", f"Content-Length: {len(body)}\r\n") if request.is_post() else ("GET", "")

@@ -12,6 +12,7 @@ from coordinator.storage.encoding import encode
 from coordinator.transaction import (
     Transaction,
 )
+from quorumlog._protocol.fingerprints import is_retry
 
 DIGEST_CHARACTERS: Final = 16
 """Long enough that an accidental reuse of an id with other content does not go unnoticed."""
@@ -34,8 +35,12 @@ def _order(request: Transaction) -> str:
 
 def is_duplicate(request: Transaction, known: Transaction) -> bool:
     """Return whether `request` is a duplicate of a known transaction. It may omit the steps."""
-    if request.model != known.model:
-        return False
+    return request.model == known.model and is_retry(
+        known.fingerprint_hash, request.fingerprint_hash, otherwise=_has_same_steps(request, known)
+    )
+
+
+def _has_same_steps(request: Transaction, known: Transaction) -> bool:
     if request.digest and known.digest:
         return request.digest == known.digest
     if not request.branches or not known.branches:

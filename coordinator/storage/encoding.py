@@ -120,7 +120,7 @@ def state_fields(
         del state["owner"]
     if transaction.finished_unix_ms:
         state["finished"] = transaction.finished_unix_ms
-        for name in ("digest", "service", "started_by"):  # for when it is trimmed, and has no request
+        for name in ("digest", "fingerprint_hash", "service", "started_by"):  # trimming deletes the request
             if value := getattr(transaction, name):
                 state[name] = value
     elif transaction.model in TWO_PHASE and len(transaction.branches) <= BRANCH_IDS_MAX:
@@ -129,8 +129,6 @@ def state_fields(
         state["created_steady"] = transaction.created_steady_ms
     if transaction.finished_steady_ms:
         state["finished_steady"] = transaction.finished_steady_ms
-    if transaction.call_digests:
-        state["call_digests"] = transaction.call_digests
     if transaction.tags:
         state["tags"] = transaction.tags
     if transaction.rollback_reason:
@@ -213,6 +211,8 @@ def encode_request(transaction: Transaction) -> bytes:
             request[name] = value
     if transaction.payload_digest:
         request["payload_digest"] = transaction.payload_digest
+    if transaction.fingerprint_hash:
+        request["fingerprint_hash"] = transaction.fingerprint_hash
     if transaction.trace:
         request |= trace_fields(transaction.trace)
     return encode(request)
@@ -243,8 +243,8 @@ def encode_tombstone(transaction: Transaction, result: str) -> bytes:
         fields["service"] = transaction.service
     if transaction.started_by:
         fields["started_by"] = transaction.started_by
-    if transaction.call_digests:
-        fields["call_digests"] = transaction.call_digests
+    if transaction.fingerprint_hash:
+        fields["fingerprint_hash"] = transaction.fingerprint_hash
     if result:
         fields["result"] = result
     return encode(fields)
@@ -343,7 +343,7 @@ def transaction_from(
         service=request.get("service") or (_service_in_call(request) if state["model"] == "workflow" else ""),
         trace=read_trace(request) if TRACEPARENT in request else None,
         payload_digest=request.get("payload_digest", ""),
-        call_digests=tuple(state.get("call_digests", ())),
+        fingerprint_hash=request.get("fingerprint_hash", ""),
     )
 
 
@@ -411,5 +411,5 @@ def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
         service=fields.get("service", ""),
         started_by=fields.get("started_by", ""),
         results={WORKFLOW: fields["result"]} if "result" in fields else {},
-        call_digests=tuple(fields.get("call_digests", ())),
+        fingerprint_hash=fields.get("fingerprint_hash", ""),
     )

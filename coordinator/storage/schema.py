@@ -119,24 +119,25 @@ _OF_EVERY_STATE: Final[dict[str, Shape]] = {
 _STATE: Final = _object(
     _OF_EVERY_STATE | _all(_MS, "began updated due") | {"attempts": int, "calls": _either(int, _map(_CALL))},
     **_HEAD,
-    **_all(str, "reason trouble digest service started_by"),
+    **_all(str, "reason trouble digest fingerprint_hash service started_by"),
     **_all(bool, "stopped decided"),
     owner=int,
     **_all(_MS, "finished created_steady finished_steady"),
-    **_all(_TEXTS, "tags branches call_digests"),
+    **_all(_TEXTS, "tags branches"),
     moved=_map(str),
 )
 _TOMBSTONE: Final = _object(
     _OF_EVERY_STATE | {"finished": _MS, "reason": str},
-    **_all(str, "digest result service started_by"),
+    **_all(str, "digest fingerprint_hash result service started_by"),
     stopped=bool,
-    call_digests=_TEXTS,
     calls=lambda _: False,
 )
 _BRANCH: Final = _object({"id": str, "urls": _map(str), "payload": str}, check_back=str)
 _REQUEST: Final = _object(
     {"branches": _list(_BRANCH)},
-    **_all(str, "query_prepared custom_data protocol digest payload_digest service started_by"),
+    **_all(
+        str, "query_prepared custom_data protocol digest payload_digest fingerprint_hash service started_by"
+    ),
 )
 
 _OUTCOME: Final = _object(

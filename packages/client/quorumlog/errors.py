@@ -90,9 +90,6 @@ class AlreadyCommitted(Rejected):
     under another id. To tell it from other rejections, catch it first.
     """
 
-    _call_digests: tuple[str, ...] = ()
-    """The calls of the TCC or XA block that has committed, if the coordinator knows them."""
-
 
 class Unavailable(TransactionError):
     """No node of the coordinator could take the request, and it had no effect. It is safe to retry."""

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 from urllib.parse import urlsplit
 
-from ._protocol import payload_digests
+from ._protocol import fingerprints, payload_digests
 from ._protocol.headers import check_headers, given_headers
 from ._protocol.signing import Secrets, configured_keys
 from .acks import Ack, read_ack
@@ -36,7 +36,6 @@ from .errors import (
 )
 from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
 from .nodes import Nodes, ack_field_of, content_of, message_of
-from .repeated_blocks import RepeatedBlock, has_other_calls, other_calls
 from .tls import ClientTls, File, TlsFiles
 from .transactions import Message, Saga, Tcc, Transaction, Xa
 from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries
@@ -187,8 +186,8 @@ class Coordinator:
         Raises:
             RolledBack: A try did not succeed, or the transaction timed out. Usually the subclass
                 `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. The
-                block has run again up to its last call, only to compare the payloads.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. It is
+                raised on entry, so the block does not run again.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
@@ -215,8 +214,8 @@ class Coordinator:
         Raises:
             RolledBack: A branch was not prepared, or the transaction timed out. Usually the subclass
                 `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. The
-                block has run again up to its last call, only to compare the payloads.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. It is
+                raised on entry, so the block does not run again.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
@@ -229,38 +228,26 @@ class Coordinator:
     @asynccontextmanager
     async def _decided(self, transaction: Tcc | Xa, phase: Phase) -> AsyncIterator[Phase]:
         """Begin a two-phase transaction. Submit it if all branches vote yes in the block, or abort it."""
-        try:
-            async with self._checking_earlier_commit(transaction, phase):
-                await self._prepare("prepare", transaction.to_wire())
-        except AlreadyCommitted as committed:
-            if not committed._call_digests:
-                raise
-            phase.repeated = RepeatedBlock(committed)
-        if phase.repeated:
-            with phase.repeated.comparing():
-                yield phase
+        async with self._checking_earlier_commit(transaction):
+            await self._prepare("prepare", transaction.to_wire())
         try:
             yield phase
             if phase.pending:  # the block did not await a call, or swallowed its error
                 raise RollingBack(transaction.gid, ", ".join(one.reason for one in phase.pending.values()))
         except BaseException as error:
-            async with self._checking_earlier_commit(transaction, phase):
+            async with self._checking_earlier_commit(transaction):
                 await self._abort(
                     transaction, error, ", ".join(one.for_operators for one in phase.pending.values())
                 )
             raise
-        calls = [call.to_wire() for call in phase.calls.values()]
-        phase.ack = await self._post("submit", transaction.to_wire() | {"call_digests": calls})
+        phase.ack = await self._post("submit", transaction.to_wire())
 
     @asynccontextmanager
-    async def _checking_earlier_commit(self, transaction: Tcc | Xa, phase: FirstPhase) -> AsyncIterator[None]:
-        """Let AlreadyCommitted pass only if the decision covers the calls made so far, and meets the ack
-        policy, as any success must."""
+    async def _checking_earlier_commit(self, transaction: Tcc | Xa) -> AsyncIterator[None]:
+        """Let AlreadyCommitted pass only if the decision meets the ack policy, as any success must."""
         try:
             yield
-        except AlreadyCommitted as committed:
-            if has_other_calls(committed, phase.calls.values()):
-                raise other_calls(transaction.gid) from None
+        except AlreadyCommitted:
             try:
                 await self._post("submit", transaction.to_wire())  # a duplicate, which only waits
             except (Unavailable, Rejected) as error:  # either would say that the work is not done
@@ -391,6 +378,8 @@ class Coordinator:
             check_headers(given_headers(body.get("branch_headers", {})))
         except ValueError as error:
             raise Rejected(body["gid"], str(error)) from None
+        if fingerprints.FIELD in body:
+            path = fingerprints.ENDPOINTS.get(path, path)
         reply = await self._nodes.post(path, body)
         if reply.status == 200:
             if '"warnings"' in reply.text:
@@ -408,11 +397,7 @@ class Coordinator:
             if isinstance(content, dict) and content.get("stopped"):
                 raise Stopped(body["gid"], reason or "by an operator")
             if status in ("submitted", "succeed"):
-                done = AlreadyCommitted(body["gid"], f"it has already committed (current status '{status}')")
-                done._call_digests = (
-                    tuple(content.get("call_digests", ())) if isinstance(content, dict) else ()
-                )
-                raise done
+                raise AlreadyCommitted(body["gid"], f"it has already committed (current status '{status}')")
             if status in _GOES_BACK:
                 raise _GOES_BACK[status](body["gid"], reason or f"its status was {status}")
         raise Rejected(body["gid"], f"{reply.status}: {text}")
@@ -549,8 +534,8 @@ class SyncCoordinator:
         Raises:
             RolledBack: A try did not succeed, or the transaction timed out. Usually the subclass
                 `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. The
-                block has run again up to its last call, only to compare the payloads.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. It is
+                raised on entry, so the block does not run again.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
@@ -575,8 +560,8 @@ class SyncCoordinator:
         Raises:
             RolledBack: A branch was not prepared, or the transaction timed out. Usually the subclass
                 `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. The
-                block has run again up to its last call, only to compare the payloads.
+            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. It is
+                raised on entry, so the block does not run again.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
             Unavailable: No node could take the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call

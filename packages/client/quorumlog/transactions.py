@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Self
 
+from ._protocol import fingerprints
 from ._protocol.payload_digests import calls_of_steps, payload_digest
 from .values import to_json
 
@@ -38,8 +39,15 @@ class Transaction:
     request_timeout_s: int = 0
     retry_interval_s: int = 0
     branch_headers: Mapping[str, str] = field(default_factory=dict, repr=False)  # they may be credentials
-    _steps: list[dict[str, str]] = field(default_factory=list, init=False, repr=False)  # so may URLs
+    fingerprint: str | None = field(default=None, repr=False)
+    _steps: list[dict[str, str]] = field(default_factory=list, init=False, repr=False)  # URLs may be secret
     _payloads: list[str] = field(default_factory=list, init=False)
+
+    def __post_init__(self) -> None:
+        self._fingerprint_hash()  # raises for an invalid one
+
+    def _fingerprint_hash(self) -> str:
+        return fingerprints.hash_fingerprint(self.gid, self.fingerprint)
 
     def to_wire(self) -> dict[str, Any]:
         """Return the JSON object that describes this transaction to the coordinator."""
@@ -53,6 +61,7 @@ class Transaction:
             "request_timeout": self.request_timeout_s,
             "retry_interval": self.retry_interval_s,
             "branch_headers": dict(self.branch_headers),
+            **({fingerprints.FIELD: stated} if (stated := self._fingerprint_hash()) else {}),
         }
 
 
@@ -75,6 +84,8 @@ class Saga(Transaction):
         retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
             default, 0, means 10, or `timeout_to_fail_s` if that is less.
         branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
+        fingerprint: Text that identifies the work. If an earlier use of `gid` had one too, an equal one makes
+            this a retry, whatever the payloads, and another one is rejected. None by default.
         retry_limit: How often a failed action is retried before the saga is rolled back. The default, 0,
             means no limit.
         concurrent: Run the steps concurrently, except as their `after` says. Off by default.
@@ -192,6 +203,8 @@ class Tcc(Transaction):
         retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
             default, 0, means 10, or `timeout_to_fail_s` if that is less.
         branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
+        fingerprint: Text that identifies the work. If an earlier use of `gid` had one too, an equal one makes
+            this a retry, whatever the payloads, and another one is rejected. None by default.
     """
 
     KIND = "tcc"
@@ -214,6 +227,8 @@ class Xa(Transaction):
         retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
             default, 0, means 10, or `timeout_to_fail_s` if that is less.
         branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
+        fingerprint: Text that identifies the work. If an earlier use of `gid` had one too, an equal one makes
+            this a retry, whatever the payloads, and another one is rejected. None by default.
     """
 
     KIND = "xa"
@@ -235,6 +250,8 @@ class Message(Transaction):
         retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
             default, 0, means 10, or `timeout_to_fail_s` if that is less.
         branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
+        fingerprint: Text that identifies the work. If an earlier use of `gid` had one too, an equal one makes
+            this a retry, whatever the payloads, and another one is rejected. None by default.
     """
 
     KIND = "msg"

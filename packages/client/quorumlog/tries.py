@@ -7,22 +7,18 @@ coordinator runs the second phase.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from itertools import count
 from typing import Any, Final, NamedTuple
 
+from ._protocol import fingerprints, payload_digests
 from ._protocol.answers import verdict
 from ._protocol.headers import given_headers
-from ._protocol.payload_digests import PARAMETER, branch_digest, payload_digest
 from ._protocol.redaction import redact, redact_url, secrets_of
 from ._protocol.signing import Keys
 from .acks import Ack
-from .barrier import ACTION_DONE
 from .errors import RollingBack
-from .http import Reply
 from .io import run_outside_loop
 from .nodes import Nodes, content_of, message_of
-from .repeated_blocks import RecordedCall, RepeatedBlock, Response
 from .transactions import Tcc, Xa, to_payload
 from .values import InvalidValue, from_json
 
@@ -60,48 +56,18 @@ class FirstPhase:
         """The branches that have not voted yes, by branch id."""
         self.ack = Ack()
         """How safely the decision to commit is stored, once the block has ended."""
-        self.calls: dict[str, RecordedCall] = {}
-        """Internal: what the coordinator is to keep of each call, by branch id."""
-        self.repeated: RepeatedBlock | None = None
-        """Internal: set if the transaction has committed, so that calls are only compared."""
 
-    def _new_branch(self, url: str, content: str) -> dict[str, str]:
+    def _new_branch(self, url: str) -> dict[str, str]:
         """Add a branch whose participant is at `url`, and return its query parameters."""
-        branch = self._branch(next(self._numbers))
-        self.pending[branch["branch_id"]] = PendingBranch(url)
-        self.calls[branch["branch_id"]] = RecordedCall(self._digest(url, content))
-        return branch
-
-    def _branch(self, number: int) -> dict[str, str]:
-        return {
-            "gid": self._transaction.gid,
-            "trans_type": self._transaction.KIND,
-            "branch_id": f"{number:02}",
-        }
-
-    def _digest(self, url: str, content: str) -> str:
-        return payload_digest(self._transaction.gid, [(url, content)])
-
-    async def _post(self, url: str, params: Mapping[str, str], content: str) -> Reply:
-        timeout_s = self._transaction.request_timeout_s or TRY_TIMEOUT_S
-        return await self._nodes.call(url, params, content, timeout_s, self._keys, self._headers)
-
-    async def _repeat(self, block: RepeatedBlock, url: str, content: str, returns: Any) -> Any:
-        """Compare a call with those that were committed, and return the response that it had then."""
-        number, call = block.match(self._digest(url, content))
-        if call.response == Response.NONE:
-            return None
-        if call.response == Response.BARRIER:
-            reply = await self._post(url, self._branch(number) | {"op": "try", ACTION_DONE: "1"}, content)
-            if verdict(reply.status, reply.text) == "SUCCESS":
-                with suppress(InvalidValue):
-                    return _answer_in(reply, returns)
-        return block.lost_response()
+        branch_id = f"{next(self._numbers):02}"
+        self.pending[branch_id] = PendingBranch(url)
+        return {"gid": self._transaction.gid, "trans_type": self._transaction.KIND, "branch_id": branch_id}
 
     async def _request_vote(self, url: str, params: Mapping[str, str], content: str, returns: Any) -> Any:
         """Call a participant once, and return its response. Raises RollingBack unless it votes yes."""
         branch_id = params["branch_id"]
-        reply = await self._post(url, params, content)
+        timeout_s = self._transaction.request_timeout_s or TRY_TIMEOUT_S
+        reply = await self._nodes.call(url, params, content, timeout_s, self._keys, self._headers)
         result = verdict(reply.status, reply.text)
         if result != "SUCCESS":
             secrets = secrets_of(self._headers, (url, params.get("phase2_url", "")))
@@ -110,19 +76,12 @@ class FirstPhase:
             self.pending[branch_id] = refusal
             raise RollingBack(self._transaction.gid, refusal.reason)
         try:
-            answer = _answer_in(reply, returns)
+            answer = content_of(reply) if returns is Any else from_json(reply.text or "null", returns)
         except InvalidValue as error:
             refusal = self.pending[branch_id] = PendingBranch(url, f"its response is {error}")
             raise RollingBack(self._transaction.gid, refusal.reason) from None
         del self.pending[branch_id]
-        if answer is None or (reply.has_barrier and params["op"] == "try"):  # XA records no response
-            response = Response.NONE if answer is None else Response.BARRIER
-            self.calls[branch_id] = self.calls[branch_id]._replace(response=response)
         return answer
-
-
-def _answer_in(reply: Reply, returns: Any) -> Any:
-    return content_of(reply) if returns is Any else from_json(reply.text or "null", returns)
 
 
 class Tries(FirstPhase):
@@ -165,16 +124,17 @@ class Tries(FirstPhase):
             TransactionError: The branch could not be registered with the coordinator.
         """
         content = to_payload(payload)
-        if self.repeated:
-            return await self._repeat(self.repeated, try_url, content, returns)
-        branch = self._new_branch(try_url, content)
+        branch = self._new_branch(try_url)
         urls = {
             "confirm": try_url if confirm_url is None else confirm_url,
             "cancel": try_url if cancel_url is None else cancel_url,
         }
         await self._register(branch | {"data": content} | urls)
-        params = {"op": "try", PARAMETER: branch_digest(self._transaction.gid, content)}
-        return await self._request_vote(try_url, branch | params, content, returns)
+        digest = payload_digests.branch_digest(self._transaction.gid, content)
+        params = branch | {"op": "try", payload_digests.PARAMETER: digest}
+        if fingerprint_hash := self._transaction._fingerprint_hash():
+            params[fingerprints.PARAMETER] = fingerprint_hash
+        return await self._request_vote(try_url, params, content, returns)
 
 
 class Branches(FirstPhase):
@@ -197,11 +157,8 @@ class Branches(FirstPhase):
             RollingBack: The participant refused, failed or timed out, or its response does not match
                 `returns`. All branches will be rolled back.
         """
-        content = to_payload(payload)
-        if self.repeated:
-            return await self._repeat(self.repeated, url, content, returns)
         params = {"op": "action", "dtm": self._nodes.api, "phase2_url": decision_url or url}
-        return await self._request_vote(url, self._new_branch(url, content) | params, content, returns)
+        return await self._request_vote(url, self._new_branch(url) | params, to_payload(payload), returns)
 
 
 class SyncTries:

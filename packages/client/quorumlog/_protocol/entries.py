@@ -146,7 +146,9 @@ FORMAT_CALLS: Final = 2
 """That of a journal which has one of `CALL_KINDS`."""
 FORMAT_DIGESTS: Final = 3
 """It has no new entries. A node or worker that knows it sends a transaction's digest with each call."""
-FORMAT: Final = FORMAT_DIGESTS
+FORMAT_FINGERPRINTS: Final = 4
+"""It has no new entries. A node or worker that knows it keeps, compares and passes on fingerprints."""
+FORMAT: Final = FORMAT_FINGERPRINTS
 """The newest that this release knows."""
 
 ORIGINS_OF_CALLS: Final = (
