@@ -177,8 +177,10 @@ def digest(*parts):
 top = pathlib.Path(sys.argv[1])
 settings = tomllib.loads((top / "pyproject.toml").read_text("utf-8"))
 settings["tool"] = settings["tool"]["setuptools"]  # the settings of other tools do not affect the build
-sources = sorted(top.glob("*/*.pyx"))
-inputs = [top / "setup.py", *sources, *sorted(top.glob("*/*.pxi"))]
+folders = "ngrpc", "raft", "kvstore"
+sources = sorted(path for folder in folders for path in top.glob(f"{folder}/**/*.pyx"))
+includes = sorted(path for folder in folders for path in top.glob(f"{folder}/**/*.pxi"))
+inputs = [top / "setup.py", *sources, *includes]
 print("built", digest(top, sys.version, settings, *(path.read_bytes() for path in inputs)))
 for source in sources:
     is_compiled = source.with_suffix(sysconfig.get_config_var("EXT_SUFFIX")).exists()

@@ -8,7 +8,8 @@
 Where to look:
 
     store.py      the state machine: stores the effects of committed commands. Read it first
-    interpreter.py  what each command does
+    interpreter.py  what each command does; see also commands.py, batches.py and results.py
+    accelerated/  optional compiled code, with the same results
     state.py      reads of the state, and how read failures are handled
     mvcc/         keys with all their versions: layout, reads, puts, txns, deletes, compaction
     watch/        delivers changes to watchers
@@ -28,17 +29,17 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from kvstore.batches import encode_batch as encode_batch
+    from kvstore.batches import encode_txn as encode_txn
     from kvstore.commands import CommandKind as CommandKind
     from kvstore.commands import encode_command as encode_command
     from kvstore.errors import ApiError as ApiError
     from kvstore.errors import Code as Code
     from kvstore.mvcc.change_feed import KeyChange as KeyChange
     from kvstore.mvcc.keys import split_stored as split_stored
-    from kvstore.mvcc.txn import PlainOutcome as PlainOutcome
-    from kvstore.mvcc.txn import encode_batch as encode_batch
-    from kvstore.mvcc.txn import encode_txn as encode_txn
     from kvstore.replica import Replica as Replica
     from kvstore.replica import ReplicaStatus as ReplicaStatus
+    from kvstore.results import PlainOutcome as PlainOutcome
     from kvstore.server import ApiContext as ApiContext
     from kvstore.server import ApiSettings as ApiSettings
     from kvstore.server import Call as Call
@@ -96,7 +97,8 @@ else:
         ),
         "kvstore.mvcc.change_feed": ("KeyChange",),
         "kvstore.mvcc.keys": ("split_stored",),
-        "kvstore.mvcc.txn": ("PlainOutcome", "encode_batch", "encode_txn"),
+        "kvstore.batches": ("encode_batch", "encode_txn"),
+        "kvstore.results": ("PlainOutcome",),
         "kvstore.replica": ("Replica", "ReplicaStatus"),
         "kvstore.tasks.publication": (
             "adopt_newest_format",

@@ -2,6 +2,14 @@
 
 The message is the client's own request, byte for byte. It is parsed once by the server, to be checked, and
 once on every member, to be applied.
+
+To add a kind of command:
+
+1. Give it the next number in `CommandKind`, and a message in proto/kvstore/pb/command.proto.
+2. Write its handler in kvstore.interpreter, and list its result in kvstore.results.
+3. Propose it with `ApiContext.propose`, which first makes sure that all members know it. From then on the
+   cluster cannot return to an earlier release (kvstore.server.command_kinds).
+4. Describe it for `quorumlog wal` in quorumlog_server/entry_descriptions.py.
 """
 
 from __future__ import annotations

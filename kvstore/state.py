@@ -25,6 +25,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TypeVar
 
+from kvstore import accelerated
 from kvstore.auth.state import Auth
 from kvstore.errors import (
     BACKUP_ENDED,
@@ -42,7 +43,7 @@ from kvstore.key_ranges import prefix_range
 from kvstore.mvcc import kept_deletes, leases, txn
 from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.compaction import events_begin, swept_end
-from kvstore.mvcc.deletes import DeferredDelete, count_deleted
+from kvstore.mvcc.deletes import count_deleted
 from kvstore.mvcc.hashing import hash_all, hash_revisions
 from kvstore.mvcc.history import Record, events_after, lookup
 from kvstore.mvcc.keys import (
@@ -65,6 +66,7 @@ from kvstore.mvcc.stubs import STUB_MIN, head_of
 from kvstore.mvcc.view import KnownKeys, Overlay, SnapshotView
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
+from kvstore.results import DeferredDelete
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background, run_sliced
 from kvstore.snapshots import queries
 from kvstore.snapshots.backup import SnapshotHeader, backup_records, snapshot_pieces
@@ -253,11 +255,13 @@ class State(ABC):
         Return None if the request needs `range`, or may be invalid."""
         if self._failure is not None or self._closed or self.is_lost:
             self._check_usable()
-        if txn.compiled is None or self._range_tombstones:
+        if accelerated.routines is None or self._range_tombstones:
             return None
         pending = {} if self._delayed is None else self._delayed.pending
         try:
-            response: bytes | None = txn.compiled.read(self._db, self._database.known_keys, pending, request)
+            response: bytes | None = accelerated.routines.read(
+                self._db, self._database.known_keys, pending, request
+            )
         except ValueDamaged:
             return None  # `range` waits for the repair
         except plyvel.Error as error:

@@ -41,6 +41,7 @@ From top to bottom:
     expiry                      when a certificate chain expires
     der                         the encoding of certificates
     status, metadata, compression, addresses   conversions
+    extensions                  loads compiled modules
     grpcio, relay               the fallback, without the compiled extension
     local_sockets               what connects these two
     grpcio_loops                lets several event loops use grpcio
@@ -52,18 +53,15 @@ import os
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from ngrpc import extensions
+
 WHY_GRPCIO: str | None = None
 """Why grpcio serves the calls, which takes many times the CPU time. None if ngrpc does."""
 
 if os.environ.get("NGRPC", "").strip().lower() == "grpcio":
     WHY_GRPCIO = "the environment has NGRPC=grpcio"
-else:
-    try:
-        import ngrpc._http2  # noqa: F401
-    except ModuleNotFoundError:
-        WHY_GRPCIO = "it was installed without its compiled part"
-    except ImportError as error:  # nghttp2's library is missing, for example
-        WHY_GRPCIO = str(error)
+elif extensions.load("ngrpc._http2", version=1) is None:
+    WHY_GRPCIO = extensions.unavailable["ngrpc._http2"]
 
 if TYPE_CHECKING:
     from ngrpc.call import EOF, take_each, write_through

@@ -7,18 +7,7 @@ reports it in its log and its metrics, where `quorumlog cluster start` and `quor
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import cache
-from importlib import import_module
 from typing import Final
-
-MODULES: Final = (
-    "raft._file_writer",
-    "raft._flat",
-    "kvstore._apply",
-    "kvstore._gather",
-    "kvstore._known_keys",
-)
-"""The compiled modules, except ngrpc._http2: `ngrpc.WHY_GRPCIO` says whether that one is in use."""
 
 MISSING_METRIC: Final = "quorumlog_compiled_modules_missing"
 
@@ -29,17 +18,8 @@ REMEDY: Final = (
 )
 
 
-@cache
 def missing_modules() -> Mapping[str, str]:
-    """Return the name of each compiled module that is not in use, with the reason."""
-    import ngrpc  # imported late: commands need only the texts above
+    """Return the name of each compiled module that this member could not load, with the reason."""
+    from ngrpc import WHY_GRPCIO, extensions  # imported late: commands need only the texts above
 
-    missing = {} if ngrpc.WHY_GRPCIO is None else {"ngrpc._http2": ngrpc.WHY_GRPCIO}
-    for name in MODULES:
-        try:
-            import_module(name)
-        except ModuleNotFoundError:
-            missing[name] = "it was not compiled"
-        except ImportError as error:
-            missing[name] = str(error)
-    return missing
+    return ({} if WHY_GRPCIO is None else {"ngrpc._http2": WHY_GRPCIO}) | extensions.unavailable

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, AnyStr, Generic, NamedTuple, TypeAlias
 
+from kvstore import accelerated
 from kvstore.key_ranges import prefix_range
 from kvstore.mvcc.keys import (
     EVENT,
@@ -28,7 +29,6 @@ from kvstore.mvcc.keys import (
     unpack_revision,
 )
 from kvstore.mvcc.range_tombstones import RangeTombstone, overlapping
-from kvstore.mvcc.txn import compiled
 
 
 class KeyChange(NamedTuple, Generic[AnyStr]):
@@ -122,8 +122,8 @@ def _changes(
 
     A busy coordinator makes many thousands a second, so compiled code finds them where it can.
     """
-    if compiled is not None:
-        return compiled.changes(group.records, prefix, ignored, KeyChange, as_text)  # type: ignore[no-any-return]
+    if accelerated.routines is not None:
+        return accelerated.routines.changes(group.records, prefix, ignored, KeyChange, as_text)
     changes = [
         _change(record, event)
         for record, event in group.events()

@@ -43,7 +43,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
-from typing import Any, NamedTuple
+from typing import Any
 
 from kvstore.mvcc import kept_deletes
 from kvstore.mvcc.compaction import SweptSlice, bytes_in_files
@@ -77,6 +77,7 @@ from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted, is_lease_i
 from kvstore.mvcc.ranges import ITEM_BYTES, Budget, fill_kv
 from kvstore.mvcc.view import Overlay, SnapshotView, View
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, DeleteRangeResponse
+from kvstore.results import DeferredDelete
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
 
 LARGE_DELETE_KEYS = 512
@@ -95,12 +96,6 @@ TOMBSTONE_BYTES = 48
 EVENTS_WALKED_MAX = 4096
 """How many events since the newest range tombstone are scanned to find the live keys under it. If there are
 more, the range itself is scanned, deleted records included."""
-
-
-class DeferredDelete(NamedTuple):
-    """The result of a large delete that took effect. `Store.deleted` returns its key count."""
-
-    revision: int
 
 
 # -- applying a delete --------------------------------------------------------------------------------------

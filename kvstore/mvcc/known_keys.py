@@ -26,7 +26,7 @@ import logging
 from functools import partial
 from typing import Final
 
-from kvstore.extensions import load_known_keys
+from kvstore import accelerated
 from kvstore.memory_limit import memory_limit_bytes
 from kvstore.mvcc.stubs import is_stub
 from kvstore.mvcc.view import KnownKeys, SnapshotView
@@ -43,15 +43,13 @@ MEMORY_SHARE: Final = 3
 """The limit is the memory divided by this. The allocator adds a quarter to the index, and a member under load
 may need 1.2 GiB for caches and buffers. All that fits into the 2 GiB of deploy/kubernetes.yaml."""
 
-compiled = load_known_keys()
-
 
 def known_keys(*, is_empty: bool) -> KnownKeys | None:
     """Create the index for a state; None without compiled code. An empty state needs no loading."""
-    if compiled is None:
+    if accelerated.key_index is None:
         return None
     limit_bytes = index_limit_bytes()
-    known: KnownKeys = compiled.KnownKeys(limit_bytes, partial(_warn_of_overflow, limit_bytes))
+    known: KnownKeys = accelerated.key_index.KnownKeys(limit_bytes, partial(_warn_of_overflow, limit_bytes))
     if is_empty:
         known.finish_learning()
     return known

@@ -52,6 +52,7 @@ from kvstore.mvcc.keys import (
 )
 from kvstore.mvcc.view import Overlay, View
 from kvstore.pb.command_pb2 import LeaseCommand
+from kvstore.results import Renewed
 from kvstore.slices import Sliced
 
 ADVANCE_MS_MAX: Final = 600
@@ -94,14 +95,6 @@ class Lease(NamedTuple):
     def left_ms(self, clock_ms: int) -> int:
         """Return the remaining time that is guaranteed."""
         return max(self.end_ms - ADVANCE_MS_MAX - clock_ms, 0)
-
-
-class Renewed(NamedTuple):
-    """The result of a renewal."""
-
-    revision: int
-    ttls_s: tuple[int, ...]
-    """The times to live of the leases, in the order of the command; 0 for leases that do not exist."""
 
 
 class LeaseCounts:

@@ -19,8 +19,8 @@ from heapq import merge
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeAlias
 
+from kvstore import accelerated
 from kvstore.errors import COMPACTED, FUTURE_REVISION, RESPONSE_TOO_LARGE, TOO_MANY_REQUESTS
-from kvstore.extensions import load_apply
 from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.history import (
     COUNT_CHUNK,
@@ -43,8 +43,6 @@ from kvstore.mvcc.view import SnapshotView, View
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
-
-compiled = load_apply()
 
 Item: TypeAlias = tuple[bytes, bytes]
 """A key, and header and value as stored. With keys_only the value is cut off."""
@@ -406,8 +404,8 @@ def encode_items(items: list[Item], parts: list[bytes]) -> Sliced[None]:
 
 def encoded_items(items: list[Item]) -> bytes:
     """Return a serialized RangeResponse with only `kvs`."""
-    if compiled is not None:
-        return compiled.encode_items(items)  # type: ignore[no-any-return]
+    if accelerated.routines is not None:
+        return accelerated.routines.encode_items(items)
     piece = RangeResponse()
     add_items(piece, items)
     return piece.SerializeToString()

@@ -25,12 +25,11 @@ from typing import Final
 
 from kvstore.commands import CommandKind, encode_command
 from kvstore.errors import SESSION_EXPIRED, ApiError, Code, applied_fault
-from kvstore.mvcc.deletes import DeferredDelete
 from kvstore.mvcc.keys import META_NUMBER, META_SESSION, META_SESSION_FLOOR
-from kvstore.mvcc.txn import PlainOutcome
 from kvstore.mvcc.view import Overlay
 from kvstore.pb.command_pb2 import SessionCommand
 from kvstore.pb.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
+from kvstore.results import DeferredDelete, PlainOutcome, Result, WriteResponse
 
 MIB: Final = 1024 * 1024
 
@@ -55,7 +54,7 @@ STORED_TRAILER: Final = "quorumlog-stored"
 
 _NOT_STORED, _REVISION, _PLAIN_TXN, _DEFERRED_DELETE, _ERROR, _PUT, _DELETE, _TXN = range(8)
 """The first byte of a stored response. On disk: never renumber."""
-_MESSAGES: Final[dict[int, type[PutResponse | DeleteRangeResponse | TxnResponse]]] = {
+_MESSAGES: Final[dict[int, type[WriteResponse]]] = {
     _PUT: PutResponse,
     _DELETE: DeleteRangeResponse,
     _TXN: TxnResponse,
@@ -116,7 +115,7 @@ class Sessions:
                 return False
         return len(tags) == 1 or len({tag[:ID_BYTES] for tag in tags}) == len(tags)
 
-    def stored_response(self, tag: bytes) -> object:
+    def stored_response(self, tag: bytes) -> Result:
         """Return the result of a write that is not new."""
         stored = self._records.get(META_SESSION + tag[:ID_BYTES])
         if stored is None or stored[:16] != tag[ID_BYTES:]:
@@ -124,7 +123,7 @@ class Sessions:
         self.retries += 1
         return _decode(stored[HEAD_BYTES:])
 
-    def record(self, state: Overlay, tag: bytes, result: object) -> object:
+    def record(self, state: Overlay, tag: bytes, result: Result) -> Result:
         """Store the result of a write that was executed, and return it for its caller."""
         name, records = META_SESSION + tag[:ID_BYTES], self._records
         self._counter += 1
@@ -161,20 +160,20 @@ def _is_large(value: bytes) -> bool:
     return len(value) > HEAD_BYTES + SMALL_RESPONSE_BYTES
 
 
-def _encode(result: object) -> bytes:
+def _encode(result: Result) -> bytes:
     if isinstance(result, PlainOutcome):
         return _NUMBER.pack(_PLAIN_TXN, result.before) + result.became
     if isinstance(result, DeferredDelete):
         return _NUMBER.pack(_DEFERRED_DELETE, result.revision)
     if isinstance(result, ApiError):
         return _NUMBER.pack(_ERROR, result.code) + result.message.encode()
-    assert isinstance(result, PutResponse | DeleteRangeResponse | TxnResponse)
+    assert isinstance(result, WriteResponse)
     if result.ByteSize() > RESPONSE_BYTES_MAX:
         return bytes([_NOT_STORED])
     return bytes([_KINDS[type(result)]]) + result.SerializeToString()
 
 
-def _decode(response: bytes) -> object:
+def _decode(response: bytes) -> Result:
     kind = response[0]
     if kind == _NOT_STORED:
         return applied_fault("an earlier attempt was applied, and its response was too large to be kept")

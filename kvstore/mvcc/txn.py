@@ -7,29 +7,20 @@ command change anything if reading a value raises, so it can be applied again on
 
 If one command makes several changes, each has its own sub-revision: 0, 1, 2, ... in order.
 
-There are three implementations, with the same results. Compiled code (kvstore/_apply.pyx) handles nearly all
-that clients send: whatever changes single keys and reads few. `txn` handles any txn. `plain_txn` defines the
-txns that a TXNS command may hold.
+`txn` applies any txn. `plain_txn` is a shortcut with the same effect for the most common ones, which are also
+the only ones that a TXNS command may hold.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
 
-from google.protobuf.message import DecodeError
-
-from kvstore.commands import KIND_BYTES, CommandKind, encode_command
 from kvstore.errors import (
     COMPACTED,
     FUTURE_REVISION,
-    INVALID_COMMAND,
     KEY_NOT_FOUND,
     LEASE_NOT_FOUND,
-    ApiError,
 )
-from kvstore.extensions import load_apply
 from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.deletes import delete_keys, delete_range, tombstones_bytes
 from kvstore.mvcc.history import COUNT_CHUNK
@@ -46,11 +37,9 @@ from kvstore.mvcc.keys import (
 )
 from kvstore.mvcc.ranges import ITEM_BYTES, Budget, RangeResult, fill_kv, fill_response, range_over
 from kvstore.mvcc.view import Overlay, View
-from kvstore.pb.command_pb2 import PutsRequest, TxnsRequest
 from kvstore.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
-    DeleteRangeResponse,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -58,23 +47,12 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from kvstore.results import DELETED, NOTHING_THERE, PUT, PlainOutcome
 from kvstore.slices import Sliced
-from kvstore.validation import is_known, is_plain_put
-from raft import Command
+from kvstore.validation import is_known
 
 PUTS_AT_ONCE = 64
 """How many puts of a txn are applied between two yield points."""
-
-PUT, DELETED, NOTHING_THERE = range(3)
-"""The outcomes of an op in a plain txn. The compiled code uses the same numbers."""
-
-compiled = load_apply()
-
-_RESPONSES: dict[int, type[PutResponse | DeleteRangeResponse | TxnResponse]] = {
-    CommandKind.PUT: PutResponse,
-    CommandKind.DELETE_RANGE: DeleteRangeResponse,
-    CommandKind.TXN: TxnResponse,
-}
 
 
 def put(state: Overlay, request: PutRequest) -> PutResponse | None:
@@ -117,131 +95,7 @@ def put(state: Overlay, request: PutRequest) -> PutResponse | None:
     return response
 
 
-# -- ordinary txns -----------------------------------------------------------------------------------------
-
-
-class PlainOutcome(NamedTuple):
-    """The outcome of a plain txn: one that only compares, puts and deletes single keys."""
-
-    before: int
-    """The revision before it."""
-    became: bytes
-    """One byte for whether the comparisons succeeded, then one per op: PUT, DELETED or NOTHING_THERE."""
-
-    @property
-    def succeeded(self) -> bool:
-        return bool(self.became[0])
-
-    @property
-    def revision(self) -> int:
-        """The revision after it."""
-        return self.before + (self.became.count(NOTHING_THERE, 1) < len(self.became) - 1)
-
-    def response(self) -> TxnResponse:
-        """Return the answer for a client."""
-        response = TxnResponse(succeeded=self.succeeded)
-        revision = self.before
-        for became in self.became[1:]:
-            answer = response.responses.add()
-            if became == PUT:
-                revision = self.before + 1
-                answer.response_put.header.revision = revision
-                continue
-            if became == DELETED:
-                revision = self.before + 1
-                answer.response_delete_range.deleted = 1
-            answer.response_delete_range.header.revision = revision
-        response.header.revision = revision
-        return response
-
-
-def encode_txn(revisions: Mapping[str, int], puts: Mapping[str, bytes], deletes: Iterable[str]) -> bytes:
-    """Return a serialized TxnRequest that applies `puts` and `deletes` if each key in `revisions` has the
-    given mod revision. Revision 0 requires that the key does not exist."""
-    if compiled is not None:
-        return compiled.encode_txn(revisions, puts, deletes)  # type: ignore[no-any-return]
-    request = TxnRequest()
-    for key, revision in revisions.items():
-        request.compare.add(key=key.encode(), target=Compare.MOD, mod_revision=revision)
-    for key, value in puts.items():
-        request.success.add(request_put=PutRequest(key=key.encode(), value=value))
-    for key in deletes:
-        request.success.add(request_delete_range=DeleteRangeRequest(key=key.encode()))
-    return request.SerializeToString()
-
-
-def encode_batch(kind: CommandKind, requests: Sequence[bytes]) -> bytes:
-    """Return the command of the kind PUTS, TXNS or WRITES that carries these serialized requests."""
-    if compiled is not None:
-        return compiled.encode_batch(kind, requests)  # type: ignore[no-any-return]
-    # PutsRequest, TxnsRequest and WritesRequest have the same wire format.
-    return encode_command(kind, PutsRequest(puts=requests).SerializeToString())
-
-
-def split_batch(command: bytes) -> Sequence[bytes]:
-    """Return the serialized requests of a PUTS or TXNS command; none for another kind. Raises DecodeError."""
-    kind, body = command[0] if command else 0, command[KIND_BYTES:]
-    if kind == CommandKind.PUTS:
-        return PutsRequest.FromString(body).puts
-    return TxnsRequest.FromString(body).txns if kind == CommandKind.TXNS else ()
-
-
-def compiled_write(state: Overlay, command: Command) -> object:
-    """Apply a put, delete or txn with the compiled code, and return its result.
-
-    Returns None, with nothing changed, if the extension is missing or does not take `command`.
-    """
-    result = None if compiled is None else compiled.write(state, command.data, command.is_awaited)
-    return _RESPONSES[command.data[0]].FromString(result) if type(result) is bytes else result
-
-
-def compiled_writes(state: Overlay, command: Command) -> list[object] | None:
-    """Like `compiled_write`, for all writes of a WRITES command or none."""
-    results = None if compiled is None else compiled.writes(state, command.data, command.is_awaited)
-    if results is None:
-        return None
-    return [each if isinstance(each, int) else _RESPONSES[each[0]].FromString(each[1]) for each in results]
-
-
-def check_small_write(kind: CommandKind, request: bytes, ops_max: int, reserved: bytes) -> bool | None:
-    """Check a serialized put, delete or txn, and return whether it is plain.
-
-    Returns None unless it is certainly valid, may write, and changes only single keys that do not begin with
-    `reserved`. Without the compiled code, only plain puts and plain txns are recognized.
-    """
-    if compiled is not None:
-        return compiled.check_write(kind, request, ops_max, reserved)  # type: ignore[no-any-return]
-    keys = _keys_of_plain_write(kind, request, ops_max)
-    is_reserved = reserved and any(key.startswith(reserved) for key in keys)
-    return True if keys and not is_reserved else None
-
-
-def _keys_of_plain_write(kind: CommandKind, data: bytes, ops_max: int) -> list[bytes]:
-    """Return the keys that a plain put or a short plain txn changes; none for any other request."""
-    with suppress(DecodeError):
-        if kind == CommandKind.PUT and is_plain_put(put := PutRequest.FromString(data)):
-            return [put.key]
-        if kind == CommandKind.TXN and is_plain(request := TxnRequest.FromString(data)):
-            if max(len(request.compare), len(request.success)) <= min(ops_max, PUTS_AT_ONCE):
-                return [op.request_put.key or op.request_delete_range.key for op in request.success]
-    return []
-
-
-def txns(state: Overlay, command: bytes) -> Sequence[PlainOutcome | ApiError]:
-    """Apply the plain txns of a TXNS command, each as a command of its own. One that is not plain changes
-    nothing. Raises DecodeError."""
-    outcomes: list[PlainOutcome] | None = compiled and compiled.txns(state, command, PlainOutcome)
-    if outcomes is not None:
-        return outcomes
-    found: list[PlainOutcome | ApiError] = []
-    with state.atomically():
-        for txn in TxnsRequest.FromString(command[KIND_BYTES:]).txns:
-            try:
-                found.append(plain_txn(state, TxnRequest.FromString(txn)) or INVALID_COMMAND.error())
-            except DecodeError:
-                found.append(INVALID_COMMAND.error())
-            state.end_command()
-    return found
+# -- plain txns --------------------------------------------------------------------------------------------
 
 
 def plain_txn(state: Overlay, request: TxnRequest) -> PlainOutcome | None:

@@ -49,6 +49,7 @@ from kvstore.mvcc.keys import (
 )
 from kvstore.mvcc.range_tombstones import is_deleted
 from kvstore.mvcc.view import SnapshotView
+from kvstore.results import Result
 from kvstore.storage import leveldb, plyvel, repair, slots
 from kvstore.storage.damage import ValueDamaged
 from kvstore.storage.database import StateFacts, read_facts
@@ -96,7 +97,7 @@ class Losses:
 class _DamagedStore(Store):
     """A temporary copy of a damaged state."""
 
-    def apply(self, commands: Sequence[Command], applied_index: int) -> Sequence[object]:
+    def apply(self, commands: Sequence[Command], applied_index: int) -> Sequence[Result | None]:
         """Write each command on its own, so that one which meets damage takes no earlier ones with it."""
         for command in commands:
             super().apply([command], command.index)

@@ -18,14 +18,9 @@ from kvstore.errors import (
     Code,
     Trailers,
 )
-from kvstore.mvcc.deletes import DeferredDelete
 from kvstore.pb.rpc_pb2 import (
-    AlarmResponse,
     DeleteRangeRequest,
-    DeleteRangeResponse,
     PutRequest,
-    PutResponse,
-    TxnResponse,
 )
 from kvstore.server.calls import Call
 from raft import (
@@ -63,8 +58,8 @@ _KEYS: Final = (ACK_KEY, REPLICAS_KEY, STAGE_KEY, TIMEOUT_KEY)
 _KEY_CHARS_SHOWN: Final = 40
 
 
-LEADER_ACKED: Final = object()
-"""Stands for the result of a write that is not applied yet, and may never be."""
+LEADER_ACKED: Final = 0
+"""The revision of a write that only the leader has acknowledged. It is not applied yet, and may never be."""
 
 
 class AckOptions(NamedTuple):
@@ -136,16 +131,6 @@ def check_leader_ack(request: Message | None, *, is_allowed: bool) -> None:
         is_plain = isinstance(request, DeleteRangeRequest) and not request.prev_kv
     if not is_plain:
         raise _bad("x-ack: leader requires a single put or delete, without lease, prev_kv or ignore_*")
-
-
-def revision_of(result: object) -> int:
-    """Return the revision that a write has led to, from the store's result."""
-    if isinstance(result, int):
-        return result
-    if isinstance(result, DeferredDelete):
-        return result.revision
-    assert isinstance(result, PutResponse | DeleteRangeResponse | TxnResponse | AlarmResponse)
-    return result.header.revision
 
 
 def trailers_of(result: AckedResult) -> Trailers:

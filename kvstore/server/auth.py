@@ -33,6 +33,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.auth_state_pb2 import AuthCommand, Credentials, Enable, User
 from kvstore.replica import propose_own
+from kvstore.results import revision_of
 from kvstore.server.access_rules import ROOT_WRITE
 from kvstore.server.calls import Call, Method
 from kvstore.server.command_kinds import started_members
@@ -203,7 +204,7 @@ class AuthService:
         caller = context.access.describe_caller(call)
         with logged_if_applied(partial(logger.info, "auth: %s by %s", _described(command), caller)):
             data = command.SerializeToString()
-            revision = await context.propose(CommandKind.AUTH, call, command, data=data)
+            revision = revision_of(await context.propose(CommandKind.AUTH, call, command, data=data))
         context.fill_header(response.header, revision)
         return response  # type: ignore[no-any-return]
 

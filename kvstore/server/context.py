@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar, cast
 
 from google.protobuf.message import Message
 
@@ -33,6 +33,7 @@ from kvstore.mvcc.sessions import in_sessions
 from kvstore.pb.ack_pb2 import Recovery
 from kvstore.pb.rpc_pb2 import PutResponse, ResponseHeader
 from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_barrier, ack_wait_s, is_slow
+from kvstore.results import Result, revision_of
 from kvstore.server import alarms, command_kinds
 from kvstore.server.access import Access
 from kvstore.server.ack_metadata import (
@@ -43,7 +44,6 @@ from kvstore.server.ack_metadata import (
     leader_trailers,
     parse_ack_options,
     policy_unmet,
-    revision_of,
     trailers_of,
 )
 from kvstore.server.calls import RETRY_KEY, SLOW_TRAILERS, Call, DirectCall
@@ -226,7 +226,7 @@ class ApiContext:
         data: bytes | None = None,
         timeout_s: float = 0.0,
         tag: bytes = b"",
-    ) -> Any:
+    ) -> Result:
         """Propose the request, wait until it is applied, and return the store's result. Raises ApiError. If
         `data` is given, it goes into the log instead of the request's own bytes. While disk space is low, a
         write reserves space first, and is refused if it may not fit; this needs `request`. So does the
@@ -235,7 +235,7 @@ class ApiContext:
 
         If the request's metadata or the cluster's ack policy ask for acknowledgements, the answer has
         trailers that report them. If `request` is simple enough, the client may ask for the leader's
-        acknowledgement alone. Then this returns LEADER_ACKED, and there is no result.
+        acknowledgement alone. Then this returns the revision LEADER_ACKED.
         """
         if narrowed := self.reserved.guard(request, call):
             result, trailers = await self._propose_narrowed(narrowed, call, tag)
@@ -254,8 +254,7 @@ class ApiContext:
         """Propose a write that the store refuses with `already_done` the second time, and return the
         revision. For a client's retry, that refusal is a success, once the ack policy is met."""
         try:
-            revision: int = await self.propose(kind, call, request, data=request.SerializeToString())
-            return revision
+            return revision_of(await self.propose(kind, call, request, data=request.SerializeToString()))
         except ApiError as error:
             if error.message != already_done.message or call.metadata(RETRY_KEY) is None:
                 raise
@@ -268,7 +267,7 @@ class ApiContext:
             raise self.api_error(error) from error
         return revision
 
-    async def _propose_narrowed(self, narrowed: Narrowed, call: Call, tag: bytes) -> tuple[Any, Trailers]:
+    async def _propose_narrowed(self, narrowed: Narrowed, call: Call, tag: bytes) -> tuple[Result, Trailers]:
         """Propose a request without the reserved keys that it would delete."""
         reserved, (asked, proposed) = self.reserved, narrowed
         has_reserved_keys = bool(await self.store.scan(reserved.prefix, reserved.end, 1))
@@ -288,7 +287,7 @@ class ApiContext:
         data: bytes,
         tag: bytes,
         timeout_s: float = 0.0,
-    ) -> tuple[Any, Trailers]:
+    ) -> tuple[Result, Trailers]:
         """`asked` is the client's request, and `proposed` the one that `data` holds."""
         if self.admits_any_write(len(data)):
             return await self._propose(kind, call, asked, data, tag, timeout_s)
@@ -313,7 +312,7 @@ class ApiContext:
         data: bytes,
         tag: bytes,
         timeout_s: float,
-    ) -> tuple[Any, Trailers]:
+    ) -> tuple[Result, Trailers]:
         if kind > FIRST_KINDS_MAX:
             await self.allow(kind, call)
         asked = call.metadata_under(ACK_KEY)
@@ -347,7 +346,7 @@ class ApiContext:
         except RaftError as error:
             raise self.api_error(error) from error
         # `done` reflects the policy at apply time: one may have been set since the request arrived.
-        return done.result, () if options is None and done.state is None else trailers_of(done)
+        return cast(Result, done.result), () if options is None and done.state is None else trailers_of(done)
 
     async def allow(self, kind: CommandKind, call: Call) -> None:
         """Return when the log may hold commands of `kind`. Raises ApiError."""
@@ -359,7 +358,7 @@ class ApiContext:
     def api_error(self, error: RaftError) -> ApiError:
         """Return the client's error for a request that failed in the Raft layer."""
         if isinstance(error, PolicyUnmet):
-            return policy_unmet(error, revision_of(error.result))
+            return policy_unmet(error, revision_of(cast(Result, error.result)))
         return from_raft(error, leader_known=bool(self.replica.leader))
 
     write_error = api_error

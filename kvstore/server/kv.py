@@ -1,6 +1,8 @@
 """etcdserverpb.KV, and its writes in quorumlogpb.Sessions.
 
-Small requests usually take the fast path in direct.py instead.
+This is the general path, which can serve any request. Small ones usually take the fast path in direct.py. The
+two differ only in how they check a request and wait: both propose small writes through write_batches.py, and
+answer through responses.py.
 """
 
 from __future__ import annotations
@@ -16,7 +18,6 @@ from google.protobuf.message import Message
 
 from kvstore.commands import CommandKind
 from kvstore.errors import COMPACTED, ApiError
-from kvstore.mvcc.deletes import DeferredDelete
 from kvstore.mvcc.keys import request_span
 from kvstore.mvcc.ranges import RESPONSE_BYTES_MAX, encode_items, encoded_items
 from kvstore.pb.rpc_pb2 import (
@@ -25,18 +26,18 @@ from kvstore.pb.rpc_pb2 import (
     DeleteRangeRequest,
     DeleteRangeResponse,
     PutRequest,
-    PutResponse,
     RangeRequest,
     RangeResponse,
     RangeStreamResponse,
     TxnRequest,
-    TxnResponse,
 )
+from kvstore.results import DeferredDelete
 from kvstore.server import sessions
-from kvstore.server.ack_metadata import ACK_KEY, LEADER_ACKED, refuse_ack_options
+from kvstore.server.ack_metadata import ACK_KEY, refuse_ack_options
 from kvstore.server.calls import BULK_REPLY_BYTES, AnyMethod, Call, Method, Reply, StreamMethod
 from kvstore.server.context import ApiContext
-from kvstore.server.direct import DirectKv, get_now
+from kvstore.server.direct import DirectKv
+from kvstore.server.responses import get_response, small_range_response, write_response
 from kvstore.slices import Sliced, run_sliced
 from kvstore.state import ValueUnavailable
 from kvstore.validation import (
@@ -124,7 +125,7 @@ class KvService:
         await self._begin_read(request, call)
         if is_plain_get(request):
             with suppress(ValueUnavailable):  # `store.range` waits for its repair
-                return context.encoded_header(context.store.revision) + get_now(context, request.key)
+                return get_response(context, request.key)
         hidden = context.access.hidden_from(call)
         if not request_span(request.key, request.range_end).overlaps(hidden):
             if context.store.looks_small(request) and (reply := await run_sliced(self._small_range(request))):
@@ -176,55 +177,44 @@ class KvService:
     def _small_range(self, request: RangeRequest) -> Sliced[bytes | None]:
         """Answer at once if possible. As sliced work, a burst of these shares the loop with all else."""
         yield from ()
-        context = self._context
-        reply = context.store.range_nowait(request.SerializeToString())
-        return None if reply is None else context.encoded_header(context.store.revision) + reply
+        return small_range_response(self._context, request.SerializeToString())
 
-    async def put(self, request: PutRequest, call: Call, tag: bytes = b"") -> PutResponse:
-        context = self._context
-        context.admit(call)
+    async def put(self, request: PutRequest, call: Call, tag: bytes = b"") -> Reply:
+        self._context.admit(call)
         check_put(request)
-        result = await context.propose(CommandKind.PUT, call, request, tag=tag)
-        if isinstance(result, int) or result is LEADER_ACKED:
-            # Nobody knows the revision of a write that only the leader has acknowledged: 0.
-            return context.with_header(PutResponse(), result if isinstance(result, int) else 0)
-        assert isinstance(result, PutResponse)
-        return context.with_header(result)
+        return await self._write(CommandKind.PUT, request, call, tag)
 
-    async def delete_range(
-        self, request: DeleteRangeRequest, call: Call, tag: bytes = b""
-    ) -> DeleteRangeResponse:
+    async def delete_range(self, request: DeleteRangeRequest, call: Call, tag: bytes = b"") -> Reply:
+        self._context.admit(call)
+        check_delete_range(request)
+        return await self._write(CommandKind.DELETE_RANGE, request, call, tag)
+
+    async def txn(self, request: TxnRequest, call: Call, tag: bytes = b"") -> Reply:
         context = self._context
         context.admit(call)
-        check_delete_range(request)
-        result = await context.propose(CommandKind.DELETE_RANGE, call, request, tag=tag)
-        if result is LEADER_ACKED:
-            return context.with_header(DeleteRangeResponse())
+        check_txn(request, context.settings.max_txn_ops)
+        if not is_read_only(request):
+            return await self._write(CommandKind.TXN, request, call, tag)
+        refuse_ack_options(call)
+        if not is_serializable(request):
+            await context.read_barrier(call)
+        share = context.share_for(call)
+        return context.with_header(
+            await share.run(lambda: context.store.txn(request, share), call.time_left_s())
+        )
+
+    async def _write(self, kind: CommandKind, request: Message, call: Call, tag: bytes) -> Reply:
+        """Propose a checked write, and return its response. `tag`: that of its session, if it has one."""
+        context = self._context
+        result = await context.propose(kind, call, request, tag=tag)
         if isinstance(result, DeferredDelete):
-            # The keys are deleted, for this client as for all. Only counting them takes time.
             deleted = await context.wait_applied(
                 context.store.deleted(result),
                 call,
                 unfinished="the keys are deleted, and still being counted",
             )
-            return context.with_header(DeleteRangeResponse(deleted=deleted), result.revision)
-        assert isinstance(result, DeleteRangeResponse)
-        return context.with_header(result)
-
-    async def txn(self, request: TxnRequest, call: Call, tag: bytes = b"") -> TxnResponse:
-        context = self._context
-        context.admit(call)
-        check_txn(request, context.settings.max_txn_ops)
-        if is_read_only(request):
-            refuse_ack_options(call)
-            if not is_serializable(request):
-                await context.read_barrier(call)
-            share = context.share_for(call)
-            response = await share.run(lambda: context.store.txn(request, share), call.time_left_s())
-        else:
-            response = await context.propose(CommandKind.TXN, call, request, tag=tag)
-        assert isinstance(response, TxnResponse)
-        return context.with_header(response)
+            result = context.with_header(DeleteRangeResponse(deleted=deleted), result.revision)
+        return write_response(context, kind, result)
 
     async def compact(self, request: CompactionRequest, call: Call) -> CompactionResponse:
         """Compact the history below a revision. With `physical`, answer when it is gone from this member's

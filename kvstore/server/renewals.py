@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 
 from kvstore.commands import CommandKind
 from kvstore.errors import ApiError, from_raft
-from kvstore.mvcc.leases import Renewed
 from kvstore.pb.command_pb2 import LeaseCommand, Leases
 from kvstore.replica import Replica, propose_own
+from kvstore.results import Renewed
 from kvstore.server.dispatch import as_api_error
 from raft import RaftError
 

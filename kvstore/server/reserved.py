@@ -31,6 +31,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from kvstore.results import Result
 from kvstore.server.calls import Call
 from kvstore.validation import OPS_UNLIMITED, check_txn
 
@@ -98,7 +99,7 @@ class ReservedKeys:
         parts = self._parts(request)
         return Narrowed(request, parts[0] if len(parts) == 1 else TxnRequest(success=_ops(parts)))
 
-    def result(self, narrowed: Narrowed, result: object) -> tuple[object, bool]:
+    def result(self, narrowed: Narrowed, result: Result) -> tuple[Result, bool]:
         """Turn the result of what was proposed into that of what was asked. Also return whether a narrowed
         delete was executed."""
         if not isinstance(result, TxnResponse):

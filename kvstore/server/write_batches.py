@@ -14,15 +14,15 @@ the writes of different users, whose permissions are checked before they get her
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
-from itertools import count, repeat
+from collections.abc import Callable, Iterator
 from math import floor, log
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias, cast
 
+from kvstore.batches import check_small_write, encode_batch
 from kvstore.commands import PREFIXES, CommandKind
 from kvstore.mvcc.sessions import in_sessions
-from kvstore.mvcc.txn import PlainOutcome, check_small_write, encode_batch
 from kvstore.replica import Replica
+from kvstore.results import PlainOutcome, Result, split_result
 from raft import AckedResult, PolicyUnmet
 
 REQUEST_BYTES_MAX: Final = 16 * 1024
@@ -124,25 +124,28 @@ class _Batch:
 
     def succeed(self, done: AckedResult) -> None:
         """Give each request its result. `done` is that of the command."""
-        result, *rest = done
-        for waiter, own in zip(self.waiting, _results(result), strict=False):
-            if waiter.done():  # its client may have gone
+        result, *acks = done
+        for waiter, own in self._applied(cast(Result, result)):
+            waiter.set_result(AckedResult(own, *acks))  # type: ignore[arg-type]
+
+    def fail(self, error: Exception) -> None:
+        if isinstance(error, PolicyUnmet):  # the command was applied, so each request has a result
+            for waiter, own in self._applied(cast(Result, error.result)):
+                waiter.set_exception(_with_result(error, own))
+            return
+        for waiter in self.waiting:
+            if not waiter.done():
+                waiter.set_exception(error)
+
+    def _applied(self, result: Result) -> Iterator[tuple[Waiter, Result]]:
+        """Fail the requests that the store has refused, and yield the others with their own results."""
+        for waiter, own in zip(self.waiting, split_result(result), strict=False):
+            if waiter.done():  # its client has gone
                 continue
             if isinstance(own, Exception):
                 waiter.set_exception(own)
             else:
-                waiter.set_result(AckedResult(own, *rest))  # type: ignore[arg-type]
-
-    def fail(self, error: Exception) -> None:
-        # What is applied has a revision, whatever the ack policy.
-        results = _results(error.result) if isinstance(error, PolicyUnmet) else count()
-        for waiter, own in zip(self.waiting, results, strict=False):
-            if waiter.done():
-                continue
-            if isinstance(own, Exception):  # this request has written nothing
-                waiter.set_exception(own)
-            else:
-                waiter.set_exception(_with_result(error, own) if isinstance(error, PolicyUnmet) else error)
+                yield waiter, own.response() if type(own) is PlainOutcome else own
 
 
 class WriteBatches:
@@ -216,16 +219,7 @@ class WriteBatches:
         batch.propose(self._replica)
 
 
-def _results(result: object) -> Iterable[object]:
-    """Return the result of each request, in order. `result` is that of their command."""
-    if isinstance(result, int):
-        return count(result)  # the revision of the first put
-    if isinstance(result, list):
-        return [each.response() if isinstance(each, PlainOutcome) else each for each in result]
-    return repeat(result)
-
-
-def _with_result(error: PolicyUnmet, result: object) -> PolicyUnmet:
+def _with_result(error: PolicyUnmet, result: Result) -> PolicyUnmet:
     """Return the error of a batch as it concerns one of its requests."""
     own = PolicyUnmet.__new__(PolicyUnmet, *error.args)
     own.__dict__.update(error.__dict__, result=result)

@@ -2,7 +2,7 @@
 
     record    length of the key (4 bytes, big endian), length of the value (4), key, value
 
-A sender scans only the stubs of large values. Compiled code (kvstore/_gather.pyx) then reads all values of a
+A sender scans only the stubs of large values. Compiled code (kvstore.accelerated) then reads all values of a
 chunk from their files straight into it. Events are scanned in about the order in which their values were
 written, so few reads are needed.
 """
@@ -15,13 +15,11 @@ from typing import Final
 
 from zlib_ng.zlib_ng import crc32
 
-from kvstore.extensions import load_gather
+from kvstore import accelerated
 from kvstore.mvcc.history import Record
 from kvstore.storage.value_files import ValueFiles
 
 LENGTHS: Final = Struct(">II")
-
-_compiled = load_gather()
 
 
 def pack_records(records: Iterable[Record]) -> bytes:
@@ -37,11 +35,11 @@ def gather_records(records: Sequence[Record], files: ValueFiles) -> bytes | None
     Return None if a value cannot be read, or the compiled module is missing. The caller must then read the
     values one by one, which identifies a damaged one.
     """
-    if _compiled is None:
+    if accelerated.bulk_reader is None:
         return None
     try:
         with files.descriptors() as descriptor_of:
-            packed: bytes = _compiled.gather(tuple(records), descriptor_of, crc32)
+            packed: bytes = accelerated.bulk_reader.gather(tuple(records), descriptor_of, crc32)
     except OSError:
         return None
     return packed

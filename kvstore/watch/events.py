@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvstore.mvcc import txn
+from kvstore import accelerated
 from kvstore.mvcc.keys import (
     EVENT,
     EVENT_HEAD_BYTES,
@@ -59,8 +59,10 @@ class Event:
         previous = None
         if before is not None and not self._creates_key():
             previous = self._previous or before(self.key, self.revision)
-        if self.is_put and txn.compiled is not None:  # protobuf would copy each value several times more
-            encoded: bytes = txn.compiled.encode_put_event(self.key, self._record, previous)
+        if (
+            self.is_put and accelerated.routines is not None
+        ):  # protobuf would copy each value several times more
+            encoded: bytes = accelerated.routines.encode_put_event(self.key, self._record, previous)
             return encoded
         reply = WatchResponse()
         event = reply.events.add()

@@ -14,26 +14,15 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Sequence
-from importlib import import_module
 from typing import Any, Final, Protocol
 
+from ngrpc.extensions import load
 from raft.core.ready import StorageAppend
 from raft.runtime.worker import Done, Job, ThreadWorker, run_in
 from raft.storage.log_store import StagedBatch
 
-_VERSION: Final = 1
-
-
-def _load_file_writer() -> Any:
-    """Return the compiled `FileWriter`; None if it was not built from these sources, or cannot work here."""
-    try:
-        module = import_module("raft._file_writer")
-    except ImportError:
-        return None
-    return module.FileWriter if module.VERSION == _VERSION and hasattr(os, "eventfd") else None
-
-
-_FileWriter: Final = _load_file_writer()
+_compiled: Final = load("raft._file_writer", version=1)
+_FileWriter: Final[Any] = _compiled.FileWriter if _compiled and hasattr(os, "eventfd") else None
 IS_AVAILABLE: Final = _FileWriter is not None
 
 

@@ -16,13 +16,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass
-from importlib import import_module
 from itertools import pairwise
 from operator import itemgetter
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
+from ngrpc.extensions import load
 from raft.core import entry_codec
 from raft.core import messages as m
 from raft.core.acks.codec import check_labels, decode_labels, decode_policy, encode_labels, encode_policy
@@ -59,7 +59,6 @@ sees it. If it were the largest one, the next term would overflow 64 bits, and e
 every start."""
 
 
-_FLAT_VERSION: Final = 1
 _FLAT_KINDS: Final = frozenset(
     (
         "append_entries",
@@ -73,18 +72,10 @@ _FLAT_KINDS: Final = frozenset(
 )
 """The frequent messages. Their encoders return `_Fields`."""
 
-
-def _load_flat() -> Any:
-    """Return the compiled `FlatCodec`; None where it was not built from these sources."""
-    try:
-        module = import_module("raft._flat")
-    except ImportError:
-        return None
-    messages = pb.PeerFrame.DESCRIPTOR.fields_by_name["messages"]
-    return module.FlatCodec(messages, _FLAT_KINDS) if module.VERSION == _FLAT_VERSION else None
-
-
-_flat: Any = _load_flat()
+_compiled: Final = load("raft._flat", version=1)
+_flat: Any = _compiled and _compiled.FlatCodec(
+    pb.PeerFrame.DESCRIPTOR.fields_by_name["messages"], _FLAT_KINDS
+)
 
 
 class CodecError(ValueError):

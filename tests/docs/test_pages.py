@@ -46,7 +46,7 @@ def test_the_quick_start_without_a_compiler(tmp_path: Path) -> None:
     commands = Page.read("README.md").commands()
     last = next(index for index, each in enumerate(commands) if each.line.startswith("./cluster.sh bench"))
     with reading(tmp_path) as reader:
-        for module in reader.clone.glob("*/*.so"):
+        for module in reader.clone.glob("[!.]*/**/*.so"):
             module.unlink()
         reader.follow(commands[: last + 1])
         logs = [*tmp_path.glob("*.log"), *reader.clone.glob(".cluster/n*/log")]

@@ -27,7 +27,7 @@ from unittest.mock import patch
 
 from kvstore.errors import ApiError
 from kvstore.mvcc import hashing, txn
-from kvstore.mvcc.deletes import DeferredDelete, count_deleted
+from kvstore.mvcc.deletes import count_deleted
 from kvstore.mvcc.keys import FORMAT
 from kvstore.mvcc.ranges import fill_response, range_over
 from kvstore.mvcc.view import SnapshotView
@@ -41,6 +41,7 @@ from kvstore.pb.rpc_pb2 import (
     RangeResponse,
     TxnRequest,
 )
+from kvstore.results import DeferredDelete
 from kvstore.slices import Sliced, run_at_once
 from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, backup_records, snapshot_pieces
 from kvstore.snapshots.etcd.export import export

@@ -32,7 +32,7 @@ def test_plyvel_is_found_under_its_other_name(monkeypatch: pytest.MonkeyPatch) -
 def test_ngrpc_says_that_it_was_not_compiled() -> None:
     script = "import sys; sys.modules['ngrpc._http2'] = None; import ngrpc; print(ngrpc.WHY_GRPCIO)"
     said = subprocess.check_output([sys.executable, "-c", script], text=True)
-    assert said == "it was installed without its compiled part\n"
+    assert said == "it was not compiled\n"
 
 
 @pytest.mark.slow
@@ -43,9 +43,9 @@ def test_the_test_cluster_needs_no_compiled_module() -> None:
             "ngrpc._http2",
             "raft._file_writer",
             "raft._flat",
-            "kvstore._apply",
-            "kvstore._gather",
-            "kvstore._known_keys",
+            "kvstore.accelerated._apply",
+            "kvstore.accelerated._gather",
+            "kvstore.accelerated._known_keys",
         ]
     )
     script = f"import sys; sys.modules.update({missing}); import quorumlog_cli.testing.search.pytest_runs"

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.storage import keys, packing
+from kvstore.batches import encode_batch
 from kvstore.commands import CommandKind, encode_command
 from kvstore.mvcc.sessions import in_sessions
-from kvstore.mvcc.txn import encode_batch
 from kvstore.pb.auth_state_pb2 import AuthCommand, Credentials
 from kvstore.pb.command_pb2 import LeaseCommand, Leases, PublishRequest
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.mvcc import change_feed
+from kvstore import accelerated
 from kvstore.mvcc.change_feed import KeyChange
 from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
@@ -16,9 +16,9 @@ from tests.support.kvstore.replicas import command_of
 @pytest.fixture(params=["compiled", "python"], autouse=True)
 def made_by(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "python":
-        monkeypatch.setattr(change_feed, "compiled", None)
-    elif change_feed.compiled is None:
-        pytest.skip("kvstore._apply is not compiled")
+        monkeypatch.setattr(accelerated, "routines", None)
+    elif accelerated.routines is None:
+        pytest.skip("kvstore.accelerated._apply is not compiled")
 
 
 @pytest.fixture

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore import ApiError, Store
+from kvstore import ApiError, Store, accelerated
+from kvstore.batches import check_small_write, encode_batch
 from kvstore.commands import CommandKind
 from kvstore.errors import INVALID_COMMAND
 from kvstore.mvcc import ranges, txn
@@ -35,7 +36,9 @@ from tests.kvstore.strategies import LEASE
 from tests.support.kvstore.helpers import everything, fill
 from tests.support.kvstore.replicas import command_of
 
-pytestmark = pytest.mark.skipif(txn.compiled is None, reason="kvstore._apply is not compiled")
+pytestmark = pytest.mark.skipif(
+    accelerated.routines is None, reason="kvstore.accelerated._apply is not compiled"
+)
 more_examples = settings(max_examples=3 * settings().max_examples)
 
 
@@ -76,7 +79,7 @@ def state_after(history, *, has_index):
     state = Overlay(db, revision)
     state.set(b"mlease/" + LEASE.to_bytes(8), bytes(24))
     for requests in history:
-        txn.compiled.fill_batch(db, state.pending, index)
+        accelerated.routines.fill_batch(db, state.pending, index)
         state = Overlay(db, state.revision, known_keys=index)
         for request in requests:
             apply_in_python(state, request)
@@ -125,7 +128,7 @@ WRITES = st.one_of(SMALL_TXNS, SMALL_TXNS, PUTS, DELETES, strategies.writes())
 def check_write(history, command, request_type, has_index=True):
     """Return whether the compiled code takes `command`."""
     state, in_python = state_after(history, has_index=has_index), state_after(history, has_index=False)
-    found = txn.compiled_write(state, Command(1, 1, command))
+    found = accelerated.apply(state, Command(1, 1, command))
     if found is not None:
         expected = apply_in_python(in_python, request_type.FromString(command[1:]))
         if isinstance(expected, PutResponse) and not expected.HasField("prev_kv"):
@@ -156,7 +159,7 @@ def test_damaged_commands_are_read_as_protobuf_does_or_not_at_all(history, reque
 @given(HISTORIES, latest_ranges())
 def test_ranges_answer_the_same(history, request):
     state = state_after(history, has_index=True)
-    found = txn.compiled.read(state.db, state.known_keys, state.pending, request.SerializeToString())
+    found = accelerated.routines.read(state.db, state.known_keys, state.pending, request.SerializeToString())
     assert (found is None) == (request.sort_target == RangeRequest.VALUE)
     if found is not None:
         check_range(request)
@@ -176,7 +179,9 @@ def test_limited_ranges_see_every_combination_of_unwritten_changes():
         for write in written + unwritten:
             model.write(write)
         for request in (everything(limit=1), everything(limit=2), everything(limit=1, sort_order="DESCEND")):
-            found = txn.compiled.read(state.db, state.known_keys, state.pending, request.SerializeToString())
+            found = accelerated.routines.read(
+                state.db, state.known_keys, state.pending, request.SerializeToString()
+            )
             expected = model.read(request)
             expected.ClearField("header")
             assert RangeResponse.FromString(found) == expected, (written, unwritten, request)
@@ -204,8 +209,8 @@ def test_writes_that_share_a_command_do_what_they_do_alone(is_compiled, history,
     with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
         alone, *expected = apply_all(Path(directory, "alone"), history, commands)
         if not is_compiled:
-            patch.setattr(txn, "compiled", None)
-        batch = txn.encode_batch(CommandKind.WRITES, commands)
+            patch.setattr(accelerated, "routines", None)
+        batch = encode_batch(CommandKind.WRITES, commands)
         [shared], *found = apply_all(Path(directory, "shared"), history, [batch])
     assert list(map(comparable, shared)) == list(map(comparable, alone)) and found == expected
 
@@ -216,7 +221,7 @@ def test_writes_that_share_a_command_do_what_they_do_alone(is_compiled, history,
 def test_a_batch_refuses_what_is_not_a_small_write_and_applies_the_rest(tmp_path, other):
     put = command_of(PutRequest(key=b"a"))
     [[first, refused, last]], *_ = apply_all(
-        tmp_path, [PutRequest(key=b"b")], [txn.encode_batch(CommandKind.WRITES, [put, other, put])]
+        tmp_path, [PutRequest(key=b"b")], [encode_batch(CommandKind.WRITES, [put, other, put])]
     )
     assert (first, comparable(refused), last) == (3, INVALID_COMMAND.message, 4)
 
@@ -252,7 +257,7 @@ def test_ordinary_writes_are_taken(request_, is_taken):
 @given(WRITES)
 def test_a_small_write_is_valid_and_outside_the_reserved_prefix(request):
     kind, data = CommandKind(command_of(request)[0]), request.SerializeToString()
-    is_plain = txn.check_small_write(kind, data, 2, b"b")
+    is_plain = check_small_write(kind, data, 2, b"b")
     if is_plain is None:
         return
     if isinstance(request, TxnRequest):

@@ -17,7 +17,7 @@ from kvstore import store as store_module
 from kvstore.commands import CommandKind, encode_command
 from kvstore.errors import ApiError
 from kvstore.mvcc import deletes, history
-from kvstore.mvcc.deletes import DeferredDelete, write_tombstones
+from kvstore.mvcc.deletes import write_tombstones
 from kvstore.mvcc.keys import (
     EVENT,
     EVENT_END,
@@ -40,6 +40,7 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from kvstore.results import DeferredDelete
 from kvstore.snapshots.backup import backup_records
 from kvstore.storage.errors import StateFailed
 from kvstore.store import Store

@@ -20,9 +20,10 @@ from kvstore.mvcc import deletes
 from kvstore.mvcc.deletes import LARGE_DELETE_KEYS, SLICE_KEYS_MAX
 from kvstore.mvcc.keys import META_LEASE_CLOCK, META_LEASED, META_NUMBER, lease_meta
 from kvstore.mvcc.lease_table import STALE_ENTRIES_MAX, LeaseTable
-from kvstore.mvcc.leases import ADVANCE_MS_MAX, TTL_S_MAX, Lease, Renewed
+from kvstore.mvcc.leases import ADVANCE_MS_MAX, TTL_S_MAX, Lease
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, Leases, LeaseTime
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
+from kvstore.results import Renewed
 from kvstore.store import Store
 from tests.kvstore.transfer import data_records
 from tests.support.kvstore.helpers import (

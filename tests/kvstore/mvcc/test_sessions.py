@@ -9,12 +9,14 @@ from struct import pack
 import pytest
 
 from kvstore import ApiError, Store
+from kvstore.batches import encode_batch
 from kvstore.commands import CommandKind, encode_command
 from kvstore.errors import INVALID_COMMAND, KEY_NOT_FOUND, SESSION_EXPIRED
-from kvstore.mvcc import sessions, txn
-from kvstore.mvcc.deletes import LARGE_DELETE_KEYS, DeferredDelete
+from kvstore.mvcc import sessions
+from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
 from kvstore.mvcc.sessions import STORED_TRAILER, in_sessions
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvstore.results import DeferredDelete
 from raft import Command
 
 
@@ -32,7 +34,7 @@ def command(request) -> bytes:
 
 
 def puts(*keys: bytes) -> bytes:
-    return txn.encode_batch(CommandKind.PUTS, [PutRequest(key=key).SerializeToString() for key in keys])
+    return encode_batch(CommandKind.PUTS, [PutRequest(key=key).SerializeToString() for key in keys])
 
 
 def apply(store: Store, data: bytes, *tags: bytes):
@@ -112,7 +114,7 @@ def test_a_batch_may_mix_new_writes_with_retries(store) -> None:
 
 
 def test_a_txn_of_a_batch_may_be_retried_alone(store) -> None:
-    batch = txn.encode_batch(CommandKind.TXNS, [CREATE.SerializeToString()] * 2)
+    batch = encode_batch(CommandKind.TXNS, [CREATE.SerializeToString()] * 2)
     won, lost = apply(store, batch, tag(1), tag(2))
     assert won.succeeded and not lost.succeeded
     assert apply(store, command(CREATE), tag(1)) == won.response()

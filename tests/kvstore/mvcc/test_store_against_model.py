@@ -16,7 +16,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from kvstore import store as store_module
 from kvstore.errors import ApiError
 from kvstore.mvcc import compaction, deletes, history
-from kvstore.mvcc.deletes import DeferredDelete
 from kvstore.mvcc.keys import (
     EVENT,
     INDEX,
@@ -39,6 +38,7 @@ from kvstore.pb.rpc_pb2 import (
     RangeResponse,
     TxnRequest,
 )
+from kvstore.results import DeferredDelete
 from kvstore.slices import run_at_once
 from kvstore.snapshots.backup import backup_records
 from kvstore.store import Store

@@ -4,8 +4,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore import accelerated
+from kvstore.batches import encode_batch, encode_txn
 from kvstore.commands import CommandKind
 from kvstore.errors import ApiError
+from kvstore.interpreter import Interpreter
 from kvstore.mvcc import txn
 from kvstore.mvcc.keys import LATEST
 from kvstore.mvcc.view import Overlay
@@ -13,6 +16,7 @@ from kvstore.pb.command_pb2 import TxnsRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.slices import run_at_once
 from kvstore.validation import check_txn
+from raft import Command
 from tests.kvstore import strategies
 
 
@@ -97,8 +101,15 @@ def test_an_ordinary_conditional_write_takes_the_fast_path(request_):
 
 # --- several in one command ---------------------------------------------------------------------------------
 
-compiled = pytest.mark.skipif(txn.compiled is None, reason="kvstore._apply is not compiled")
+compiled = pytest.mark.skipif(
+    accelerated.routines is None, reason="kvstore.accelerated._apply is not compiled"
+)
 PUTS = st.lists(st.builds(PutRequest, key=strategies.keys, value=st.binary(max_size=3)), max_size=4)
+
+
+def apply(state, data):
+    interpreter = Interpreter(None, finish=None, retry_after_repair=None, unknown_kind=None)
+    return interpreter.apply(state, Command(1, 1, data))
 
 
 def shared(bodies):
@@ -111,8 +122,8 @@ def test_txns_that_share_a_command_do_what_they_do_alone(way, puts, requests):
     state, alone = overlay_after(puts), overlay_after(puts)
     with pytest.MonkeyPatch.context() as patch:
         if way == "python":
-            patch.setattr(txn, "compiled", None)
-        found = txn.txns(state, shared([request.SerializeToString() for request in requests]))
+            patch.setattr(accelerated, "routines", None)
+        found = apply(state, shared([request.SerializeToString() for request in requests]))
     assert len(found) == len(requests)
     for request, outcome in zip(requests, found, strict=True):
         expected = txn.plain_txn(alone, request)
@@ -137,10 +148,10 @@ def test_txns_that_share_a_command_do_what_they_do_alone(way, puts, requests):
 )
 def test_one_that_is_not_plain_changes_nothing_and_the_others_do(monkeypatch, way, body):
     if way == "python":
-        monkeypatch.setattr(txn, "compiled", None)
+        monkeypatch.setattr(accelerated, "routines", None)
     state = overlay_after(())
     put = TxnRequest(success=[RequestOp(request_put=PutRequest(key=b"b"))]).SerializeToString()
-    first, refused, last = txn.txns(state, shared([put, body, put]))
+    first, refused, last = apply(state, shared([put, body, put]))
     assert (first.revision, last.revision, state.revision) == (8, 9, 9)
     assert isinstance(refused, ApiError)
     assert LATEST + b"a" not in state.pending
@@ -158,10 +169,10 @@ KEYS = st.text(max_size=200)
     st.lists(KEYS, max_size=3),
 )
 def test_compiled_code_encodes_txns_as_protobuf_does(revisions, puts, deletes):
-    encoded = txn.encode_txn(revisions, puts, deletes)
+    encoded = encode_txn(revisions, puts, deletes)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(txn, "compiled", None)
-        by_protobuf = txn.encode_txn(revisions, puts, deletes)
+        patch.setattr(accelerated, "routines", None)
+        by_protobuf = encode_txn(revisions, puts, deletes)
     assert TxnRequest.FromString(encoded) == TxnRequest.FromString(by_protobuf)
 
 
@@ -171,7 +182,7 @@ def test_compiled_code_encodes_txns_as_protobuf_does(revisions, puts, deletes):
     st.lists(st.one_of(st.binary(max_size=200), st.just(bytes(20_000))), max_size=4),
 )
 def test_compiled_code_encodes_batches_as_protobuf_does(kind, requests):
-    encoded = txn.encode_batch(kind, requests)
+    encoded = encode_batch(kind, requests)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(txn, "compiled", None)
-        assert encoded == txn.encode_batch(kind, requests)
+        patch.setattr(accelerated, "routines", None)
+        assert encoded == encode_batch(kind, requests)

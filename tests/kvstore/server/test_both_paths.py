@@ -11,8 +11,7 @@ from unittest import mock
 import pytest
 
 import ngrpc
-from kvstore import ApiContext, ApiSettings, CommandKind, Store, build_methods
-from kvstore.mvcc import txn
+from kvstore import ApiContext, ApiSettings, CommandKind, Store, accelerated, build_methods
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.calls import SESSION_KEY
 from raft import AckState, NoQuorum, Overloaded, PolicyUnmet
@@ -23,7 +22,7 @@ from tests.support.kvstore.replicas import GENERAL_PATH, LocalReplica
 from tests.support.virtual_loop import run_virtually
 
 pytestmark = pytest.mark.skipif(
-    ngrpc.WHY_GRPCIO is not None or txn.compiled is None, reason="the fast path needs the extensions"
+    ngrpc.WHY_GRPCIO is not None or accelerated.routines is None, reason="the fast path needs the extensions"
 )
 
 KEY = b"a/1"
@@ -228,7 +227,7 @@ def test_writes_that_arrive_together_share_entries(tmp_path, metadata, user):
 
 @CLIENTS
 def test_plain_writes_share_entries_without_the_extension(tmp_path, monkeypatch, metadata, user):
-    monkeypatch.setattr(txn, "compiled", None)
+    monkeypatch.setattr(accelerated, "routines", None)
     entries = entries_of_burst(tmp_path, metadata, user)
     assert entries == {"PUTS": 1, "TXNS": 1, "PUT": 64, "TXN": 64, "DELETE_RANGE": 64}
 

@@ -9,8 +9,8 @@ import pytest
 
 from kvstore import Store
 from kvstore.errors import ApiError, Code
-from kvstore.mvcc.leases import Renewed
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
+from kvstore.results import Renewed
 from kvstore.server.renewals import Renewals
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalReplica

@@ -9,10 +9,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore import ApiContext, ApiError, ApiSettings, Store, allow_put_batches, build_methods, publish_member
+from kvstore import (
+    ApiContext,
+    ApiError,
+    ApiSettings,
+    Store,
+    accelerated,
+    allow_put_batches,
+    build_methods,
+    publish_member,
+)
+from kvstore.batches import check_small_write
 from kvstore.commands import CommandKind, encode_command, later_kinds
 from kvstore.errors import INVALID_COMMAND
-from kvstore.mvcc import txn
 from kvstore.pb.command_pb2 import PublishRequest, PutsRequest
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -44,7 +53,7 @@ def contents(store: Store) -> dict[bytes, bytes]:
 @pytest.fixture(params=["compiled", "python"])
 def applied_by(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "python":
-        monkeypatch.setattr(txn, "compiled", None)
+        monkeypatch.setattr(accelerated, "routines", None)
 
 
 # -- the command -------------------------------------------------------------------------------------------
@@ -66,7 +75,7 @@ def test_a_batch_does_what_its_puts_do(
     for name in ("alone", "together", "in python"):
         with pytest.MonkeyPatch.context() as patch:
             if name == "in python":
-                patch.setattr(txn, "compiled", None)
+                patch.setattr(accelerated, "routines", None)
             store = Store(str(path / name))
             store.apply([Command(1, 1, command_of(put)) for put in before], 1)
             commands = [command_of(put) for put in puts] if name == "alone" else [batch(*puts)]
@@ -286,8 +295,8 @@ async def test_a_txn_that_asks_for_more_goes_alone(txns: Txns) -> None:
 )
 def test_only_valid_writes_may_join_a_batch(applied_by: None, write: Any, expected: bool | None) -> None:
     kind, data = CommandKind(command_of(write)[0]), write.SerializeToString()
-    assert txn.check_small_write(kind, data, 2, b"r") is expected
-    assert txn.check_small_write(kind, data + b"\xff", 2, b"r") is None
+    assert check_small_write(kind, data, 2, b"r") is expected
+    assert check_small_write(kind, data + b"\xff", 2, b"r") is None
 
 
 async def test_an_unmet_policy_names_the_revision_of_each_txn(txns: Txns) -> None:

@@ -17,7 +17,7 @@ from kvstore.snapshots.records import gather_records, pack_records, unpack_recor
 from kvstore.storage import value_files
 from kvstore.storage.value_files import ValueFiles
 
-pytest.importorskip("kvstore._gather")
+pytest.importorskip("kvstore.accelerated._gather")
 
 HEADER = pack_header(2, 2, 1, 0)
 WHOLE = [(LATEST + bytes([number]), HEADER.ljust(5000, bytes([number]))) for number in range(8)]

@@ -191,7 +191,7 @@ def test_a_snapshot_has_one_format(store: Store, other: Store, monkeypatch: pyte
 
 async def test_the_same_is_sent_without_the_compiled_module(upgraded, monkeypatch):
     compiled = taken(upgraded), await backup(upgraded)
-    monkeypatch.setattr("kvstore.snapshots.records._compiled", None)
+    monkeypatch.setattr("kvstore.accelerated.bulk_reader", None)
     assert (taken(upgraded), await backup(upgraded)) == compiled
 
 

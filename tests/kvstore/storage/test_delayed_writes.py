@@ -96,7 +96,7 @@ def test_followers_are_told_each_change_once(store: Store) -> None:
 
 def test_a_group_that_breaks_off_is_never_written(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     flush_in_a_thread(store)
-    monkeypatch.setattr(store._interpreter, "_compact", Mock(side_effect=MemoryError))
+    monkeypatch.setitem(store._interpreter._handlers, CommandKind.COMPACT, Mock(side_effect=MemoryError))
     with pytest.raises(MemoryError):
         fill(store, PutRequest(key=b"c"), compact_request(2))
     store.close()

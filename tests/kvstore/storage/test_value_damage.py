@@ -13,8 +13,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore import accelerated
+from kvstore.batches import encode_batch
 from kvstore.commands import CommandKind
-from kvstore.mvcc import deletes, stubs, txn
+from kvstore.mvcc import deletes, stubs
 from kvstore.mvcc.keys import HEADER_BYTES, Span
 from kvstore.mvcc.sessions import in_sessions
 from kvstore.pb.command_pb2 import LeaseCommand
@@ -227,15 +229,15 @@ NEEDING = {
     "nested": after_a_put(request_txn={"success": [{"request_put": {"key": BAD, "ignore_value": True}}]}),
 }
 BATCH = [compare_and_put(key, b"new" + key) for key in (b"k1", b"k2", BAD, b"k4")]
-TXNS = txn.encode_batch(CommandKind.TXNS, [each.SerializeToString() for each in BATCH])
+TXNS = encode_batch(CommandKind.TXNS, [each.SerializeToString() for each in BATCH])
 COMMANDS = {
     **{name: command_of(request) for name, request in NEEDING.items()},
     **{f"{name} in a session": in_sessions([tag(1)], command_of(each)) for name, each in NEEDING.items()},
     "txns": TXNS,
     "txns in sessions": in_sessions([tag(1), tag(2), tag(3), tag(4)], TXNS),
     "txns with a retry": in_sessions([tag(1), tag(1), tag(3), tag(4)], TXNS),
-    "writes": txn.encode_batch(CommandKind.WRITES, [*map(command_of, BATCH)]),
-    "writes with a long txn": txn.encode_batch(
+    "writes": encode_batch(CommandKind.WRITES, [*map(command_of, BATCH)]),
+    "writes with a long txn": encode_batch(
         CommandKind.WRITES, [*map(command_of, [BATCH[0], NEEDING["nested"]])]
     ),
 }
@@ -244,7 +246,7 @@ COMMANDS = {
 @pytest.fixture(params=["compiled", "python"])
 def each_implementation(request, monkeypatch):
     if request.param == "python":
-        monkeypatch.setattr(txn, "compiled", None)
+        monkeypatch.setattr(accelerated, "routines", None)
 
 
 @pytest.mark.usefixtures("each_implementation")
@@ -328,7 +330,7 @@ def random_command(random, requests, number):
         lease = LeaseCommand(grant={"id": LEASE, "ttl_s": 60}), LeaseCommand(revoke=LEASE)
         return command_of(random.choice([*lease, *[PutRequest(key=requests.key(), lease=LEASE)] * 3]))
     if pick < 0.3:
-        return txn.encode_batch(CommandKind.WRITES, [command_of(requests.put()) for _ in range(3)])
+        return encode_batch(CommandKind.WRITES, [command_of(requests.put()) for _ in range(3)])
     command = command_of(requests.write())
     return in_sessions([tag(number)], command) if pick < 0.5 else command
 

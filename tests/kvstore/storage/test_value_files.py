@@ -13,6 +13,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from kvstore.batches import encode_batch
 from kvstore.commands import CommandKind
 from kvstore.mvcc import deletes
 from kvstore.mvcc.keys import (
@@ -24,8 +25,8 @@ from kvstore.mvcc.keys import (
     pack_header,
     put_event,
 )
-from kvstore.mvcc.txn import encode_batch
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvstore.results import DeferredDelete
 from kvstore.state import ValueUnavailable
 from kvstore.storage import collector, engine, leveldb, plyvel, slots
 from kvstore.storage import value_files as files_module
@@ -162,7 +163,7 @@ async def test_a_watch_that_catches_up_reads_only_its_own_values(store):
 
 def test_both_layouts_defer_the_same_deletes(store, monkeypatch):
     monkeypatch.setattr(deletes, "SEARCHED_BYTES_MAX", 10 * STORED_BYTES - 1)
-    assert fill(store, DELETE_ALL) == [deletes.DeferredDelete(12)]
+    assert fill(store, DELETE_ALL) == [DeferredDelete(12)]
 
 
 async def test_large_values_are_found_without_leveldb_after_a_write_a_move_and_a_start(store, crash):

@@ -129,7 +129,7 @@ cdef bytes _change(str key, bytes value):
 
 
 def encode_txn(object revisions, object puts, object deletes):
-    """See kvstore.mvcc.txn."""
+    """See kvstore.batches."""
     cdef list fields = [_compare(key, revision) for key, revision in revisions.items()]
     for key, value in puts.items():
         fields.append(_change(key, value))
@@ -139,7 +139,7 @@ def encode_txn(object revisions, object puts, object deletes):
 
 
 def encode_batch(uint8_t kind, object requests):
-    """See kvstore.mvcc.txn."""
+    """See kvstore.batches."""
     cdef tuple parts = tuple(requests)
     cdef Py_ssize_t size = 1
     cdef bytes request

@@ -14,7 +14,7 @@ from libc.string cimport memcmp, memcpy, memset
 
 from kvstore.storage.damage import ValueDamaged
 
-VERSION = 14  # raise it when a function here takes or does something else (kvstore.extensions)
+VERSION = 15  # raise it when a function here takes or does something else (kvstore.accelerated)
 
 cdef enum:
     REVISION_BYTES = 16
@@ -30,7 +30,7 @@ cdef enum:
     PUTS_COMMAND = 6
     TXNS_COMMAND = 8
     WRITES_COMMAND = 13
-    NOTHING_THERE = 2  # kvstore.mvcc.txn
+    NOTHING_THERE = 2  # kvstore.results
     READ_BYTES_MAX = 262144  # keys and values in one response
 
 cdef object _new_tuple = tuple.__new__  # makes a named tuple without a call of Python code
@@ -442,27 +442,28 @@ def writes(overlay, bytes command not None, bint wants_responses):
 
 def puts(overlay, bytes command not None):
     """Apply the puts that are in `command`, behind its first byte, each with a revision of its own. Returns
-    False if there is none, or if one of them is not a plain one: then nothing has changed."""
+    that of the first. Returns None if there is none, or if one is not plain: then nothing has changed."""
     cdef Text body = _text(command, 1), rest = body
     cdef Field field
     cdef Op op
     if rest.size <= 0:
-        return False
+        return None
     while rest.size > 0:
         if not _next_request(&rest, &field) or not _read_request(PUT, field.text, &op) or not _is_plain_op(&op):
-            return False
+            return None
     cdef Group group = _group_of(overlay)
+    first_revision = group.revision + 1
     while _next_request(&body, &field):
         _read_request(PUT, field.text, &op)
         _change_key(group, &op)
         group.end_request()
     group.leave()
-    return True
+    return first_revision
 
 
 def txns(overlay, bytes command not None, type outcome):
     """Apply the txns that are in `command`, behind its first byte, each with a revision of its own. Returns the
-    named tuple `outcome` for each (kvstore.mvcc.txn.PlainOutcome). Returns None if one of them is not a plain
+    named tuple `outcome` for each (kvstore.results.PlainOutcome). Returns None if one of them is not a plain
     one: then nothing has changed."""
     cdef Text body = _text(command, 1), rest = body
     cdef Field field
@@ -525,7 +526,7 @@ cdef int _add_keys(list keys, uint8_t kind, Text request) except -1:
 
 
 def check_write(uint8_t kind, bytes request not None, int ops_max, bytes reserved not None):
-    """See kvstore.mvcc.txn.check_small_write."""
+    """See kvstore.batches.check_small_write."""
     cdef Txn txn
     cdef Branch* branch
     cdef int side, i, writes = 0

@@ -12,7 +12,7 @@ from libc.stdlib cimport qsort
 from libc.string cimport memcmp, memcpy
 from posix.uio cimport iovec, preadv
 
-VERSION = 2  # raise it when `gather` takes or does something else (kvstore.extensions)
+VERSION = 2  # raise it when `gather` takes or does something else (kvstore.accelerated)
 
 cdef enum:
     LENGTHS_BYTES = 8

@@ -17,7 +17,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, realloc
 from libc.string cimport memcmp, memcpy, memmove
 
-VERSION = 4  # raise it when a method here takes or does something else (kvstore.extensions)
+VERSION = 4  # raise it when a method here takes or does something else (kvstore.accelerated)
 
 cdef enum:
     HEAD_BYTES_MAX = 32  # kvstore.mvcc.keys.HEADER_BYTES

@@ -1,0 +1,116 @@
+"""The results of commands: what kvstore.interpreter returns, and Raft hands to the proposer.
+
+    command            result
+    PUT                its `Revision`, or a `PutResponse` if that has a previous value
+    DELETE_RANGE       `DeleteRangeResponse`, or `DeferredDelete` for many keys
+    TXN                `TxnResponse`; so does OVERLAPPING_TXN
+    PUTS               the `Revision` of the first put. The others have the following ones
+    TXNS               a list with a `PlainOutcome` for each txn
+    WRITES             a list with the result of each write
+    SESSION            the result of the write that it wraps; for a batch, always a list
+    LEASE              `Renewed` for a renewal, otherwise the store's `Revision`
+    ALARM              `AlarmResponse`
+    any other          the store's `Revision`
+
+A command that fails, or one request of a batch, has an `ApiError` instead, and has changed no key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import count, repeat
+from typing import Final, NamedTuple, TypeAlias
+
+from kvstore.commands import CommandKind
+from kvstore.errors import ApiError
+from kvstore.pb.rpc_pb2 import AlarmResponse, DeleteRangeResponse, PutResponse, TxnResponse
+
+Revision: TypeAlias = int
+WriteResponse: TypeAlias = PutResponse | DeleteRangeResponse | TxnResponse
+
+RESPONSE_TYPES: Final[dict[int, type[WriteResponse]]] = {
+    CommandKind.PUT: PutResponse,
+    CommandKind.DELETE_RANGE: DeleteRangeResponse,
+    CommandKind.TXN: TxnResponse,
+}
+
+PUT, DELETED, NOTHING_THERE = range(3)
+"""The outcomes of an op in a plain txn. The compiled code uses the same numbers."""
+
+
+class PlainOutcome(NamedTuple):
+    """The outcome of a plain txn: one that only compares, puts and deletes single keys."""
+
+    before: int
+    """The revision before it."""
+    became: bytes
+    """One byte for whether the comparisons succeeded, then one per op: PUT, DELETED or NOTHING_THERE."""
+
+    @property
+    def succeeded(self) -> bool:
+        return bool(self.became[0])
+
+    @property
+    def revision(self) -> int:
+        """The revision after it."""
+        return self.before + (self.became.count(NOTHING_THERE, 1) < len(self.became) - 1)
+
+    def response(self) -> TxnResponse:
+        """Return the answer for a client."""
+        response = TxnResponse(succeeded=self.succeeded)
+        revision = self.before
+        for became in self.became[1:]:
+            answer = response.responses.add()
+            if became == PUT:
+                revision = self.before + 1
+                answer.response_put.header.revision = revision
+                continue
+            if became == DELETED:
+                revision = self.before + 1
+                answer.response_delete_range.deleted = 1
+            answer.response_delete_range.header.revision = revision
+        response.header.revision = revision
+        return response
+
+
+class DeferredDelete(NamedTuple):
+    """The result of a large delete that took effect. `Store.deleted` returns its key count."""
+
+    revision: int
+
+
+class Renewed(NamedTuple):
+    """The result of a renewal."""
+
+    revision: int
+    ttls_s: tuple[int, ...]
+    """The times to live of the leases, in the order of the command; 0 for leases that do not exist."""
+
+
+Result: TypeAlias = (
+    Revision
+    | WriteResponse
+    | PlainOutcome
+    | DeferredDelete
+    | Renewed
+    | AlarmResponse
+    | ApiError
+    | list["Result"]
+)
+
+
+def split_result(result: Result) -> Iterable[Result]:
+    """Return the result of each request in a command, in order. The iterable may be endless."""
+    if isinstance(result, Revision):
+        return count(result)
+    return result if isinstance(result, list) else repeat(result)
+
+
+def revision_of(result: Result) -> Revision:
+    """Return the store's revision after a single request that has succeeded."""
+    if isinstance(result, Revision):
+        return result
+    if isinstance(result, PlainOutcome | DeferredDelete | Renewed):
+        return result.revision
+    assert not isinstance(result, ApiError | list)
+    return result.header.revision
