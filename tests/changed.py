@@ -1,6 +1,8 @@
 """Prints the folders of tests that uncommitted and unpushed changes can affect, for `./tests/run --changed`.
 
-A layer imports only those below it (`lint-imports`), so a change skips the tests of the lower layers.
+Tests start whole servers, and read the manual and deploy/, whichever layer they belong to. So a change
+selects every folder, with two exceptions: a test module affects only the folders that name it, and the
+layers above Raft do not affect Raft's tests.
 """
 
 from __future__ import annotations
@@ -11,40 +13,28 @@ from pathlib import Path
 
 TESTS = Path(__file__).parent
 
-LAYERS = (
-    ({"ngrpc"}, {"ngrpc"}),
-    ({"raft"}, {"raft", "explorer", "mixed_programs"}),
-    ({"kvstore"}, {"kvstore", "powercut"}),
-    ({"coordinator", "packages"}, {"coordinator", "library", "workflow_simulator"}),
-    ({"quorumlog_server"}, {"server"}),
-    ({"quorumlog_cli"}, set()),
-)
-"""From the lowest: the source folders of a layer, and its own tests. Other tests need the whole product."""
+RAFT_TESTS = {"raft", "explorer", "mixed_programs"}
+ABOVE_RAFT = {"kvstore", "coordinator", "quorumlog_server", "quorumlog_cli", "bench", "deploy"}
+"""The folders that RAFT_TESTS do not use, as tests/style/test_changed.py checks."""
+PYTEST_PLUGIN = {"quorumlog_cli/__init__.py", "quorumlog_cli/pytest_plugin.py"}
+"""Every run of pytest loads these."""
 
 
 def folders_with_tests() -> set[str]:
     return {path.relative_to(TESTS).parts[0] for path in TESTS.glob("*/**/test_*.py")}
 
 
-def imports_helpers(folder: str, other: str) -> bool:
-    return any(f"from tests.{other}" in path.read_text("utf-8") for path in (TESTS / folder).rglob("*.py"))
+def mentions(folder: str, name: str) -> bool:
+    return any(name in path.read_text("utf-8") for path in (TESTS / folder).rglob("*.py"))
 
 
 def affected_by(path: str, folders: set[str]) -> set[str]:
     """Return those of `folders` that a change of the file at `path` can affect."""
-    top, _, rest = path.partition("/")
-    if path.endswith(".md") or top in ("docs", "design"):
-        return {"docs"}
-    if top == "tests" and "/" in rest and not rest.startswith("support/"):
-        own = rest.partition("/")[0]
-        return {folder for folder in folders if folder == own or imports_helpers(folder, own)}
-    if top in ("bench", "deploy", "release"):
-        return {top}
-    below: set[str] = set()
-    for sources, tests in LAYERS:
-        if top in sources:
-            return folders - below
-        below |= tests
+    file = Path(path)
+    if file.parts[0] == "tests" and file.match("test_*.py"):
+        return {folder for folder in folders if folder == file.parts[1] or mentions(folder, file.stem)}
+    if file.parts[0] in ABOVE_RAFT and path not in PYTEST_PLUGIN:
+        return folders - RAFT_TESTS
     return folders
 
 

@@ -15,7 +15,7 @@ import hypothesis
 import pytest
 from hypothesis import strategies
 
-from tests.scheduling import SHARDS, FewClustersAtATime, shard_of
+from tests.scheduling import SHARDS, FewClustersAtATime, part_of, shard_of
 from tests.support.ports import releasing_blocks
 
 if TYPE_CHECKING:
@@ -48,14 +48,30 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--shard", type=int, choices=range(SHARDS), help="run only this part of the test files")
+    parser.addoption("--part", choices=("basic", "rest"), help="run only the basic tests, or only the others")
+    parser.addoption("--shard", type=int, choices=range(SHARDS), help="run only this shard of the test files")
+    parser.addoption("--totals", type=Path, help="append the counts of passed, failed and skipped tests here")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    shard = config.getoption("shard")
-    if shard is None or not collection_path.match("test_*.py"):
+    if not collection_path.match("test_*.py"):
         return None
-    return shard_of(collection_path.relative_to(config.rootpath).as_posix()) != shard or None
+    for option, classify in (("part", part_of), ("shard", shard_of)):
+        wanted = config.getoption(option)
+        if wanted is not None and classify(collection_path.relative_to(config.rootpath).as_posix()) != wanted:
+            return True
+    return None
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Record this process's counts, so that tests/run can add up those of all shards."""
+    if (totals := config.getoption("totals")) and not hasattr(config, "workerinput"):
+        passed, failed, errors, skipped = (
+            len(terminalreporter.stats.get(outcome, ()))
+            for outcome in ("passed", "failed", "error", "skipped")
+        )
+        with totals.open("a") as file:
+            file.write(f"{passed} {failed + errors} {skipped}\n")
 
 
 @pytest.hookimpl(optionalhook=True)

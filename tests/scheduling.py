@@ -1,4 +1,4 @@
-"""Divides the tests among processes.
+"""Divides the tests between `./tests/run` and the rest of CI, and among processes.
 
 The short run gives each process a *shard* of the files, so that every file is collected only once. The long
 run uses pytest-xdist, whose workers all collect everything, but balance tests that take minutes.
@@ -11,10 +11,31 @@ from zlib import crc32
 
 from xdist.scheduler import LoadScopeScheduling
 
+BASIC_TESTS: Final = {
+    "ngrpc": ("test_calls.py", "test_client.py", "test_server.py"),
+    "raft": ("core/", "storage/", "semisync/test_policy.py", "runtime/test_node.py"),
+    "kvstore": ("mvcc/", "client/test_client.py"),
+    "coordinator": ("models/", "api/test_v1.py"),
+    "library": ("test_barrier.py", "workflows/test_steps.py", "test_with_coordinator.py"),
+    "server": ("test_settings.py", "test_start.py"),
+    "cli": ("test_arguments.py", "test_commands.py"),
+    "process": ("test_faults.py", "test_transactions.py"),
+    "style": ("",),
+}
+"""The tests of `./tests/run`, as prefixes of paths in each folder: every package's core logic and main
+interface, a real cluster under kills and a partition, and the house rules. They may need no program outside
+.venv. `./tests/run --rest` runs all other files."""
+
 SHARDS: Final = 4
 """More than there are processors, since tests of nodes spend half of their time waiting."""
 
 _SHARD_OF_GROUP: Final = {"databases": 0, "processes": 1, "releases": 2}
+
+
+def part_of(path: str) -> str:
+    """Return "basic" or "rest" for a test file, by its path from the top of the tree."""
+    folder, _, name = path.removeprefix("tests/").partition("/")
+    return "basic" if name.startswith(BASIC_TESTS.get(folder, ())) else "rest"
 
 
 def serial_group(path: str) -> str | None:

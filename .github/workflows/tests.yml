@@ -29,6 +29,6 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: ./tests/run
+      - run: .ci/run
         env:
           PYTHON: python${{ matrix.python }}
