@@ -25,16 +25,25 @@ store with the etcd v3 API, and a coordinator of distributed transactions that k
 This command is the server, the client and the tool for operators.
 """
 
-_EPILOG = f"""\
+_GETTING_STARTED = """\
 getting started:
-  quorumlog cluster start          three nodes on this machine
-  quorumlog put greeting hello
-  quorumlog manual tour            ten minutes with these nodes
-  quorumlog cluster stop
+  quorumlog cluster start         start three nodes on this machine; `cluster stop` stops them
+  quorumlog put greeting hello    write a key; `get greeting` reads it
+  quorumlog demo partition        test a network partition
+  quorumlog bench                 run the benchmark
 
-`quorumlog COMMAND --help` explains a command, with examples.
+`quorumlog COMMAND --help` explains a command, with examples. `quorumlog manual tour` is a ten-minute tour.
+"""
 
-{EXIT_STATUS_HELP}"""
+_HELP_GROUPS: Final = {
+    "first steps": "cluster put get demo bench manual completion",
+    "keys": "del ls txn watch history undo export import",
+    "transactions, workflows and coordination": "tx outbox tables coordinator lease lock elect service",
+    "running a cluster": "serve configure ack members member move-leader user role auth sessions",
+    "monitoring and testing": "status top doctor fault check-history",
+    "backup and maintenance": "snapshot force-new-cluster compact defrag storage wal",
+}
+"""The commands under each heading of --help."""
 
 _LIBRARY_MISSING: Final = (
     "the Python package quorumlog is missing; uninstalling quorumlog-client removes it. Reinstall the "
@@ -92,8 +101,7 @@ _COMMANDS: Final = {
     "completion": ("completion",),
     "manual": ("manual",),
 }
-"""The commands of each module of quorumlog_cli.commands, in the order of --help. Only the module of the given
-command is imported."""
+"""The commands of each module of quorumlog_cli.commands. Only the given command's module is imported."""
 
 COMMAND_NAMES: Final = (*_SERVERS, *chain.from_iterable(_COMMANDS.values()))
 
@@ -175,7 +183,7 @@ def build_parser(command: str | None = None, *, with_server: bool = False) -> ar
 
     Building all parsers takes longer than most commands run. The servers' flags, which take longest, are
     there only for their own command and `with_server`."""
-    parser = Parser(prog="quorumlog", description=_DESCRIPTION, epilog=_EPILOG)
+    parser = _ProgramParser(prog="quorumlog", description=_DESCRIPTION, epilog=EXIT_STATUS_HELP)
     parser.add_argument("--version", action=_VersionAction)
     add_global_options(parser, with_defaults=True)
     parser.set_defaults(default_endpoints=default_endpoints)
@@ -197,6 +205,31 @@ def build_parser(command: str | None = None, *, with_server: bool = False) -> ar
     for module in wanted:
         import_module(f"quorumlog_cli.commands.{module}").add_arguments(subparsers)
     return parser
+
+
+class _ProgramParser(Parser):
+    """The top-level parser. Its help lists the commands in groups, and the options after them."""
+
+    def format_help(self) -> str:
+        (commands,) = (each for each in self._actions if isinstance(each, argparse._SubParsersAction))
+        summaries = {each.dest: each for each in commands._choices_actions}
+        sections: dict[str | None, list[argparse.Action]] = {
+            title: [summaries[name] for name in names.split() if name in summaries]
+            for title, names in _HELP_GROUPS.items()
+        }
+        for group in self._action_groups:
+            sections[group.title] = [each for each in group._group_actions if each is not commands]
+
+        formatter = self._get_formatter()
+        formatter.add_usage(self.usage, self._actions, self._mutually_exclusive_groups)
+        formatter.add_text(self.description)
+        formatter.add_text(_GETTING_STARTED)
+        for title, actions in sections.items():
+            formatter.start_section(title)
+            formatter.add_arguments(actions)
+            formatter.end_section()
+        formatter.add_text(self.epilog)
+        return formatter.format_help()
 
 
 class _VersionAction(argparse.Action):

@@ -31,7 +31,8 @@ Print the semi-sync ack policy, its state, whether it is met now, the replicatio
 the counters of each endpoint. APPLIED is known only while the policy is on and requires the stage `applied`.
 
 The state is `sync` (the policy is enforced), `degraded` (it timed out, and a majority is enough), or
-`recovering` (it is met again, but not yet for --recover-hold).
+`recovering` (it is met again, but not yet for --recover-hold). On a terminal, the policy is explained in
+sentences; `-o simple` lists its settings instead.
 
 Exit status 0: every endpoint answered and knows a leader. 3: an endpoint did not answer, or knows no leader.
 """
@@ -209,7 +210,7 @@ def run_set(args: argparse.Namespace) -> Exit:
         is_met = await _is_met(client, now) if now.is_on else None
         if output.is_json:
             output.json({**_settings_json(now), "state": state, "met": is_met})
-        elif output.is_terminal and now.is_on:  # scripts may parse the single line below
+        elif output.is_terminal:  # scripts may parse the single line below
             for sentence in explain_policy(now, state, is_met):
                 output.line(sentence)
         else:
@@ -396,13 +397,21 @@ def _is_met_now(status: AckStatus) -> bool | None:
     return status.is_met if status.leader else None
 
 
-def _print_status(output: Output, status: AckStatus) -> None:
+def _print_policy(output: Output, status: AckStatus) -> None:
+    if output.is_terminal and output.is_table:  # scripts may parse the lines below
+        for sentence in explain_policy(status.settings, status.state, _is_met_now(status)):
+            output.line(sentence)
+        return
     output.line(f"policy: {_policy_text(status.settings)}")
     if status.settings.is_on:
         met = {True: "yes", False: "no", None: "-"}[_is_met_now(status)]
         output.line(
             f"state: {status.state}, met now: {met}, acknowledged by {status.acked} besides the leader"
         )
+
+
+def _print_status(output: Output, status: AckStatus) -> None:
+    _print_policy(output, status)
     if status.health is not None and status.health.reason:
         output.line(f"unmet: {status.health.reason}")
     if status.recovery is not None:
@@ -468,6 +477,9 @@ def _policy_text(settings: AckSettings) -> str:
 
 def explain_policy(settings: AckSettings, state: str, is_met: bool | None) -> Iterator[str]:
     """Say in sentences what a policy does to a write."""
+    if not settings.is_on:
+        yield "The ack policy is off. Each write waits only for a majority."
+        return
     awaited = [f"the rule {rule}" for rule in settings.rules or ()]
     if settings.replicas:
         awaited.insert(0, f"{settings.replicas} replica{'s' * (settings.replicas > 1)} besides the leader")

@@ -4,6 +4,7 @@ API, with a fake log, and with a real etcd, which does not know them."""
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -91,6 +92,21 @@ def test_a_policy_is_explained_in_sentences() -> None:
         "for 5000 ms.",
         "The state is `degraded`.",
     ]
+
+
+def test_a_terminal_gets_sentences(
+    endpoint: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys.stdout.buffer, "isatty", lambda: True)
+    for command, begins in (
+        ("set --replicas 1", "Each write waits for 1 replica"),
+        ("show", "Each write waits for 1 replica"),
+        ("show -o simple", "policy: 1 replicas, persisted"),
+        ("set --off", "The ack policy is off."),
+        ("show", "The ack policy is off."),
+    ):
+        assert main(["ack", *command.split(), "--endpoints", endpoint]) == 0
+        assert capsys.readouterr().out.startswith(begins)
 
 
 def test_a_policy_that_is_off_has_no_state_to_show(endpoint: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import subprocess
 import sys
 
@@ -22,7 +23,7 @@ from quorumlog_cli.console.arguments import (
     whole_seconds,
 )
 from quorumlog_cli.console.exits import UsageError
-from quorumlog_cli.main import build_parser, command_in, main
+from quorumlog_cli.main import COMMAND_NAMES, build_parser, command_in, main
 from tests.cli.helpers import assert_one_line, quorumlog
 
 
@@ -218,6 +219,13 @@ def test_help(command: str) -> None:
     assert outcome.status == 0 and outcome.stderr == ""
     assert "example" in outcome.text or not command
     assert max(map(len, outcome.text.splitlines())) <= 110
+
+
+def test_the_help_lists_each_command_once_and_before_the_options() -> None:
+    groups = build_parser().format_help().partition("\noptions:\n")[0].partition("\nfirst steps:\n")[2]
+    listed = re.findall(r"^  (\S+)", groups, re.MULTILINE)
+    assert listed[:5] == ["cluster", "put", "get", "demo", "bench"]
+    assert sorted(listed) == sorted(COMMAND_NAMES)
 
 
 @pytest.mark.parametrize("command", ["lock", "elect", "watch"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import time
@@ -110,7 +111,7 @@ class Reader:
 
     def _run(self, command: Command) -> None:
         deadline = time.monotonic() + DEADLINE_S
-        while not is_as_shown(command, result := self._shell.run(command.line)):
+        while not is_as_shown(command, result := self._shell.run(_with_terminal(command.line))):
             self._check_jobs()
             assert _may_retry(command, result) and time.monotonic() < deadline, (
                 f"$ {command.line}\nThe page shows:\n{command.shown}\n"
@@ -123,6 +124,13 @@ class Reader:
             status = self._shell.status(job)
             has_failed = status is not None and 0 < status < 128  # above that, the page has killed it
             assert not has_failed, f"$ {job.line}\nhas exited with status {status}:\n{job.log.read_text()}"
+
+
+def _with_terminal(line: str) -> str:
+    """Give a pseudo-terminal to the commands that word their output differently for a pipe."""
+    if line.startswith(("quorumlog ack set", "quorumlog ack show")):
+        return f"script --quiet --return --command {shlex.quote(line)} /dev/null </dev/null"
+    return line
 
 
 def _may_retry(command: Command, result: Result) -> bool:
