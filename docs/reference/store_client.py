@@ -67,8 +67,10 @@ def class_section(node: ast.ClassDef) -> Iterator[str]:
     yield from blocks(docstring(node.name, node))
     if bases := [name for name in map(ast.unparse, node.bases) if name in kvstore.client.__all__]:
         yield f"A subclass of {', '.join(link(f'`{name}`', name) for name in bases)}."
-    statements = [*node.body, *(line for each in methods if each.name == "__init__" for line in each.body)]
-    fields = [text for name, text in variables(statements) if not name.startswith("_")]
+    attributes = [
+        pair for each in methods if each.name == "__init__" for pair in variables(each.body, "self")
+    ]
+    fields = [text for name, text in [*variables(node.body), *attributes] if not name.startswith("_")]
     yield items([*fields, *(property_item(node.name, each) for each in properties)])
     for each in public:
         if each not in properties:
@@ -86,16 +88,28 @@ def property_item(owner: str, node: Function) -> str:
     return f"`{node.name}: {unparse(node.returns)}`: {docstring(f'{owner}.{node.name}', node)}"
 
 
-def variables(body: Sequence[ast.stmt]) -> Iterator[tuple[str, str]]:
-    """Yield the name and the description of each field, attribute, constant and type alias."""
+def variables(body: Sequence[ast.stmt], owner: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the name and description of each field, constant and type alias, or attribute of `owner`."""
     for node, following in zip(body, [*body[1:], None], strict=True):
         if isinstance(node, ast.Assign | ast.AnnAssign):
             target = node.target if isinstance(node, ast.AnnAssign) else node.targets[0]
-            name = ast.unparse(target).removeprefix("self.")
-            text = f"`{unparse(node) if isinstance(target, ast.Name) else name}`"
+            prefix, _, name = ast.unparse(target).rpartition(".")
+            if prefix != owner or is_forwarded_method(node):
+                continue
+            annotation = f": {unparse(node.annotation)}" if isinstance(node, ast.AnnAssign) else ""
+            is_computed = owner or isinstance(node.value, ast.Call)
+            value = "" if is_computed or node.value is None else f" = {unparse(node.value)}"
+            text = f"`{name}{annotation}{value}`"
             if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
                 text += f": {following.value.value!s}"
             yield name, text
+
+
+def is_forwarded_method(node: ast.Assign | ast.AnnAssign) -> bool:
+    """Whether this is like `put = _blocking(Client.put)`. The page describes such a method under `Client`."""
+    return isinstance(node.value, ast.Call) and any(
+        unparse(each).startswith("Client.") for each in node.value.args
+    )
 
 
 def signature(name: str, node: Function) -> str:

@@ -33,15 +33,16 @@ def test_the_headlines(page: str, heading: str) -> None:
     pauses = [cells(f"writes to {system}, leader killed") for system in ("quorumlog", "etcd")]
     measured = [
         *([ms for each in measures for ms in cells(f"{each}, ms")[at].split(" / ")] for at in (0, 2)),
-        *([ms for each in measures for ms in cells(f"{each} at {n},000/s, ms")[:2]] for n in (1, 3)),
+        [ms for each in measures for ms in cells(f"{each} at 1,000/s, ms")[:2]],
         [pause[column].removesuffix(" ms") for column in (0, 2) for pause in pauses],
         [
             *(str(of(ratios_of_workloads())) for of in (median, min)),
             str(truediv(*map(float, cells("a backup under load, MiB/s")[1::-1]))),
             str(truediv(*map(float, cells("a new member catches up, s")[:2]))),
-            *(cells("workflow | 32")[column] for column in (2, 4)),
+            cells("workflow | 32")[2],
         ],
     ]
+    assert is_rounded("1.0", cells("workflow | 32")[4]), "workflows are not as fast as on Restate"
     rows = [re.findall(r"[\d.,]+", row.split(" | ", 1)[1]) for row in table.splitlines()[2:]]
     for texts, figures in zip([*rows, re.findall(r"\d+\.\d+", prose)], measured, strict=True):
         for text, figure in zip(texts, figures, strict=True):

@@ -77,6 +77,20 @@ def test_every_public_name_and_method_of_the_client_is_described() -> None:
     assert {*kvstore.client.__all__, *methods} <= set(described)
 
 
+def test_source_lines_are_not_shown_as_attributes() -> None:
+    source = """class New:
+        'A class.'
+        limit: int = 0
+        keys: list = field(default_factory=list)
+        put = _blocking(Client.put)
+        def __init__(self, text):
+            parts = text.split()
+            self.first = parts[0]
+    """
+    *_, attributes = store_client.class_section(ast.parse(source).body[0])
+    assert attributes.splitlines() == ["* `limit: int = 0`", "* `keys: list`", "* `first`"]
+
+
 def test_a_method_without_a_docstring_is_refused() -> None:
     (node,) = ast.parse("class New:\n    'A class.'\n    def size(self): ...").body
     with pytest.raises(ValueError, match=r"New\.size has no docstring"):
