@@ -1,4 +1,4 @@
-"""Range reads and their pagination. All pages of a read show the same revision."""
+"""Range reads that may take several requests. All pages of a read show the same revision."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import replace
 
+from kvstore.client.arguments import to_bytes
 from kvstore.client.connection import RANGE, REQUIRE_LEADER
 from kvstore.client.errors import (
     COMPACTED_TEXT,
@@ -16,6 +17,7 @@ from kvstore.client.errors import (
 )
 from kvstore.client.failover import Failover
 from kvstore.client.operations import Range
+from kvstore.client.pager import Pager, size_of
 from kvstore.client.results import KeyValue, RangeResult, range_from
 
 
@@ -31,9 +33,9 @@ async def read_pages(
     """Yield the whole range. The limit and the timeout apply to each page."""
     page = await read_page(calls, operation, timeout_s)
     yield page
-    while page.more and page.kvs:
-        operation = _after(page, operation)
-        page = await _read_next_page(calls, operation, timeout_s)
+    pager = _pager_after(calls, page, operation, timeout_s)
+    while pager.has_more:
+        page = await pager.read(operation.limit)
         yield page
 
 
@@ -70,16 +72,29 @@ async def _with_rest(
     """Return the page `first`, extended by the following pages up to the operation's limit."""
     kvs: list[KeyValue] = []
     page, size_bytes = first, 0
+    pager = _pager_after(calls, first, operation, timeout_s)
     while True:
         kvs += page.kvs
-        size_bytes += sum(len(kv.key) + len(kv.value) for kv in page)
+        size_bytes += size_of(page)
         if size_bytes > bytes_max:
             sizes = f"{size_bytes} vs. {bytes_max}"
             raise RequestRefused(f"{RESPONSE_TOO_LARGE} ({sizes})", code="RESOURCE_EXHAUSTED")
-        if not _needs_rest(page, operation):
+        if not pager.has_more or len(kvs) >= operation.limit:
             return replace(first, kvs=tuple(kvs), more=page.more)
-        operation = replace(_after(page, operation), limit=operation.limit - len(page))
-        page = await _read_next_page(calls, operation, timeout_s)
+        page = await pager.read(operation.limit - len(kvs))
+
+
+def _pager_after(calls: Failover, first: RangeResult, operation: Range, timeout_s: float | None) -> Pager:
+    """Return a pager for the keys that follow the page `first`."""
+
+    async def read_range(key: bytes, range_end: bytes, *, limit: int, revision: int) -> RangeResult:
+        rest = replace(operation, key=key, range_end=range_end, limit=limit, revision=revision)
+        return await _read_next_page(calls, rest, timeout_s)
+
+    bounds = to_bytes("key", operation.key), to_bytes("range_end", operation.range_end)
+    pager = Pager(read_range, *bounds, revision=operation.revision)
+    pager.advance_past(first)
+    return pager
 
 
 async def _read_next_page(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResult:
@@ -96,9 +111,3 @@ def _needs_rest(page: RangeResult, operation: Range) -> bool:
     """Whether `page` ended before the limit, and the read can resume after its last key."""
     is_in_key_order = operation.sort_target == "KEY" and operation.sort_order in ("NONE", "ASCEND")
     return is_in_key_order and page.more and 0 < len(page) < operation.limit
-
-
-def _after(page: RangeResult, operation: Range) -> Range:
-    """Return the read of the keys that follow `page`, at the same revision."""
-    revision = operation.revision if operation.revision > 0 else page.header.revision
-    return replace(operation, key=page.kvs[-1].key + b"\0", revision=revision)

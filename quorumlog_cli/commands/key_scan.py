@@ -1,13 +1,10 @@
-"""Reads a range of any size at one revision and in bounded memory, for `ls` and `export`.
-
-A request can limit the number of keys in a page, but not its bytes. So each page is sized by the one before,
-and a page that turns out too large is asked for again with fewer keys.
-"""
+"""Reads a range of any size at one revision and in bounded memory, for `ls` and `export`."""
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvstore.key_ranges import EVERY_KEY_FROM, RESERVED_PREFIX, prefix_range
@@ -15,7 +12,7 @@ from quorumlog_cli.commands.reserved_keys import add_include_reserved_option
 from quorumlog_cli.console.arguments import INPUT_BYTES_MAX, count
 
 if TYPE_CHECKING:
-    from kvstore.client import Client, KeyValue, RangeResult
+    from kvstore.client import Client, KeyValue
 
 RESPONSE_BYTES_MAX: Final = INPUT_BYTES_MAX
 """The limit for the client of a scan. It has room for the largest value."""
@@ -48,12 +45,13 @@ class KeyScan:
         keys_only: bool = False,
         include_reserved: bool = False,
     ) -> None:
-        self._client = client
+        from kvstore.client.pager import Pager  # imported late, so that other commands start quickly
+
+        read_range = partial(client.range, keys_only=keys_only)
+        self._pager = Pager(read_range, key, range_end, revision=revision, page_bytes=_PAGE_BYTES)
         self._next: bytes | None = key
         """The lowest key that is still wanted; None if there is none."""
         self._range_end = range_end
-        self._revision = revision
-        self._keys_only = keys_only
         self._include_reserved = include_reserved or key.startswith(RESERVED_PREFIX)
         self.has_hidden = False
         """Whether any of the coordinator's records were left out."""
@@ -66,9 +64,9 @@ class KeyScan:
 
     async def __aiter__(self) -> AsyncIterator[KeyValue]:
         limit = _READ_AHEAD_KEYS
-        while self._next is not None:
-            page = await self._page(self._next, limit)
-            self._revision = self._revision or page.header.revision
+        while self._next is not None and self._pager.has_more:
+            self._pager.key = self._next
+            page = await self._pager.read(limit)
             used = 0
             for kv in page.kvs:
                 if not self._is_wanted(kv.key):
@@ -79,26 +77,7 @@ class KeyScan:
                 else:
                     self.has_hidden = True
                     self.skip(RESERVED_PREFIX)
-            if not page.more or not page.kvs:
-                return
-            page_bytes = sum(len(kv.key) + len(kv.value) for kv in page.kvs)
-            fitting = max(1, len(page.kvs) * _PAGE_BYTES // page_bytes)
-            limit = min(fitting, used * _READ_AHEAD_KEYS, _PAGE_KEYS_MAX)
+            limit = min(used * _READ_AHEAD_KEYS, _PAGE_KEYS_MAX)
 
     def _is_wanted(self, key: bytes) -> bool:
         return self._next is not None and key >= self._next
-
-    async def _page(self, key: bytes, limit: int) -> RangeResult:
-        from kvstore.client import ClientError
-
-        while True:
-            try:
-                return await self._client.range(
-                    key, self._range_end, limit=limit, revision=self._revision, keys_only=self._keys_only
-                )
-            except ClientError as error:
-                # A page may be too large for the client, for the server, or for the timeout.
-                is_slow = error.code == "DEADLINE_EXCEEDED" and limit > _READ_AHEAD_KEYS
-                if limit == 1 or not (error.code == "RESOURCE_EXHAUSTED" or is_slow):
-                    raise
-                limit = max(1, limit // _READ_AHEAD_KEYS)

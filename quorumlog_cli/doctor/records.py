@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
@@ -12,6 +13,7 @@ from coordinator.storage import encoding, keys, packing, schema
 from coordinator.storage.kv import prefix_end
 from coordinator.storage.workflows import SCHEDULES
 from kvstore.client import Client, ClientError, KeyValue
+from kvstore.client.pager import Pager
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.metrics import samples
 
@@ -41,10 +43,11 @@ async def find_unreadable(client: Client) -> dict[str, str]:
 
 
 async def _scan(client: Client, start: str, end: str, found: dict[str, str]) -> None:
-    first, read_keys, read_bytes = start.encode(), 0, 0
+    pager = Pager(partial(client.range, serializable=True), start.encode(), end.encode(), pin_revision=False)
+    read_keys = read_bytes = 0
     last_request = ""
     while read_keys < RANGE_KEYS_MAX and read_bytes < RANGE_BYTES_MAX and len(found) <= NAMED_MAX:
-        page = await client.range(first, end, limit=PAGE_KEYS, serializable=True)
+        page = await pager.read(PAGE_KEYS)
         for record in page:
             key = record.key.decode(errors="backslashreplace")
             last_request = key if key.endswith("/request") else last_request
@@ -52,9 +55,9 @@ async def _scan(client: Client, start: str, end: str, found: dict[str, str]) -> 
             if problem and not await _is_newer(client, key):
                 found[key] = problem
             read_bytes += len(record.value)
-        if not page.more:
+        if not pager.has_more:
             return
-        first, read_keys = page.kvs[-1].key + b"\0", read_keys + len(page)
+        read_keys += len(page)
 
 
 def _missing_request(key: str, value: bytes, last_request: str) -> str:

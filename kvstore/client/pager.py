@@ -1,0 +1,92 @@
+"""Pagination of a range of keys: where the next page begins, its revision, and its size."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Final, Protocol
+
+from kvstore.client.errors import ClientError
+from kvstore.client.operations import LARGEST_INT64
+from kvstore.client.results import RangeResult
+
+_SHRINK_FACTOR: Final = 32
+"""It is large because etcd reads a refused page in full."""
+
+_SMALL_PAGE_KEYS: Final = 32
+"""If a page of at most this many keys times out, its size is not the cause."""
+
+
+class ReadRange(Protocol):
+    """Reads keys in ascending order, as `Client.range` does."""
+
+    def __call__(
+        self, key: bytes, range_end: bytes, *, limit: int, revision: int
+    ) -> Awaitable[RangeResult]: ...
+
+
+class Pager:
+    """A cursor over the keys in [key, range_end): `while pager.has_more: await pager.read(100)`.
+
+    All pages show `revision`, by default that of the first page. With `pin_revision=False` the default is the
+    newest revision for each page, so a compaction cannot interrupt the scan.
+
+    A request can limit the keys of a page, but not its bytes. With `page_bytes`, the pager aims at that size:
+    it estimates from the previous page how many keys fit, and retries an oversized page with fewer keys.
+    """
+
+    def __init__(
+        self,
+        read_range: ReadRange,
+        key: bytes,
+        range_end: bytes,
+        *,
+        revision: int = 0,
+        pin_revision: bool = True,
+        page_bytes: int = 0,
+    ) -> None:
+        self._read_range = read_range
+        self._revision = revision
+        self._pin_revision = pin_revision
+        self._page_bytes = page_bytes
+        self._fitting_keys = LARGEST_INT64
+        self.key = key
+        """Where the next page begins. Change it, or `range_end`, to continue elsewhere."""
+        self.range_end = range_end
+        self.has_more = True
+        """False if the latest page has reached the end of its range."""
+
+    async def read(self, keys_max: int) -> RangeResult:
+        """Return the next page, which has at most `keys_max` keys. Raises ClientError."""
+        while True:
+            limit = min(keys_max, self._fitting_keys)
+            try:
+                page = await self._read_range(self.key, self.range_end, limit=limit, revision=self._revision)
+            except ClientError as error:
+                if not (self._page_bytes and _may_succeed_with_fewer_keys(error, limit)):
+                    raise
+                self._fitting_keys = max(1, limit // _SHRINK_FACTOR)
+            else:
+                self.advance_past(page)
+                return page
+
+    def advance_past(self, page: RangeResult) -> None:
+        """Move the cursor to the keys that follow `page`."""
+        if self._pin_revision and self._revision <= 0:
+            self._revision = page.header.revision
+        self.has_more = page.more and bool(page.kvs)
+        if self.has_more:
+            self.key = page.kvs[-1].key + b"\0"
+            if self._page_bytes:
+                self._fitting_keys = max(1, len(page) * self._page_bytes // size_of(page))
+
+
+def size_of(page: RangeResult) -> int:
+    """Return the bytes of a page's keys and values."""
+    return sum(len(kv.key) + len(kv.value) for kv in page)
+
+
+def _may_succeed_with_fewer_keys(error: ClientError, limit: int) -> bool:
+    """A page may be too large for the client, for the server, or for the timeout."""
+    if error.code == "DEADLINE_EXCEEDED":
+        return limit > _SMALL_PAGE_KEYS
+    return error.code == "RESOURCE_EXHAUSTED" and limit > 1
