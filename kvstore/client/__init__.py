@@ -10,12 +10,15 @@
     sync            the same methods for programs without an event loop
     sync_lock       a lock for blocking code, which can be polled for loss
     loop_thread     the event loop thread behind the blocking client
+    interface       the subset of `Client` that the modules below use; they never import `client`
     operations      what a request or a transaction does, as values
     results         what it returns
     errors          what a failed call means: whether to retry it, and whether a write was applied
     acks            semi-sync: acknowledgements beyond a majority
     lease, lock     leases, locks with fencing tokens, and leader elections
+    ranges, pager   reads of a range, and their pagination
     watch           changes, as they happen
+    prefix_cache    a local copy of the keys under a prefix, which a watch keeps up to date
     history         the versions and deletes of keys
     probe           asks whether the server would accept writes
     undo            reverses what a revision did; changed_keys finds its keys, and readable the user's ranges

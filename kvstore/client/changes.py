@@ -16,20 +16,18 @@ import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.client import connection as wire
 from kvstore.client.connection import Connection, Deadline
 from kvstore.client.errors import COMPACTED_TEXT, ClientError, RequestRefused, is_too_large
 from kvstore.client.failover import Failover
+from kvstore.client.interface import BasicClient
 from kvstore.client.operations import TXN_OPERATIONS_MAX, Range, Txn
 from kvstore.client.results import KeyValue, RangeResult, key_value_from
 from kvstore.client.watch import PROGRESS_ID, raise_if_canceled
 from kvstore.key_ranges import KeyRange
 from kvstore.pb import rpc_pb2
-
-if TYPE_CHECKING:
-    from kvstore.client.client import Client
 
 SCAN_TIMEOUT_S: Final = 60.0
 """The least timeout for reading a range at an old revision. However small the page, the server counts all
@@ -56,7 +54,7 @@ class Past:
 
     def __init__(
         self,
-        client: Client,
+        client: BasicClient,
         connect: Callable[[int], AbstractAsyncContextManager[Failover]],
         timeout_s: float,
     ) -> None:

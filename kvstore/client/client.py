@@ -27,10 +27,11 @@ from kvstore.client.lease import Lease, lease_for_put
 from kvstore.client.lock import LOCK_TTL_S, Lock, follow_leader
 from kvstore.client.login import Login
 from kvstore.client.operations import Delete, Put, Range, SortOrder, SortTarget, Txn, prefix_range
+from kvstore.client.prefix_cache import follow_prefix
 from kvstore.client.ranges import read_page, read_pages, read_up_to_limit
 from kvstore.client.service import SERVICE_TTL_S, Registration, follow
 from kvstore.client.undo import Undo, UndoProgress, UndoResult
-from kvstore.client.watch import WatchEvent, follow_prefix, watch
+from kvstore.client.watch import WatchEvent, watch
 from kvstore.lock_leases import new_lease
 from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2, session_pb2, storage_pb2
 from kvstore.registry import PREFIX as SERVICES

@@ -17,19 +17,18 @@ import os
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 from kvstore.client.arguments import StrOrBytes, check_seconds, to_bytes
 from kvstore.client.errors import Fault, OutcomeUnknown, PolicyUnmet, RequestRefused, Unavailable
+from kvstore.client.interface import BasicClient
 from kvstore.client.lease import RETRY_BACKOFF_S, LeaseLost
 from kvstore.client.lease_file import LeaseFile
 from kvstore.client.operations import Compare, Delete, Put, Txn, prefix_range
+from kvstore.client.prefix_cache import states
 from kvstore.client.results import KeyValue, RangeResult
-from kvstore.client.watch import HistoryCompacted, states
+from kvstore.client.watch import HistoryCompacted
 from kvstore.printable import printable
-
-if TYPE_CHECKING:
-    from kvstore.client.client import Client
 
 LOCK_TTL_S: Final = 10
 """How long others wait for a lock after its holder has died."""
@@ -60,7 +59,7 @@ class Lock:
 
     def __init__(
         self,
-        client: Client,
+        client: BasicClient,
         name: StrOrBytes,
         ttl_s: int,
         value: StrOrBytes = b"",
@@ -233,7 +232,7 @@ def _text(name: bytes) -> str:
     return printable(name.decode(errors="replace"))
 
 
-async def follow_leader(client: Client, name: StrOrBytes) -> AsyncGenerator[KeyValue, None]:
+async def follow_leader(client: BasicClient, name: StrOrBytes) -> AsyncGenerator[KeyValue, None]:
     """See `Client.watch_leader`."""
     last = None
     async with aclosing(states(client, to_bytes("name", name) + b"/")) as found:

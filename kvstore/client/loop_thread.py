@@ -10,8 +10,6 @@ from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, wait
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Generic, TypeVar
 
-from kvstore.client.client import Client
-
 Result = TypeVar("Result")
 Item = TypeVar("Item")
 
@@ -26,7 +24,7 @@ class Closed(RuntimeError):
 class LoopThread:
     """A thread with an event loop, on which a client is open."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: AbstractAsyncContextManager[object]) -> None:
         self._client = client
         self._begun: Future[None] = Future()
         self._works: weakref.WeakSet[Coroutine[Any, Any, Any]] = weakref.WeakSet()

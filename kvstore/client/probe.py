@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from kvstore.client.errors import OutcomeUnknown, PolicyUnmet, Unavailable
+from kvstore.client.interface import BasicClient
 from kvstore.client.operations import Delete, Put, Txn
-
-if TYPE_CHECKING:
-    from kvstore.client.client import Client
 
 
 async def probe(
-    client: Client, writes: Iterable[Put | Delete], *, repair: bool = False, timeout_s: float | None = None
+    client: BasicClient,
+    writes: Iterable[Put | Delete],
+    *,
+    repair: bool = False,
+    timeout_s: float | None = None,
 ) -> None:
     """Raise RequestRefused if the server would refuse `writes`, for their size or for a permission.
 

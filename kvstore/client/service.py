@@ -7,15 +7,13 @@ import logging
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from types import TracebackType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvstore.client.errors import ClientError
+from kvstore.client.interface import BasicClient
 from kvstore.client.lease import LeaseLost
-from kvstore.client.watch import states
+from kvstore.client.prefix_cache import states
 from kvstore.registry import ServiceInstance, check_name, instances_from, prefix_of
-
-if TYPE_CHECKING:
-    from kvstore.client.client import Client
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +30,7 @@ class Registration:
     is registered again as soon as possible.
     """
 
-    def __init__(self, client: Client, instance: ServiceInstance, ttl_s: int) -> None:
+    def __init__(self, client: BasicClient, instance: ServiceInstance, ttl_s: int) -> None:
         instance.check()
         self._client = client
         self._ttl_s = ttl_s
@@ -95,7 +93,7 @@ class Registration:
         return self.instance.name, self.instance.address
 
 
-async def follow(client: Client, name: str) -> AsyncGenerator[tuple[ServiceInstance, ...], None]:
+async def follow(client: BasicClient, name: str) -> AsyncGenerator[tuple[ServiceInstance, ...], None]:
     """See `Client.service_watch`."""
     check_name(name)
     last = None

@@ -10,19 +10,15 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from kvstore.client import connection as wire
 from kvstore.client.arguments import StrOrBytes, build, to_bytes
 from kvstore.client.connection import Connection, Deadline
 from kvstore.client.errors import ClientError, RequestRefused, refusal_for
 from kvstore.client.failover import Failover
-from kvstore.client.results import Header, KeyValue, RangeResult, key_value_from
+from kvstore.client.results import KeyValue, key_value_from
 from kvstore.pb import kv_pb2, rpc_pb2
-
-if TYPE_CHECKING:
-    from kvstore.client.client import Client
-
 
 PROGRESS_ID: Final = -1
 """The watch id in the response to a progress request. It stands for all watches of the stream."""
@@ -151,46 +147,6 @@ class _Gap:
             return False
         self.is_open, self._needed = False, 0
         return True
-
-
-@dataclass(slots=True)
-class KeysNow:
-    """The keys that begin with some prefix, as far as they are known."""
-
-    header: Header
-    kvs: dict[bytes, KeyValue]
-    is_stale: bool = False
-
-
-async def states(client: Client, prefix: bytes, *, tell_stale: bool = False) -> AsyncGenerator[KeysNow, None]:
-    """Yield all keys that begin with `prefix`: now, and after each revision that changes them. The same
-    object is yielded each time, until the history is compacted."""
-    while True:
-        found = await client.get_prefix(prefix)
-        keys = KeysNow(found.header, {kv.key: kv for kv in found})
-        yield keys
-        with suppress(HistoryCompacted):  # then read everything again
-            start = found.header.revision + 1
-            changes = client.watch_prefix(prefix, start_revision=start, tell_stale=tell_stale)
-            async with aclosing(changes) as events:
-                async for event in events:
-                    if event.kind == "PUT":
-                        keys.kvs[event.kv.key] = event.kv
-                    elif event.kind == "DELETE":
-                        keys.kvs.pop(event.kv.key, None)
-                    else:
-                        keys.is_stale = event.kind == "STALE"
-                    keys.header = replace(keys.header, revision=event.revision)
-                    if not event.has_more:
-                        yield keys
-
-
-async def follow_prefix(client: Client, prefix: StrOrBytes) -> AsyncGenerator[RangeResult, None]:
-    """See `Client.follow_prefix`."""
-    async with aclosing(states(client, to_bytes("prefix", prefix), tell_stale=True)) as found:
-        async for keys in found:
-            kvs = tuple(keys.kvs[key] for key in sorted(keys.kvs))
-            yield RangeResult(keys.header, kvs, more=False, count=len(kvs), is_stale=keys.is_stale)
 
 
 def _notice(kind: Literal["STALE", "CURRENT"], revision: int) -> WatchEvent:

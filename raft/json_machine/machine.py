@@ -9,6 +9,7 @@ import inspect
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar
 
+from raft.common.origin import VERSION_MAX
 from raft.core.types import LogIndex
 from raft.json_machine.comparison import Comparison
 from raft.json_machine.encoding import UnsupportedState
@@ -16,7 +17,6 @@ from raft.json_machine.files import Sink, Source
 from raft.json_machine.replica import Replica
 from raft.runtime.applier import StateMachineError
 from raft.runtime.components import Components
-from raft.runtime.proposals.origin import VERSION_MAX
 from raft.runtime.state_check import CheckedMachine, StateCheck
 from raft.runtime.state_machine import Command, SnapshotSink
 

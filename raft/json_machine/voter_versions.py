@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from raft.common.origin import VERSION_MAX
 from raft.core.errors import ProposalDropped
 from raft.core.types import Membership, NodeId
-from raft.runtime.proposals.origin import VERSION_MAX
 
 
 class VoterVersions:

@@ -7,5 +7,4 @@ proposals/     a write, until its caller has the result; on its way are log_writ
 reads.py       a linearizable read
 snapshots/     sending and installing snapshots, and compacting the log
 membership/    joining, and changes of the members or the leader
-plugins.py     how optional features take part
 """

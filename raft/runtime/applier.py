@@ -15,9 +15,9 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
+from raft.common.origin import ORIGIN, ORIGIN_BYTES, SEQUENCE_MAX, version_of
 from raft.core.errors import InvariantViolation, RaftError
 from raft.core.types import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, LogIndex
-from raft.runtime.proposals.origin import ORIGIN, ORIGIN_BYTES, SEQUENCE_MAX, version_of
 from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, VersionedCommand, finish_write
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import Worker

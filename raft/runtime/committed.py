@@ -10,10 +10,10 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
+from raft.common.origin import ORIGIN_BYTES
 from raft.core.errors import Compacted
 from raft.core.log import RaftLog
 from raft.core.types import EntryKind, LogIndex
-from raft.runtime.proposals.origin import ORIGIN_BYTES
 from raft.runtime.state_machine import Command
 
 READ_BYTES_MAX: Final = 128 * 1024

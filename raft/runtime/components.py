@@ -7,17 +7,17 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
+from raft.common.deadlines import Deadlines
+from raft.common.plugins import Plugins
 from raft.core.errors import Stopping
 from raft.core.types import LogIndex
 from raft.runtime.applier import Applier
 from raft.runtime.committed import CommittedCommands
 from raft.runtime.config import NodeConfig
-from raft.runtime.deadlines import Deadlines
 from raft.runtime.log_stalls import StallDetector
 from raft.runtime.log_writer import LogWriter
 from raft.runtime.membership.group import Group
 from raft.runtime.parts import Parts
-from raft.runtime.plugins import Plugins
 from raft.runtime.proposals.table import Proposals
 from raft.runtime.proposals.window import ProposalWindow
 from raft.runtime.reads import Barrier, Reads
@@ -52,7 +52,13 @@ class Components:
         self.stats = NodeStats()
         self.plugins = Plugins()
         self.write_sampler = WriteSampler(parts.core, lambda: parts.tracker.view, self._loop.time)
-        self.semisync = SemiSync(config, parts.core, parts.tracker, self.plugins)
+        self.semisync = SemiSync(
+            parts.core,
+            parts.tracker,
+            self.plugins,
+            tick_s=config.tick_interval_s,
+            election_ticks=config.election_timeout_ticks,
+        )
         self.leader_acks = self._make_leader_acks() if config.allows_leader_ack else None
         self.proposals = self._make_proposals()
         self.reads = self._make_reads()

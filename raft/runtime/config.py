@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import ceil
 
+from raft.common.origin import ORIGIN_BYTES
 from raft.core.config import Config
 from raft.core.entry_codec import ENTRY_DATA_BYTES_MAX
 from raft.core.errors import ConfigError
 from raft.core.types import NO_NODE, NodeId
-from raft.runtime.proposals.origin import ORIGIN_BYTES
 from raft.storage.directory import InitialMember
 from raft.storage.log_store import LogOptions
 from raft.transport.address import address_of

@@ -11,7 +11,7 @@ batches form by themselves. A turn that exceeds its time budget leaves the rest 
 
 The driver decides nothing about Raft. It keeps the order: a reply is sent only after the write that it
 acknowledges is durable, and a caller gets its result only after its entry was applied on this node. Optional
-features watch it as plugins (plugins.py).
+features watch it as plugins (raft/common/plugins.py).
 
 After a crash, appends that the log writer had not reported as durable may or may not be on disk; none of them
 was acknowledged. Callers that were waiting do not know their outcome.

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from raft.common.origin import ORIGIN_BYTES
 from raft.core.membership_codec import decode_membership
 from raft.core.types import EntryKind, LogIndex, Membership, Term
-from raft.runtime.proposals.origin import ORIGIN_BYTES
 
 
 class LogEntry(NamedTuple):

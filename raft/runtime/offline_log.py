@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from itertools import takewhile
 from typing import Final, NamedTuple
 
+from raft.common.origin import version_of
 from raft.core.errors import StorageError
 from raft.core.types import LogIndex, Term
 from raft.runtime.log_entries import LogEntry
-from raft.runtime.proposals.origin import version_of
 from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, VersionedCommand, finish_write
 from raft.storage.inspection import Inspection, Verdict
 from raft.storage.log_index import TermRuns

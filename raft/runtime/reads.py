@@ -15,10 +15,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
+from raft.common.deadlines import Deadlines
 from raft.core.errors import NoQuorum, Overloaded, Stopping
 from raft.core.ready import ReadState
 from raft.core.types import LogIndex
-from raft.runtime.deadlines import Deadlines
 from raft.runtime.stats import NodeStats
 
 Barrier: TypeAlias = asyncio.Future[None]

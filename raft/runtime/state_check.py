@@ -10,10 +10,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Set
 from typing import TYPE_CHECKING
 
+from raft.common.plugins import Plugin
 from raft.core.errors import Stopping
 from raft.core.messages import Message, StateReport, StateRequest
 from raft.core.types import NodeId
-from raft.runtime.plugins import Plugin
 
 if TYPE_CHECKING:
     from raft.runtime.components import Components

@@ -26,6 +26,9 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
+from raft.common.deadlines import Deadlines
+from raft.common.origin import ORIGIN, VERSION_SHIFT
+from raft.common.plugins import Plugin
 from raft.core.errors import (
     AcksMissing,
     NotLeader,
@@ -39,9 +42,6 @@ from raft.core.errors import (
 )
 from raft.core.ready import Proposed, Role
 from raft.core.types import LogIndex, Term
-from raft.runtime.deadlines import Deadlines
-from raft.runtime.plugins import Plugin
-from raft.runtime.proposals.origin import ORIGIN, VERSION_SHIFT
 from raft.semisync.stats import AckCounters
 
 logger = logging.getLogger(__name__)

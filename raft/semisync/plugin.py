@@ -1,4 +1,4 @@
-"""Connects the ack policy to the driver (raft/runtime/plugins.py).
+"""Connects the ack policy to the driver (raft/common/plugins.py).
 
 The plugin is active while a policy is on, a write waits for acknowledgements, or a member has asked for
 progress reports.
@@ -9,13 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from raft.common.deadlines import Deadlines
+from raft.common.plugins import Plugin, Plugins
 from raft.core.messages import Message
 from raft.core.raft import Raft
 from raft.core.ready import Ready
 from raft.core.types import LogIndex
-from raft.runtime.config import NodeConfig
-from raft.runtime.deadlines import Deadlines
-from raft.runtime.plugins import Plugin, Plugins
 from raft.semisync.health import AckMonitor
 from raft.semisync.stats import AckStats, collect_stats
 from raft.semisync.tracker import ACK_MESSAGES, AckTracker
@@ -29,19 +28,21 @@ class SemiSync(Plugin):
 
     message_types = ACK_MESSAGES
 
-    def __init__(self, config: NodeConfig, core: Raft, tracker: AckTracker, plugins: Plugins) -> None:
+    def __init__(
+        self, core: Raft, tracker: AckTracker, plugins: Plugins, *, tick_s: float, election_ticks: int
+    ) -> None:
         self._core = core
         self._plugins = plugins
         self._clock = clock = asyncio.get_running_loop().time
-        self._tick_s = config.tick_interval_s
+        self._tick_s = tick_s
         self._monitor = AckMonitor()
         self.tracker = tracker
         self.waits = AckWaits(
             own_id=core.node_id,
             clock=clock,
-            deadlines=Deadlines(config.tick_interval_s, clock()),
+            deadlines=Deadlines(tick_s, clock()),
             want=lambda applied: tracker.want(applied=applied),
-            want_ticks=max(config.election_timeout_ticks // 2, 1),
+            want_ticks=max(election_ticks // 2, 1),
         )
         self.waits.policy_committed(core.membership.committed.ack, tracker.policy_begin_index)
         self.waits.term_began(core.term)

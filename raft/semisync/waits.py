@@ -27,19 +27,27 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
+from raft.common.deadlines import Deadlines
 from raft.core.acks.types import NO_ACKS, AckPolicy, AckRequirement, AckSettings, AckStage, AckState
 from raft.core.errors import RaftError
 from raft.core.types import NO_NODE, LogIndex, NodeId, Term
-from raft.runtime.deadlines import Deadlines
-from raft.runtime.state_machine import Command
 from raft.semisync.policy import AckView
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.semisync.stats import AckCounters
 from raft.semisync.verdict import Ruling, Verdict, rule
 
 logger = logging.getLogger(__name__)
+
+
+class LogPosition(Protocol):
+    """The index and term of a committed entry, such as a `Command`."""
+
+    @property
+    def index(self) -> LogIndex: ...
+    @property
+    def term(self) -> Term: ...
 
 
 class _Kind(NamedTuple):
@@ -84,7 +92,7 @@ class _Waiter:
         self,
         sequence: int,
         future: asyncio.Future[object],
-        command: Command,
+        command: LogPosition,
         result: object,
         request: AckRequest | None,
         size: int,
@@ -193,7 +201,7 @@ class AckWaits:
         self,
         sequence: int,
         future: asyncio.Future[object],
-        command: Command,
+        command: LogPosition,
         result: object,
         request: AckRequest | None,
         size: int,
@@ -209,7 +217,7 @@ class AckWaits:
         self._add(_Waiter(sequence, future, command, result, request, size, self._clock(), due_s, kind))
 
     def begin_barrier(
-        self, sequence: int, future: asyncio.Future[object], committed: Command, due_s: float
+        self, sequence: int, future: asyncio.Future[object], committed: LogPosition, due_s: float
     ) -> None:
         """Start the wait of an ack barrier. `committed` has the index and the term of the last committed
         entry."""
@@ -232,7 +240,9 @@ class AckWaits:
             self._count_request(waiter.request, 1)
         self.needs_judging = True
 
-    def _reply_without_policy(self, command: Command, result: object, request: AckRequest | None) -> object:
+    def _reply_without_policy(
+        self, command: LogPosition, result: object, request: AckRequest | None
+    ) -> object:
         if request is None:
             return result
         acked = 0

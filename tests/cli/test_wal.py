@@ -14,8 +14,8 @@ from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest
 from quorumlog_cli.main import main
 from raft import DataDirectory, InitialMember
+from raft.common.origin import ORIGIN_BYTES
 from raft.core.types import Entry, EntryKind, HardState
-from raft.runtime.proposals.origin import ORIGIN_BYTES
 from raft.storage import LogStore, open_log
 from tests.cli.helpers import assert_one_line, quorumlog
 from tests.support.raft.logs import SMALL, make_append, make_entries, write

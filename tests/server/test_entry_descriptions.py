@@ -18,8 +18,8 @@ from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.printable import printable
 from quorumlog_server.entry_descriptions import Description, describe
 from raft import LogEntry, Membership
+from raft.common.origin import ORIGIN_BYTES
 from raft.core.membership_codec import encode_membership
-from raft.runtime.proposals.origin import ORIGIN_BYTES
 
 
 def command(kind, message):

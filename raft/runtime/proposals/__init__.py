@@ -2,7 +2,6 @@
 
 table.py          each proposal's state, and when a retry is safe. Read this first
 pending.py        the records of that table
-origin.py         the prefix by which a node finds the caller of an applied command
 window.py         flow control: how much may be in flight
 shedding.py       refuses early what would time out in the queue
 order.py          keeps the order of the calls across retries

@@ -31,6 +31,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from raft.common.deadlines import Deadlines
+from raft.common.origin import ORIGIN, ORIGIN_BYTES, VERSION_SHIFT, version_of
 from raft.core.errors import (
     AcksMissing,
     DropReason,
@@ -45,9 +47,7 @@ from raft.core.errors import (
 )
 from raft.core.ready import Proposed
 from raft.core.types import Term
-from raft.runtime.deadlines import Deadlines
 from raft.runtime.proposals.order import CallOrder
-from raft.runtime.proposals.origin import ORIGIN, ORIGIN_BYTES, VERSION_SHIFT, version_of
 from raft.runtime.proposals.pending import Batch, Proposal
 from raft.runtime.proposals.shedding import SHED_INTERVAL_S, too_late
 from raft.runtime.proposals.urgent import UrgentProposals

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
+from raft.common.deadlines import Deadlines
+from raft.common.origin import ORIGIN
 from raft.core.errors import (
     NotLeader,
 )
 from raft.core.ready import Proposed
-from raft.runtime.deadlines import Deadlines
-from raft.runtime.proposals.origin import ORIGIN
 from raft.runtime.proposals.table import Proposals
 from raft.runtime.proposals.window import ProposalWindow
 from raft.runtime.state_machine import Command

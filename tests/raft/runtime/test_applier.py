@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from raft.common.origin import ORIGIN
 from raft.core.errors import InvariantViolation
 from raft.core.types import Entry, EntryKind
 from raft.runtime.applier import Applier, StateMachineError
-from raft.runtime.proposals.origin import ORIGIN
 from raft.runtime.state_machine import Command
 from raft.runtime.stats import NodeStats
 

@@ -7,7 +7,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.runtime.deadlines import Deadlines
+from raft.common.deadlines import Deadlines
 
 
 @given(

@@ -6,10 +6,10 @@ from collections import Counter, deque
 
 import pytest
 
+from raft.common.deadlines import Deadlines
+from raft.common.origin import ORIGIN
 from raft.core.errors import DropReason, NotLeader
 from raft.core.ready import Proposed
-from raft.runtime.deadlines import Deadlines
-from raft.runtime.proposals.origin import ORIGIN
 from raft.runtime.proposals.window import ProposalWindow
 from tests.raft.runtime.proposal_table import Table
 

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raft.common.origin import ORIGIN, ORIGIN_BYTES
 from raft.core.errors import (
     DropReason,
     NotLeader,
@@ -21,7 +22,6 @@ from raft.core.errors import (
 )
 from raft.core.ready import Proposed
 from raft.runtime.proposals.order import ORDER_WAIT_TIMEOUTS
-from raft.runtime.proposals.origin import ORIGIN, ORIGIN_BYTES
 from tests.raft.runtime.proposal_table import ELECTION_TICKS, RUN_ID, Table
 
 

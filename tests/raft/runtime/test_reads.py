@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from raft.common.deadlines import Deadlines
 from raft.core.errors import NoQuorum, Overloaded, Stopping
 from raft.core.ready import ReadState
-from raft.runtime.deadlines import Deadlines
 from raft.runtime.reads import Reads
 from raft.runtime.stats import NodeStats
 

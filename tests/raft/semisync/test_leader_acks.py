@@ -11,6 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raft.common.deadlines import Deadlines
+from raft.common.origin import ORIGIN, ORIGIN_BYTES
 from raft.core.errors import (
     AcksMissing,
     InvariantViolation,
@@ -20,8 +22,6 @@ from raft.core.errors import (
     Transferring,
 )
 from raft.core.ready import Proposed, Role
-from raft.runtime.deadlines import Deadlines
-from raft.runtime.proposals.origin import ORIGIN, ORIGIN_BYTES
 from raft.semisync.leader_acks import (
     LeaderAck,
     LeaderAckRefused,

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raft.common.deadlines import Deadlines
 from raft.core.acks.types import (
     AckPolicy,
     AckRequirement,
@@ -24,7 +25,6 @@ from raft.core.acks.types import (
 )
 from raft.core.messages import MemberAcks
 from raft.core.types import Membership, NodeId
-from raft.runtime.deadlines import Deadlines
 from raft.runtime.state_machine import Command
 from raft.semisync.policy import AckView, judge
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING
 
+from raft.common.origin import ORIGIN_BYTES
 from raft.core.errors import ProposalDropped
 from raft.core.raft import Raft
 from raft.core.ready import Proposed, Ready, StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, LogIndex, Membership, SnapshotMeta, Term
-from raft.runtime.proposals.origin import ORIGIN_BYTES
 from raft.runtime.state_machine import Command, SnapshotSink, SnapshotSource, finish_write
 from raft.storage.log_store import LogStore
 from raft.testing.checkers.invariants import Violation

@@ -8,7 +8,7 @@ write nothing. It gets only the rare events, by which it can find out that it is
     on_ready                                      if the leader or the membership has changed
 
 The plugins are the ack policy and leader-only acknowledgements (raft.semisync), and the comparison of states
-(state_check.py).
+(raft/runtime/state_check.py).
 """
 
 from __future__ import annotations

@@ -1,0 +1,54 @@
+"""A local copy of the keys under a prefix, which a watch keeps up to date."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
+
+from kvstore.client.arguments import StrOrBytes, to_bytes
+from kvstore.client.interface import BasicClient
+from kvstore.client.results import Header, KeyValue, RangeResult
+from kvstore.client.watch import HistoryCompacted
+
+
+@dataclass(slots=True)
+class PrefixCache:
+    """The keys that begin with some prefix, as far as they are known."""
+
+    header: Header
+    kvs: dict[bytes, KeyValue]
+    is_stale: bool = False
+
+
+async def states(
+    client: BasicClient, prefix: bytes, *, tell_stale: bool = False
+) -> AsyncGenerator[PrefixCache, None]:
+    """Yield all keys that begin with `prefix`: now, and after each revision that changes them. The same
+    object is yielded each time, until the history is compacted."""
+    while True:
+        found = await client.get_prefix(prefix)
+        keys = PrefixCache(found.header, {kv.key: kv for kv in found})
+        yield keys
+        with suppress(HistoryCompacted):  # then read everything again
+            start = found.header.revision + 1
+            changes = client.watch_prefix(prefix, start_revision=start, tell_stale=tell_stale)
+            async with aclosing(changes) as events:
+                async for event in events:
+                    if event.kind == "PUT":
+                        keys.kvs[event.kv.key] = event.kv
+                    elif event.kind == "DELETE":
+                        keys.kvs.pop(event.kv.key, None)
+                    else:
+                        keys.is_stale = event.kind == "STALE"
+                    keys.header = replace(keys.header, revision=event.revision)
+                    if not event.has_more:
+                        yield keys
+
+
+async def follow_prefix(client: BasicClient, prefix: StrOrBytes) -> AsyncGenerator[RangeResult, None]:
+    """See `Client.follow_prefix`."""
+    async with aclosing(states(client, to_bytes("prefix", prefix), tell_stale=True)) as found:
+        async for keys in found:
+            kvs = tuple(keys.kvs[key] for key in sorted(keys.kvs))
+            yield RangeResult(keys.header, kvs, more=False, count=len(kvs), is_stale=keys.is_stale)
