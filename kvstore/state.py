@@ -57,7 +57,7 @@ from kvstore.mvcc.keys import (
     Span,
     request_span,
 )
-from kvstore.mvcc.known_keys import learn_slice
+from kvstore.mvcc.known_keys import load_batch
 from kvstore.mvcc.pages import PageCache
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted
 from kvstore.mvcc.ranges import RangeResult, check_revision, range_over
@@ -417,7 +417,7 @@ class State(ABC):
         for start, stop in INDEXED:
             while start < stop and known is self._database.known_keys and not known.has_overflowed:
                 with _Reading(self) as view:
-                    start = learn_slice(known, view, start, stop)
+                    start = load_batch(known, view, start, stop)
                 yield
         if known is self._database.known_keys:
             known.finish_learning()

@@ -27,8 +27,8 @@ _WITHOUT_BARRIER: Final = frozenset(
 _OF_WORKERS: Final = frozenset(
     f"/v1/workflows/{name}" for name in ("batch", "claim", "step", "end", "report", "event")
 )
-"""Their responses let a worker execute steps, so they fail only if the coordinator would call nobody either.
-A worker finds the verdict on its starts in the response to a batch."""
+"""Worker routes. A response lets the worker execute steps, so these fail only if the ack policy blocks calls
+to participants too. The response to a batch carries the verdict on the workflows that it starts."""
 _MET: Final = {Verdict.MET: "yes", Verdict.DEGRADED: "no", Verdict.UNMET: "no", Verdict.UNKNOWN: "unknown"}
 
 

@@ -8,7 +8,7 @@ The index has the `c` records and those of leases (`keys.INDEXED`), each with it
 of its value, which for a key are its header. An entry takes about 45 bytes besides the key. If the value is
 in a value file, 24 more bytes hold its pointer, so that it can be prefetched and read without LevelDB.
 
-    loading       after a start or a snapshot, in the background (`learn_slice`). Writes are noted meanwhile
+    loading       after a start or a snapshot, in the background (`load_batch`). Writes are noted meanwhile
     complete      it equals LevelDB, and is used
     overflowed    it has outgrown `index_limit_bytes`, and is dropped until the next start
 
@@ -62,7 +62,7 @@ def index_limit_bytes() -> int:
     return min(max(memory_limit_bytes() // MEMORY_SHARE, SMALL_INDEX_BYTES), INDEX_BYTES_MAX)
 
 
-def learn_slice(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes) -> bytes:
+def load_batch(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes) -> bytes:
     """Add the first few records in [start, stop) to the index, and return where to continue. `view` must show
     what LevelDB holds right now."""
     worked = 0

@@ -451,7 +451,9 @@ class Member:
         space = self._space_watch(context, node, self._reserve)
         await space.look()
         self._run_in_background(stack, space.keep_measuring(), "space")
-        self._run_in_background(stack, monitor.forecast.run(partial(self._rooms, store)), "space forecast")
+        self._run_in_background(
+            stack, monitor.forecast.run(partial(self._free_bytes, store)), "space forecast"
+        )
         self._run_in_background(stack, report_state_size(node, store), "state size")
         if config.auto_compaction is not None:
             self._run_in_background(stack, self._compact(config.auto_compaction, context), "auto-compaction")
@@ -710,12 +712,14 @@ class Member:
         limits = SpaceLimits(config.disk_reserve_bytes, config.quota_backend_bytes)
         return SpaceWatch(context, limits, measure, make_way, partial(self._step_aside, Cause.FULL_DISK))
 
-    async def _rooms(self, store: Store) -> dict[str, int]:
+    async def _free_bytes(self, store: Store) -> dict[str, int]:
         """Return the bytes that are left under each limit."""
-        rooms = {DISK: await asyncio.to_thread(self._reserve.free_bytes) - self._config.disk_reserve_bytes}
+        free_bytes = {
+            DISK: await asyncio.to_thread(self._reserve.free_bytes) - self._config.disk_reserve_bytes
+        }
         if quota_bytes := self._config.quota_backend_bytes:
-            rooms[QUOTA] = quota_bytes - store.usage().in_use_bytes
-        return rooms
+            free_bytes[QUOTA] = quota_bytes - store.usage().in_use_bytes
+        return free_bytes
 
     async def _publish(self, stack: AsyncExitStack, context: ApiContext, space: SpaceWatch) -> None:
         notify("STATUS=waiting until a majority of the members runs")

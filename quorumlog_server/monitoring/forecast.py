@@ -41,7 +41,7 @@ HORIZONS_S: Final = {HOUR_S: DAY_S / 2, DAY_S: math.inf}
 
 class SpaceForecast:
     def __init__(self) -> None:
-        self._rooms: dict[str, deque[int]] = {}
+        self._free_bytes_samples: dict[str, deque[int]] = {}
 
     async def run(self, measure: Callable[[], Awaitable[Mapping[str, int]]]) -> None:
         """Take samples until cancelled. `measure` returns the bytes that are left under each limit, and may
@@ -51,14 +51,16 @@ class SpaceForecast:
             with suppress(OSError):  # kvstore.tasks.space logs it
                 self.add(await measure())
 
-    def add(self, rooms: Mapping[str, int]) -> None:
-        for limit, room_bytes in rooms.items():
-            samples = self._rooms.setdefault(limit, deque(maxlen=PERIODS * DAY_S // SAMPLE_INTERVAL_S))
-            samples.append(room_bytes)
+    def add(self, free_bytes_by_limit: Mapping[str, int]) -> None:
+        for limit, free_bytes in free_bytes_by_limit.items():
+            samples = self._free_bytes_samples.setdefault(
+                limit, deque(maxlen=PERIODS * DAY_S // SAMPLE_INTERVAL_S)
+            )
+            samples.append(free_bytes)
 
     def left_s(self) -> dict[str, float]:
         """Return the time until each limit is reached. One that is not being approached is left out."""
-        found = {limit: _left_s(list(samples)) for limit, samples in self._rooms.items()}
+        found = {limit: _left_s(list(samples)) for limit, samples in self._free_bytes_samples.items()}
         return {limit: left_s for limit, left_s in found.items() if left_s < math.inf}
 
     def metric(self) -> Metric:
@@ -71,16 +73,16 @@ class SpaceForecast:
         return family
 
 
-def _left_s(rooms: Sequence[int]) -> float:
-    found = ((_extrapolate(rooms, period_s), horizon_s) for period_s, horizon_s in HORIZONS_S.items())
+def _left_s(samples: Sequence[int]) -> float:
+    found = ((_extrapolate(samples, period_s), horizon_s) for period_s, horizon_s in HORIZONS_S.items())
     return min((left_s for left_s, horizon_s in found if left_s < horizon_s), default=math.inf)
 
 
-def _extrapolate(rooms: Sequence[int], period_s: int) -> float:
+def _extrapolate(samples: Sequence[int], period_s: int) -> float:
     count = period_s // SAMPLE_INTERVAL_S
-    begin = len(rooms) - PERIODS * count
+    begin = len(samples) - PERIODS * count
     if begin < 0:
         return math.inf
-    periods = [rooms[start : start + count] for start in range(begin, len(rooms), count)]
+    periods = [samples[start : start + count] for start in range(begin, len(samples), count)]
     growth_bytes = min(earlier - later for earlier, later in pairwise(map(max, periods)))
     return max(0, min(periods[-1])) / growth_bytes * period_s if growth_bytes > 0 else math.inf

@@ -90,8 +90,8 @@ class Leadership:
         "commit_limit",
         "control_indexes",
         "eager_commit_index",
-        "gathers",
         "has_changed",
+        "is_coalescing",
         "membership",
         "noop_index",
         "progress",
@@ -173,8 +173,8 @@ class Leadership:
         """A leadership transfer is in progress: nothing may be appended until it is done or aborted."""
         self.has_changed = True
         """Something changed since the last `replicate`."""
-        self.gathers = False
-        """While a small append is under way, further entries wait and leave together (`Raft.gather`)."""
+        self.is_coalescing = False
+        """Whether new entries are batched while a small append is in flight (`Raft.set_coalescing`)."""
 
     # --- Commands -------------------------------------------------------------------------------------------
 
@@ -257,7 +257,7 @@ class Leadership:
             if not self._must_send_commit(progress):
                 return False
         is_replicating = progress.flow is Flow.REPLICATE
-        if self.gathers and is_replicating and not even_if_empty:
+        if self.is_coalescing and is_replicating and not even_if_empty:
             if 0 < progress.inflights.bytes < SMALL_BYTES_MAX:
                 return False
         full = is_replicating and progress.inflights.is_full

@@ -1106,11 +1106,11 @@ class Raft:
         leadership.commit_limit = index
         self._commit(leadership)
 
-    def gather(self, is_busy: bool) -> None:
-        """The driver reports whether this process is busy. If so, a leader sends a follower no other append
-        while a small one is in flight: fewer and larger ones cost all members less."""
+    def set_coalescing(self, is_on: bool) -> None:
+        """Set whether a leader coalesces appends: it sends a follower no other while a small one is in
+        flight. The driver turns this on under load, since fewer and larger appends cost all members less."""
         if self.leadership is not None:
-            self.leadership.gathers = is_busy
+            self.leadership.is_coalescing = is_on
 
     @property
     def commit_broadcast_pending(self) -> bool:

@@ -1,4 +1,4 @@
-"""The results of this member's commands, from their apply until the voters have decided their outcomes."""
+"""Buffers the results of this member's commands until the voters have decided their outcomes."""
 
 from __future__ import annotations
 

@@ -315,8 +315,8 @@ class Driver:
             self.fail(error)
 
     def _report_conditions(self) -> None:
-        """Tell the core how this process and its disk are doing, and retry what waits for better times."""
-        self._core.gather(self._ticker.is_loop_busy)
+        """Report the event loop's load and the disk's latency to the core, and retry the proposal backlog."""
+        self._core.set_coalescing(self._ticker.is_loop_busy)
         self._core.report_delay(min(int(self.writer.durations.lately_s * 1000), DELAY_MS_MAX))
         self.proposals.retry_backlog()
         if self._core.holds_votes:

@@ -34,7 +34,7 @@ def test_doctor_reads_the_metric():
 @pytest.mark.slow
 async def test_a_member_measures_its_disk_and_its_quota(tmp_path, monkeypatch):
     monkeypatch.setattr(forecast_module, "SAMPLE_INTERVAL_S", 1)
-    monkeypatch.setattr(forecast_module, "_left_s", lambda rooms: rooms[-1])  # a byte a second
+    monkeypatch.setattr(forecast_module, "_left_s", lambda samples: samples[-1])  # a byte a second
     monkeypatch.setattr(Store, "usage", lambda _: Usage(size_bytes=30_000_000, garbage_bytes=20_000_000))
     config = config_for(tmp_path / "n1", "--quota-backend-bytes=100000000")
     async with running(config), Client(config.listen_client_urls) as client, asyncio.timeout(60):

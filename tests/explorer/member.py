@@ -337,13 +337,13 @@ class Member(Node):
         self.is_batching = False
 
     def on_busy(self) -> None:
-        self.core.gather(True)
+        self.core.set_coalescing(True)
 
     def on_catch_up(self) -> None:
         """Nothing is slow or held back any more."""
         self.has_slow_disk = self.applies_slowly = self.is_batching = False
         self.core.log_stalled(False)
-        self.core.gather(False)
+        self.core.set_coalescing(False)
         self.core.release_votes()
 
     def on_restart(self) -> None:

@@ -116,7 +116,7 @@ def test_a_name_stands_for_one_reservation_of_each_item(shelf: Shelf) -> None:
     assert [shelf.call("reserve", 9), shelf.reserved()] == [RESERVED, 10]
 
 
-def test_many_at_the_same_moment(shelf: Shelf) -> None:
+def test_concurrent_reservations_never_oversell(shelf: Shelf) -> None:
     """tests/library/databases does the same where they need not wait for one lock."""
     assert sorted(shelf.rush()) == [DONE] * 5 + [SHORT] * 3
     assert (shelf.free(), shelf.reserved()) == (0, 10)

@@ -19,7 +19,7 @@ def shelf(request: pytest.FixtureRequest, servers: Callable[[type[Server]], Serv
     return Shelf(servers(request.param).connect)
 
 
-def test_many_at_the_same_moment(shelf: Shelf) -> None:
+def test_concurrent_reservations_never_oversell(shelf: Shelf) -> None:
     answers = shelf.rush()
     assert answers.count("200 None") == 5, answers
     assert (shelf.free(), shelf.reserved()) == (0, 10)

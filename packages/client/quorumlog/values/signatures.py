@@ -21,9 +21,9 @@ _STANDARD_NAMES: Final = {
 """Names that annotations may use although their module imports them only under TYPE_CHECKING."""
 
 _PARAMETERS: Final[WeakKeyDictionary[FunctionType, dict[tuple[bool, bool], Parameters]]] = WeakKeyDictionary()
-"""Each step needs its function's signature, which is slow to read."""
+"""Cache of signatures. Each step needs that of its function, which is slow to read."""
 _RESOLVED: Final[WeakKeyDictionary[FunctionType, dict[str, Any]]] = WeakKeyDictionary()
-"""What the annotations of a function mean that are strings, and would otherwise be compiled each time."""
+"""Cache of each function's resolved string annotations, which are slow to compile."""
 
 _KEEP_UNDEFINED_NAMES: dict[str, Any] = {}
 if sys.version_info >= (3, 14):

@@ -80,7 +80,7 @@ class Clock:
 
     @contextmanager
     def foreign_wait(self) -> Iterator[None]:
-        """Hold back no rival during the block: the thread may be blocked on a future, and not computing."""
+        """Allow other branches to finish during the block, in which this thread may wait on a future."""
         self._foreign_waits += 1
         self._notify()
         try:
@@ -109,7 +109,7 @@ class Clock:
 
 
 CLOCK: Final[ContextVar[Clock | None]] = ContextVar("clock", default=None)
-"""That of the current branch. The workflow's own function has no rivals, and needs none."""
+"""The current branch's clock. The workflow's own function competes with no branch, and needs none."""
 
 
 class Finished:
