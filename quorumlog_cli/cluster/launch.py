@@ -5,7 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping
-from typing import Final
+from pathlib import Path
+from typing import Final, Protocol
 
 from quorumlog_cli.cluster.node import Node
 from quorumlog_cli.cluster.record import Cluster
@@ -14,6 +15,19 @@ from quorumlog_server.environment import plain_setting, without_etcd_variables
 
 LAST_LINES_MAX: Final = 12
 _STARTING: Final = " quorumlog.cluster: starting "
+
+
+class Member(Protocol):
+    """The name, data directory and addresses of a member."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def data_dir(self) -> Path: ...
+    @property
+    def client_url(self) -> str: ...
+    @property
+    def peer_url(self) -> str: ...
 
 
 def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
@@ -58,15 +72,7 @@ def serve_command(cluster: Cluster, node: Node) -> list[str]:
     joins = node.number in cluster.joined
     members = cluster.nodes if joins else [cluster.node(number) for number in range(1, cluster.size + 1)]
     flags = {
-        "--name": node.name,
-        "--data-dir": str(node.data_dir),
-        "--listen-client-urls": node.client_url,
-        "--advertise-client-urls": node.client_url,
-        "--listen-peer-urls": node.peer_url,
-        "--initial-advertise-peer-urls": node.peer_url,
-        "--initial-cluster": _initial_cluster(members),
-        "--initial-cluster-token": cluster.token,
-        "--initial-cluster-state": "existing" if joins else "new",
+        **member_flags(node, members, cluster.token, joins=joins),
         "--listen-coordinator-urls": node.coordinator_url,
         "--participant-allow": "127.0.0.0/8,[::1]",
     }
@@ -75,11 +81,27 @@ def serve_command(cluster: Cluster, node: Node) -> list[str]:
     return [*program, *(word for flag in flags.items() for word in flag)]
 
 
+def member_flags(member: Member, members: Iterable[Member], token: str, *, joins: bool) -> dict[str, str]:
+    """Return the flags that make a server one of `members`. etcd takes the same flags."""
+    return {
+        "--name": member.name,
+        "--data-dir": str(member.data_dir),
+        "--listen-client-urls": member.client_url,
+        "--advertise-client-urls": member.client_url,
+        "--listen-peer-urls": member.peer_url,
+        "--initial-advertise-peer-urls": member.peer_url,
+        "--initial-cluster": initial_cluster(members),
+        "--initial-cluster-token": token,
+        "--initial-cluster-state": "existing" if joins else "new",
+    }
+
+
 def labels_of(node: Node, environ: Mapping[str, str]) -> list[str]:
     """Return the flag for the labels of this node, if the user gave it any: one word for each node."""
     words = (plain_setting(environ, "QUORUMLOG_CLUSTER_LABELS") or "").split()
     return ["--labels", words[node.number - 1]] if node.number <= len(words) else []
 
 
-def _initial_cluster(members: Iterable[Node]) -> str:
+def initial_cluster(members: Iterable[Member]) -> str:
+    """Return the value of --initial-cluster."""
     return ",".join(f"{member.name}={member.peer_url}" for member in members)

@@ -66,7 +66,7 @@ async def test_a_killed_leader_is_replaced_before_the_election_timeout(tmp_path:
         # The proxy would still accept connections for a dead process.
         for i, member in enumerate(cluster.members):
             member.peer_port = cluster.real_port(i)
-        cluster._founders = cluster._named(cluster.members)
+        cluster._founders = list(cluster.members)
         cluster.start()
         await cluster.wait_healthy()
         leader = 0

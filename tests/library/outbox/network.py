@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from tests.support.ports import free_port
+from tests.support.relay import Relay, Splice
 
 
 class Request(NamedTuple):
@@ -48,52 +49,35 @@ class Endpoints:
             self.release.set()
 
 
-class Proxy:
-    """Forwards connections to a port on loopback."""
+class Proxy(Relay):
+    """A relay that can drop new connections, silence open ones, or inject data."""
 
     def __init__(self, target_port: int) -> None:
-        self.port = free_port()
+        super().__init__(target_port)
         self.accepted = self.discarded_bytes = 0
         self.is_down = False
-        self._target_port = target_port
-        self._writers: list[asyncio.StreamWriter] = []
-        self._silent: set[asyncio.StreamWriter] = set()
+        self._silenced: set[Splice] = set()
 
-    def cut(self) -> None:
-        for writer in self._writers:
-            writer.transport.abort()
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop_listening()
+        await super().__aexit__()
 
     def send_to_clients(self, data: bytes) -> None:
-        for writer in self._writers[::2]:
-            writer.write(data)
+        for splice in self.splices:
+            splice.near.write(data)
 
     def black_hole(self) -> None:
-        """Discard all further data of the present connections, and leave them open."""
-        self._silent.update(self._writers)
+        """Forward no more data on the present connections, and leave them open."""
+        self._silenced.update(self.splices)
 
-    @asynccontextmanager
-    async def serve(self) -> AsyncIterator[Proxy]:
-        async with await asyncio.start_server(self._forward, "127.0.0.1", self.port):
-            try:
-                yield self
-            finally:
-                self.cut()
+    async def hold(self, splice: Splice, data: bytes, *, is_outward: bool) -> None:
+        if splice in self._silenced:
+            self.discarded_bytes += len(data)
+            await asyncio.Event().wait()  # also holds back a close that follows the data
 
-    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.accepted += 1
-        with suppress(OSError):
-            if not self.is_down:
-                far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._target_port)
-                self._writers += [writer, far_writer]
-                await asyncio.gather(self._pump(reader, far_writer), self._pump(far_reader, writer))
-        writer.close()
-
-    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(OSError):
-            while data := await reader.read(65_536):
-                if writer in self._silent:
-                    self.discarded_bytes += len(data)
-                else:
-                    writer.write(data)
-        if writer not in self._silent:
+        if self.is_down:
             writer.close()
+        else:
+            super()._accept(reader, writer)

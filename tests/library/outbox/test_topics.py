@@ -75,13 +75,13 @@ async def test_a_coordinator_that_is_down_cut_off_or_silent(
     producer: Producer, endpoints: Endpoints, url: str
 ) -> None:
     await subscribe(url, f"{endpoints.url}/do")
-    async with Proxy(urlsplit(url).port).serve() as proxy:
+    async with Proxy(urlsplit(url).port) as proxy:
         proxy.is_down = True
         producer.add("topic://orders", [1])
         async with producer.relay(coordinator=f"http://127.0.0.1:{proxy.port}", timeout_s=1):
             await until(lambda: producer.status().stuck)
             proxy.is_down = False
-            for number, fault in enumerate((proxy.cut, proxy.black_hole), 2):
+            for number, fault in enumerate((proxy.tear, proxy.black_hole), 2):
                 await until(producer.is_done)
                 fault()
                 producer.add("topic://orders", [number])

@@ -2,6 +2,8 @@
 
 Both programs take the same flags and speak the same protocol, so a test can check its claims against etcd
 first. The kernel kills all members if the test process dies.
+
+The flags, the environment and the start of a process come from the product's launcher, quorumlog_cli.cluster.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import TracebackType
 from typing import Literal, NamedTuple, TypeVar
@@ -25,6 +27,8 @@ import grpc
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.cluster.child import start_child
+from quorumlog_cli.cluster.launch import member_flags
+from quorumlog_cli.cluster.temporary import clean_environment
 from quorumlog_cli.history.rpc import Rpc
 from tests.support.ports import free_port
 
@@ -165,6 +169,10 @@ class Member:
         return f"{self.place.host}:{self.client_port}"
 
     @property
+    def client_url(self) -> str:
+        return f"http://{self.endpoint}"
+
+    @property
     def peer_url(self) -> str:
         return f"{self.place.peer_scheme}://{self.place.peer_host}:{self.peer_port}"
 
@@ -225,7 +233,8 @@ class LocalCluster:
         self.members: list[Member] = []
         for _ in range(size):
             self.make_member()
-        self._founders = self._named(self.members)
+        self._founders = [replace(member) for member in self.members]
+        """Copies, since --initial-cluster stays the same when a member moves."""
 
     def __enter__(self) -> LocalCluster:
         return self
@@ -247,10 +256,6 @@ class LocalCluster:
         self.members.append(Member(name, free_port(), free_port(), *files, joins=joins, place=place))
         return len(self.members) - 1
 
-    @staticmethod
-    def _named(members: Iterable[Member]) -> str:
-        return ",".join(f"{one.name}={one.peer_url}" for one in members)
-
     def others(self, *indices: int) -> list[int]:
         """Return all members but these."""
         return [index for index in range(len(self.members)) if index not in indices]
@@ -261,23 +266,11 @@ class LocalCluster:
     def command(self, index: int, **changed: str) -> list[str]:
         """Return the command line of a member. `changed` replaces flags, for example data_dir="..."."""
         member = self.members[index]
-        client_url = f"http://{member.endpoint}"
-        flags = {
-            "name": member.name,
-            "data_dir": str(member.data_dir),
-            "listen_client_urls": client_url,
-            "advertise_client_urls": client_url,
-            "listen_peer_urls": member.peer_url,
-            "initial_advertise_peer_urls": member.peer_url,
-            "initial_cluster": self._founders,
-            "initial_cluster_state": "new",
-            "initial_cluster_token": self.token,
-        }
-        if member.joins:
-            present = (one for one in self.members if one is member or not one.is_gone)
-            flags |= {"initial_cluster": self._named(present), "initial_cluster_state": "existing"}
-        flags |= changed
-        words = [word for flag, value in flags.items() for word in ("--" + flag.replace("_", "-"), value)]
+        present = [one for one in self.members if one is member or not one.is_gone]
+        members = present if member.joins else self._founders
+        flags = member_flags(member, members, self.token, joins=member.joins)
+        flags |= {"--" + name.replace("_", "-"): value for name, value in changed.items()}
+        words = [word for flag in flags.items() for word in flag]
         return [*command_of(self.kind), *words, *self._args]
 
     def spawn(self, command: Sequence[str], log_path: Path) -> subprocess.Popen[bytes]:
@@ -285,10 +278,7 @@ class LocalCluster:
 
         Returns when that is certain, after about 20 ms, so a test may inject a fault immediately.
         """
-        environment = {
-            name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "QUORUMLOG_"))
-        }
-        return start_child(command, log_path, environment, has_session=self._has_sessions)
+        return start_child(command, log_path, clean_environment(), has_session=self._has_sessions)
 
     def start(self, *indices: int, **changed: str) -> None:
         """Start the given members, or all members if none is given."""

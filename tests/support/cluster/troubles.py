@@ -18,6 +18,7 @@ from pathlib import Path
 from subprocess import Popen, TimeoutExpired
 
 from kvstore.client import AckSettings, Client, ClientError
+from quorumlog_cli.cluster.launch import initial_cluster
 from tests.support.certificates import make_authority, make_certificate
 from tests.support.cluster import links
 from tests.support.cluster.bad_disk import FATAL, Injection, Mount, tool
@@ -59,7 +60,7 @@ class TroubledCluster(LocalCluster):
 
     def command_elsewhere(self, index: int, name: str, data_dir: Path, peer_url: str) -> list[str]:
         """Return the command line of a process that stands in for a member, at other addresses."""
-        others = self._named(self.members[other] for other in self.others(index))
+        others = initial_cluster(self.members[other] for other in self.others(index))
         flags = {"name": name, "data_dir": str(data_dir), "initial_cluster": f"{others},{name}={peer_url}"}
         flags |= dict.fromkeys(
             ("listen_client_urls", "advertise_client_urls"), f"http://127.0.0.1:{free_port()}"

@@ -160,7 +160,7 @@ async def test_a_connection_that_is_down_cut_or_silent(
     producer: Producer, broker: Rabbitmq, name: str
 ) -> None:
     """At the end, the relay stops although the broker does not answer."""
-    async with Proxy(broker.port).serve() as proxy:
+    async with Proxy(broker.port) as proxy:
         proxy.is_down = True
         producer.add(f"rabbitmq://{name}", [1])
         async with producer.relay(
@@ -168,7 +168,7 @@ async def test_a_connection_that_is_down_cut_or_silent(
         ):
             await until(lambda: reasons(producer))
             proxy.is_down = False
-            for number, fault in enumerate((proxy.cut, proxy.black_hole), 2):
+            for number, fault in enumerate((proxy.tear, proxy.black_hole), 2):
                 await until(producer.is_done)
                 fault()
                 producer.add(f"rabbitmq://{name}", [number])
@@ -177,7 +177,7 @@ async def test_a_connection_that_is_down_cut_or_silent(
             discarded = proxy.discarded_bytes
             producer.add(f"rabbitmq://{name}", [4])
             await until(lambda: proxy.discarded_bytes > discarded)
-            proxy.cut()  # while a message is in flight
+            proxy.tear()  # while a message is in flight
             await until(producer.is_done)
             proxy.black_hole()
     assert set(await bodies(broker, name)) == {b"1", b"2", b"3", b"4"}
@@ -209,7 +209,7 @@ async def test_a_blocked_connection(
     from pamqp import commands, frame
 
     async with (
-        Proxy(broker.port).serve() as proxy,
+        Proxy(broker.port) as proxy,
         producer.relay(rabbitmq=broker.url.replace(str(broker.port), str(proxy.port)), timeout_s=1),
     ):
         producer.add(f"rabbitmq://{name}", [1])
