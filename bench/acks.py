@@ -19,21 +19,22 @@ import argparse
 import asyncio
 import statistics
 import sys
-import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from bench import runner
 from bench.contenders import choose_driver
 from bench.failover import kill_leader
 from bench.load import add_load_arguments, in_flight_list, measure, options_from
-from bench.reports import columns, write_json
+from bench.reports import columns
+from bench.runner import Result, progress
 from kvstore.client import AckSettings, Client
-from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.bench.figures import Options
 from tests.support.cluster.cluster import LocalCluster
 
@@ -59,43 +60,28 @@ POLICIES: Final = (
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = runner.new_parser(__doc__, rounds=3)
     add_load_arguments(parser)
-    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--in-flight", default="1,32", metavar="N,N", help="default 1,32")
     parser.add_argument("--kills", type=int, default=0, help="how often to kill the leader under each policy")
-    parser.add_argument(
-        "--directory", type=Path, default=Path("build"), help="for the data, on the disk to measure"
-    )
     arguments = parser.parse_args(argv)
     try:
         points = in_flight_list(arguments.in_flight)
         options = options_from(arguments, ("",))
     except ValueError as error:
         parser.error(str(error))
-    arguments.directory.mkdir(parents=True, exist_ok=True)
-    conditions = Conditions(arguments.directory)
-    with (
-        tempfile.TemporaryDirectory(prefix="acks-", dir=arguments.directory) as name,
-        LocalCluster(Path(name).resolve()) as cluster,
-    ):
+    return runner.run(partial(_benchmark, options, points), arguments)
+
+
+def _benchmark(options: Options, points: Sequence[int], arguments: argparse.Namespace) -> Result:
+    with runner.temporary_cluster(arguments.directory) as cluster:
         cluster.start()
         asyncio.run(cluster.wait_healthy(timeout_s=60))
         options = replace(options, endpoints=tuple(cluster.endpoints))
         rows = _measured(cluster, options, points, arguments.rounds)
         stalls_ms = asyncio.run(_killed(cluster, arguments.kills)) if arguments.kills else {}
-    under = conditions.report()
-    if arguments.json != "-":
-        print(_table(rows, points))
-        if stalls_ms:
-            print(f"\n{_stall_table(stalls_ms)}")
-        print(f"\n{sentence(under)}")
-    if arguments.json:
-        report = {"schema": SCHEMA, "conditions": under, "rounds": rows, "stalls_ms": stalls_ms}
-        write_json(report, arguments.json)
-    return 0
+    text = _table(rows, points) + (f"\n\n{_stall_table(stalls_ms)}" if stalls_ms else "")
+    return Result(text, {"schema": SCHEMA, "rounds": rows, "stalls_ms": stalls_ms})
 
 
 def _measured(
@@ -110,7 +96,7 @@ def _measured(
                 summary = measure(choose_driver("auto", here), here).summary()
                 rows.append({"round": number, "policy": policy.name, **summary})
                 said = f"round {number + 1}, {policy.name}, {in_flight} in flight"
-                print(f"{said}: {summary['throughput_per_s']:,.0f}/s", file=sys.stderr, flush=True)
+                progress(f"{said}: {summary['throughput_per_s']:,.0f}/s")
     return rows
 
 
@@ -127,7 +113,7 @@ async def _killed(cluster: LocalCluster, kills: int) -> dict[str, list[float]]:
             if policy.is_met_by_two:
                 await _set(cluster, policy)
                 found[policy.name].append(await kill_leader(cluster))
-                print(f"kill, {policy.name}: {found[policy.name][-1]:,.0f} ms", file=sys.stderr, flush=True)
+                progress(f"kill, {policy.name}: {found[policy.name][-1]:,.0f} ms")
     return found
 
 
@@ -137,9 +123,11 @@ def _table(rows: Sequence[dict[str, Any]], points: Sequence[int]) -> str:
         cells = []
         for in_flight in points:
             own, base = _figures(rows, policy, in_flight), _figures(rows, NO_POLICY, in_flight)
-            ratios = [
-                statistics.median(a[i] / b[i] for a, b in zip(own, base, strict=True)) for i in range(3)
-            ]
+            pairs = [(a, b) for a, b in zip(own, base, strict=True) if all(b)]
+            if not pairs:  # nothing succeeded without a policy
+                cells.append("-")
+                continue
+            ratios = [statistics.median(a[i] / b[i] for a, b in pairs) for i in range(3)]
             speed = statistics.median(figures[0] for figures in own)
             cells.append(f"{speed:,.0f}, " + ", ".join(f"{ratio:.2f}" for ratio in ratios))
         table.append([policy.name, *cells])

@@ -21,7 +21,6 @@ import asyncio
 import shutil
 import statistics
 import sys
-import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -31,10 +30,10 @@ from typing import NamedTuple
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench import service_view
+from bench import runner, service_view
 from bench.reports import columns
+from bench.runner import Result, progress
 from kvstore.client import Client, ClientError
-from quorumlog_cli.bench.conditions import Conditions, sentence
 from tests.support.cluster.cluster import Kind, LocalCluster
 
 KINDS: tuple[Kind, ...] = ("quorumlog", "etcd")
@@ -63,31 +62,24 @@ class Noticed(NamedTuple):
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--rounds", type=int, default=3)
+    parser = runner.new_parser(__doc__, rounds=3, has_json=False)
     parser.add_argument("--only", choices=(*FAULTS, "sessions", "services"), help="measure only this")
-    parser.add_argument(
-        "--directory",
-        type=lambda text: Path(text).resolve(),
-        default="build",
-        help="for the data, on the disk to measure",
-    )
     arguments = parser.parse_args(argv)
-    faults = [fault for fault in FAULTS if arguments.only in (None, fault)]
-    if "slow disk" in faults and not shutil.which("strace"):
+    if arguments.only in (None, "slow disk") and not shutil.which("strace"):
         parser.error("the slow disk needs strace. Install it, or choose something else with --only")
-    arguments.directory.mkdir(parents=True, exist_ok=True)
-    conditions = Conditions(arguments.directory)
-    if faults:
-        print(asyncio.run(_faults(faults, arguments.rounds, arguments.directory)), end="\n\n")
+    return runner.run(_benchmark, arguments)
+
+
+def _benchmark(arguments: argparse.Namespace) -> Result:
+    rounds, directory = arguments.rounds, arguments.directory.resolve()
+    tables = []
+    if faults := [fault for fault in FAULTS if arguments.only in (None, fault)]:
+        tables.append(asyncio.run(_faults(faults, rounds, directory)))
     if arguments.only in (None, "sessions"):
-        print(asyncio.run(_cost(arguments.rounds, arguments.directory)), end="\n\n")
+        tables.append(asyncio.run(_cost(rounds, directory)))
     if arguments.only in (None, "services"):
-        print(asyncio.run(service_view.measure(arguments.rounds, arguments.directory)), end="\n\n")
-    print(sentence(conditions.report()))
-    return 0
+        tables.append(asyncio.run(service_view.measure(rounds, directory)))
+    return Result("\n\n".join(tables))
 
 
 async def _faults(faults: Sequence[str], rounds: int, directory: Path) -> str:
@@ -96,7 +88,7 @@ async def _faults(faults: Sequence[str], rounds: int, directory: Path) -> str:
         for (fault, kind), noticed in found.items():
             async with _cluster(kind, directory) as cluster:
                 noticed.append(await _observe(cluster, fault))
-            print(f"round {number}, {fault}, {kind}: {noticed[-1]}", file=sys.stderr, flush=True)
+            progress(f"round {number}, {fault}, {kind}: {noticed[-1]}")
     rows = [["fault", "cluster", "errors in all", "longest call, median", "worst", "latency at the end"]]
     for (fault, kind), noticed in found.items():
         errors, longest_s, final_s = zip(*noticed, strict=True)
@@ -131,8 +123,8 @@ async def _cost(rounds: int, directory: Path) -> str:
         endpoint = cluster.members[await cluster.leader()].endpoint
         for in_flight in (1, 32, 256):
             rates: dict[bool, list[float]] = {False: [], True: []}
-            for turn in range(rounds * TURNS_PER_ROUND):
-                for exactly_once in (False, True) if turn % 2 else (True, False):
+            for order in runner.alternating((True, False), rounds * TURNS_PER_ROUND):
+                for exactly_once in order:
                     async with Client(endpoint, timeout_s=TIMEOUT_S, exactly_once=exactly_once) as client:
                         puts = await _write(client, in_flight, TURN_S)
                     rates[exactly_once].append(sum(not put.has_failed for put in puts) / TURN_S)
@@ -162,10 +154,7 @@ async def _write(client: Client, writers: int, duration_s: float) -> list[Put]:
 
 @asynccontextmanager
 async def _cluster(kind: Kind, directory: Path) -> AsyncIterator[LocalCluster]:
-    with (
-        tempfile.TemporaryDirectory(prefix="client-view-", dir=directory) as name,
-        LocalCluster(Path(name), kind=kind, heartbeat_ms=100, election_ms=1000) as cluster,
-    ):
+    with runner.temporary_cluster(directory, kind=kind, heartbeat_ms=100, election_ms=1000) as cluster:
         cluster.start()
         await cluster.wait_healthy(timeout_s=60)
         yield cluster

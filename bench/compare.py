@@ -29,23 +29,23 @@ from __future__ import annotations
 import argparse
 import statistics
 import sys
-import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench import embedded, h2load_driver
-from bench.comparison_chart import as_svg
+from bench import embedded, h2load_driver, runner
+from bench.comparison_chart import draw
 from bench.contenders import Contender, EmbeddedLibrary, ServerCluster, choose_driver
 from bench.embedded import PYSYNCOBJ_SETTINGS, Embedding
 from bench.load import add_load_arguments, in_flight_list, options_from
-from bench.reports import columns, ratios, write_json
+from bench.reports import columns, ratios
+from bench.runner import Result, progress
 from bench.syncs import CannotTrace
-from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.bench.cpu import MemberDied
 from quorumlog_cli.bench.driver import DriverError
 from quorumlog_cli.bench.figures import Options
@@ -60,9 +60,7 @@ SYNCS_DURATION_S = 1.0
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = runner.new_parser(__doc__, rounds=5, chart_flag="--svg")
     parser.add_argument("--peer", choices=("etcd", "pysyncobj"), default="etcd", help="default etcd")
     parser.add_argument(
         "--workload",
@@ -71,7 +69,6 @@ def _parser() -> argparse.ArgumentParser:
         help="may be given several times (default put, get and mixed; with pysyncobj put)",
     )
     parser.add_argument("--in-flight", default="1,4,32,256", metavar="N,...", help="default 1,4,32,256")
-    parser.add_argument("--rounds", type=int, default=5, help="default 5")
     parser.add_argument(
         "--idle", type=float, default=5.0, metavar="S", help="seconds to watch each idle cluster (0: skip)"
     )
@@ -81,13 +78,6 @@ def _parser() -> argparse.ArgumentParser:
         default=True,
         help="count the syncs of each in an extra run under strace",
     )
-    parser.add_argument(
-        "--directory",
-        type=Path,
-        default=Path("build"),
-        help="for the data, on the disk to measure (default build)",
-    )
-    parser.add_argument("--svg", type=Path, metavar="FILE", help="draw the figures")
     add_load_arguments(parser)
     parser.set_defaults(duration=3.0)
     _add_etcd_arguments(parser)
@@ -143,7 +133,7 @@ def _add_pysyncobj_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-@dataclass(slots=True)
+@dataclass
 class Report:
     """Everything that was measured, even if the run ended early."""
 
@@ -158,45 +148,25 @@ class Report:
 
 def main(argv: Sequence[str] | None = None) -> int:
     arguments = _parser().parse_args(argv)
-    report = Report()
     try:
         points = _points(arguments)
-        arguments.directory.mkdir(parents=True, exist_ok=True)
-        conditions = Conditions(arguments.directory)
-        with tempfile.TemporaryDirectory(prefix="compare-", dir=arguments.directory) as name:
-            contenders = _contenders(arguments, Path(name).resolve())
-            try:
-                _run(arguments, contenders, points, report)
-            finally:
-                for contender in contenders:
-                    contender.close()
-    except (ValueError, DriverError, OSError) as error:
-        print(f"compare.py: {error}", file=sys.stderr)
-        return 1
+    except ValueError as error:
+        return runner.cannot_measure(error)
+    return runner.run(partial(_benchmark, points), arguments)
+
+
+def _benchmark(points: list[Options], arguments: argparse.Namespace) -> Result:
+    report = Report()
+    with runner.temporary_directory(arguments.directory) as directory:
+        contenders = _contenders(arguments, directory)
+        try:
+            _run(arguments, contenders, points, report)
+        finally:
+            for contender in contenders:
+                contender.close()
     _evaluate(report)
-    files = ("json", "svg", "directory")
-    settings = {name: value for name, value in vars(arguments).items() if name not in files}
-    whole = {
-        "schema": COMPARE_SCHEMA,
-        "conditions": conditions.report(),
-        "settings": settings,
-        "contenders": report.contenders,
-        "points": report.points,
-        "idle": report.idle,
-        "filled": report.filled,
-        "syncs": report.syncs,
-        "failures": report.failures,
-        "warnings": report.warnings,
-    }
-    if arguments.json != "-":
-        print(_text(whole))
-    if arguments.json:
-        write_json(whole, arguments.json)
-    if arguments.svg:
-        arguments.svg.write_text(as_svg(whole), encoding="utf-8")
-    for failure in report.failures:
-        print(f"compare.py: FAILED: {failure}", file=sys.stderr)
-    return 3 if report.failures else 0
+    whole = {"schema": COMPARE_SCHEMA, "settings": runner.settings(arguments), **vars(report)}
+    return Result(_text(whole), whole, report.failures, draw=draw)
 
 
 # Measuring
@@ -204,8 +174,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _points(arguments: argparse.Namespace) -> list[Options]:
     """Return every point to measure, still without its endpoints. Raises ValueError."""
-    if arguments.rounds < 1 or arguments.idle < 0 or arguments.fill < 0:
-        raise ValueError("--rounds must be at least 1, --idle and --fill at least 0")
+    if arguments.idle < 0 or arguments.fill < 0:
+        raise ValueError("--idle and --fill must be at least 0")
     is_library = arguments.peer == "pysyncobj"
     if _shares(arguments.peak_shares) and is_library:
         raise ValueError("--peak-shares: the embedded libraries have no open loop")
@@ -281,7 +251,7 @@ def _run(
     try:
         for contender in contenders:
             if isinstance(contender, ServerCluster) and arguments.fill:
-                print(f"{contender.name:>9} gets {arguments.fill:,} keys", file=sys.stderr, flush=True)
+                progress(f"{contender.name:>9} gets {arguments.fill:,} keys")
                 report.filled[contender.name] = contender.fill(arguments.fill, points[0].value_size.low)
         for contender in contenders:
             if arguments.idle:
@@ -307,13 +277,12 @@ def _measure(
     rounds: list[dict[str, Any]] = []
     of_load = {"in_flight": None if point.is_open else point.in_flight, "peak_share": share}
     report.points.append({"workload": str(point.mix), **of_load, "load": point.load, "rounds": rounds})
-    for number in range(round_count):
-        order = contenders if number % 2 == 0 else contenders[::-1]
+    for order in runner.alternating(contenders, round_count):
         one: dict[str, Any] = {}
         rounds.append({"order": [contender.name for contender in order], "figures": one})
         for contender in order:
             one[contender.name] = contender.measure(point)
-            print(_progress(contender.name, point, one[contender.name]), file=sys.stderr, flush=True)
+            progress(_progress_line(contender.name, point, one[contender.name]))
 
 
 def _shares(text: str) -> list[float]:
@@ -399,7 +368,7 @@ def _warnings(at: str, figures: dict[str, Any]) -> list[str]:
     return warnings + [f"{at}: {note}" for note in figures["notes"] if note != h2load_driver.ONE_KEY]
 
 
-def _progress(name: str, point: Options, figures: dict[str, Any]) -> str:
+def _progress_line(name: str, point: Options, figures: dict[str, Any]) -> str:
     failed = sum(figures["errors"].values()) + sum(figures["unknown"].values())
     return (
         f"{name:>9} {point.mix} {point.load}: {figures['throughput_per_s']:,.0f}/s, "
@@ -431,7 +400,6 @@ def _text(whole: dict[str, Any]) -> str:
     for name, rss_mib in whole["filled"].items():
         each = ", ".join(f"{mib:g}" for mib in rss_mib)
         lines.append(f"{name} with {whole['settings']['fill']:,} keys: RSS {each} MiB")
-    lines.append(sentence(whole["conditions"]))
     lines += [f"WARNING: {warning}" for warning in whole["warnings"]]
     lines += [f"FAILED: {failure}" for failure in whole["failures"]]
     return "\n".join(lines)

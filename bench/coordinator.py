@@ -43,12 +43,13 @@ from typing import Any
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench import ROOT
+from bench import ROOT, runner
 from bench.aged_store import Age, AgedCoordinators
 from bench.application import ApplicationDied, Load
 from bench.interpreter import mismatch
-from bench.reports import columns, ratio, ratios, write_json
+from bench.reports import columns, ratio, ratios
 from bench.restate_system import Installation, Restate, is_isolated
+from bench.runner import Result, positive_int, progress
 from bench.transaction_systems import (
     STEPS,
     WORKFLOW,
@@ -60,10 +61,7 @@ from bench.transaction_systems import (
     System,
     idle_participant,
 )
-from quorumlog_cli.bench.conditions import Conditions, sentence
-from quorumlog_cli.bench.cpu import MemberDied
 from quorumlog_cli.bench.transactions import MODELS
-from tests.support.cluster.cluster import ClusterError
 
 SCHEMA = "quorumlog-bench-coordinator/2"
 IN_FLIGHT = (1, 32, 256)
@@ -74,13 +72,12 @@ COSTS = ("system", "busiest", "generator", "participant")
 def measure(systems: Sequence[System], load: Load, rounds: int) -> dict[str, Any]:
     """Give all systems the same load in turns, and compare the first one with the others."""
     measured: list[dict[str, Any]] = []
-    for number in range(rounds):
-        order = systems if number % 2 == 0 else systems[::-1]
+    for order in runner.alternating(systems, rounds):
         found = {}
         for system in order:
             found[system.name] = system.measure(load)
             rate = found[system.name]["throughput_per_s"]
-            print(f"{load.model}, {load.in_flight} in flight, {system.name}: {rate:,.0f}/s", file=sys.stderr)
+            progress(f"{load.model}, {load.in_flight} in flight, {system.name}: {rate:,.0f}/s")
         measured.append({"order": [system.name for system in order], "figures": found})
     first, *others = (system.name for system in systems)
     compared = {other: ratios(measured, first, other) for other in others}
@@ -141,12 +138,6 @@ def errors(points: Sequence[dict[str, Any]]) -> list[str]:
     ]
 
 
-def _from_1(text: str) -> int:
-    if not text.isascii() or not text.isdigit() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 up")
-    return int(text)
-
-
 def _program(text: str) -> Path:
     if not Path(text).is_file():
         raise argparse.ArgumentTypeError(f"there is no program {text}")
@@ -175,18 +166,14 @@ def _require_our_interpreter(python: Path, remedy: str) -> None:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = runner.new_parser(__doc__, rounds=1, has_directory=False)
+    parser.set_defaults(directory=Path(tempfile.gettempdir()))
     parser.add_argument(
         "--model", nargs="+", choices=[*MODELS, WORKFLOW], default=["saga"], help="default saga"
     )
-    parser.add_argument("--in-flight", nargs="+", type=_from_1, metavar="N", default=list(IN_FLIGHT))
-    parser.add_argument("--count", type=_from_1, metavar="N", default=10_000, help="default 10,000")
-    parser.add_argument("--duration", type=_from_1, metavar="SECONDS", default=10, help="default 10")
-    parser.add_argument(
-        "--rounds", type=_from_1, metavar="N", default=1, help="the report shows their median (default 1)"
-    )
+    parser.add_argument("--in-flight", nargs="+", type=positive_int, metavar="N", default=list(IN_FLIGHT))
+    parser.add_argument("--count", type=positive_int, metavar="N", default=10_000, help="default 10,000")
+    parser.add_argument("--duration", type=positive_int, metavar="SECONDS", default=10, help="default 10")
     parser.add_argument(
         "--base", type=_checkout, metavar="CHECKOUT", help="also measure the nodes of this checkout"
     )
@@ -194,14 +181,14 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--aged", action="store_true", help="also measure nodes whose store is filled first")
     parser.add_argument(
         "--finished",
-        type=_from_1,
+        type=positive_int,
         metavar="N",
         default=1_000_000,
         help="sagas for --aged (default 1,000,000)",
     )
     parser.add_argument(
         "--remembered",
-        type=_from_1,
+        type=positive_int,
         metavar="N",
         default=5_000_000,
         help="ids for --aged (default 5,000,000)",
@@ -220,7 +207,11 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--restate-server", type=_program, metavar="PROGRAM", help="needed with --restate")
     parser.add_argument(
-        "--steps", type=_from_1, metavar="N", default=STEPS, help=f"of a durable function (default {STEPS})"
+        "--steps",
+        type=positive_int,
+        metavar="N",
+        default=STEPS,
+        help=f"of a durable function (default {STEPS})",
     )
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="of quorumlog (default 3)")
     parser.add_argument(
@@ -229,7 +220,6 @@ def _parser() -> argparse.ArgumentParser:
         default="all",
         help="which nodes get the requests (default all nodes)",
     )
-    parser.add_argument("--json", metavar="FILE", help="write the figures there too; - for standard output")
     return parser
 
 
@@ -277,11 +267,11 @@ def _systems(
     return systems
 
 
-def run(options: argparse.Namespace, directory: Path) -> list[dict[str, Any]]:
+def _benchmark(options: argparse.Namespace) -> Result:
     """Measure everything. Raises ClusterError, MemberDied, ApplicationDied."""
     points = []
     for model in options.model:
-        with ExitStack() as stack:
+        with runner.temporary_directory(options.directory) as directory, ExitStack() as stack:
             systems = _systems(model, options, directory, stack.enter_context(idle_participant()))
             for system in systems:
                 stack.callback(system.close)
@@ -290,7 +280,8 @@ def run(options: argparse.Namespace, directory: Path) -> list[dict[str, Any]]:
             for in_flight in options.in_flight:
                 load = Load(model, in_flight, options.count, options.duration)
                 points.append(measure(systems, load, options.rounds))
-    return points
+    settings = {"nodes": options.nodes, "steps": options.steps}
+    return Result(text(points), {"schema": SCHEMA, "settings": settings, "points": points}, errors(points))
 
 
 def text(points: Sequence[dict[str, Any]]) -> str:
@@ -313,26 +304,10 @@ def text(points: Sequence[dict[str, Any]]) -> str:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    options = _options(argv)
-    with tempfile.TemporaryDirectory() as directory:
-        conditions = Conditions(Path(directory))
-        try:
-            points = run(options, Path(directory))
-        except (ClusterError, MemberDied, ApplicationDied) as error:
-            print(f"coordinator.py: {error}", file=sys.stderr)
-            return 1
-        report = conditions.report()
-    if options.json != "-":
-        print(text(points), sentence(report), sep="\n\n")
-    if options.json:
-        settings = {"nodes": options.nodes, "steps": options.steps}
-        write_json(
-            {"schema": SCHEMA, "conditions": report, "settings": settings, "points": points}, options.json
-        )
-    problems = errors(points)
-    for problem in problems:
-        print(problem, file=sys.stderr)
-    return 1 if problems else 0
+    try:
+        return 1 if runner.run(_benchmark, _options(argv)) else 0
+    except ApplicationDied as error:
+        return runner.cannot_measure(error)
 
 
 if __name__ == "__main__":

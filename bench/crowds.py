@@ -21,7 +21,6 @@ import argparse
 import asyncio
 import contextlib
 import sys
-import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
@@ -30,9 +29,10 @@ from typing import Any, Final
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench.reports import columns, write_json
+from bench import runner
+from bench.reports import columns
+from bench.runner import Result, progress
 from kvstore.client import Client
-from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.bench.histogram import Histogram
 from tests.support.cluster.cluster import Kind, LocalCluster
 
@@ -46,43 +46,23 @@ EXPIRY_TIMEOUT_S: Final = 300.0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = runner.new_parser(__doc__)
     parser.add_argument("--leases", type=int, default=100_000)
     parser.add_argument("--watches", type=int, default=1000)
     parser.add_argument(
         "--seconds", type=float, default=5.0, help="length of the phases alone, held and watched"
     )
     parser.add_argument("--kind", choices=(*KINDS, "both"), default="both")
-    parser.add_argument(
-        "--directory", type=Path, default=Path("build"), help="for the data, on the disk to measure"
-    )
-    parser.add_argument(
-        "--json",
-        nargs="?",
-        const="-",
-        metavar="FILE",
-        help="also write JSON; without FILE, instead of the table",
-    )
-    arguments = parser.parse_args(argv)
-    arguments.directory.mkdir(parents=True, exist_ok=True)
-    conditions = Conditions(arguments.directory)
+    return runner.run(_benchmark, parser.parse_args(argv))
+
+
+def _benchmark(arguments: argparse.Namespace) -> Result:
     report: dict[str, Any] = {}
     for kind in KINDS if arguments.kind == "both" else (arguments.kind,):
-        with (
-            tempfile.TemporaryDirectory(prefix="crowds-", dir=arguments.directory) as name,
-            LocalCluster(Path(name).resolve(), kind=kind) as cluster,
-        ):
+        with runner.temporary_cluster(arguments.directory, kind=kind) as cluster:
             report[kind] = asyncio.run(_measure(cluster, arguments))
-    under = conditions.report()
-    if arguments.json != "-":
-        print(_table(report))
-        print(f"\n{sentence(under)}")
-    if arguments.json:
-        settings = {name: getattr(arguments, name) for name in ("leases", "watches", "seconds")}
-        write_json({"schema": SCHEMA, "conditions": under, "settings": settings, **report}, arguments.json)
-    return 0
+    settings = {name: getattr(arguments, name) for name in ("leases", "watches", "seconds")}
+    return Result(_table(report), {"schema": SCHEMA, "settings": settings, **report})
 
 
 async def _measure(cluster: LocalCluster, arguments: Any) -> dict[str, Any]:
@@ -95,7 +75,7 @@ async def _measure(cluster: LocalCluster, arguments: Any) -> dict[str, Any]:
 
         @contextlib.asynccontextmanager
         async def phase(name: str) -> AsyncIterator[None]:
-            print(f"{cluster.kind}: {name}", file=sys.stderr, flush=True)
+            progress(f"{cluster.kind}: {name}")
             begun_s = time.monotonic()
             latencies_s: list[float] = []
             prober = asyncio.create_task(_write_regularly(client, latencies_s))

@@ -1,4 +1,4 @@
-"""Draws the distribution of a few dozen times, as text for a terminal or as an SVG image.
+"""Draws the distribution of a few dozen times, as text for a terminal or as a chart.
 
 Failover times are bimodal, because a split vote costs a timeout, and a median hides that. So the histogram
 includes all times, on one scale for all systems.
@@ -8,17 +8,17 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Mapping, Sequence
-from html import escape
+from typing import TYPE_CHECKING
 
+from bench.charts import INK
 from bench.reports import columns
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 BINS_MAX = 24
 BAR_MAX = 40
 """In characters."""
-
-WIDTH, LEFT, ROW, BAND = 760, 20, 130, 90
-"""Pixels of the picture: its width, its left and right margins, and the heights of a system's row and of its
-highest bar."""
 
 Times = Mapping[str, Sequence[float]]
 """In milliseconds, by system."""
@@ -59,39 +59,18 @@ def as_text(times: Times) -> str:
     return "\n".join([*lines, f"# is {per_mark} round{'s' * (per_mark > 1)}"])
 
 
-def as_svg(times: Times, title: str) -> str:
-    """Draw an SVG picture with a row of bars for each system, and its median."""
+def draw(figure: Figure, times: Times, title: str) -> None:
+    """Draw a histogram for each system, with a dashed line at its median."""
     width, binned = _binned(times)
-    count = len(next(iter(binned.values())))
-    most = max(1, *(number for counts in binned.values() for number in counts))
-    step = (WIDTH - 2 * LEFT) / count
-    height = 40 + ROW * len(times) + 30
-    parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" '
-        f'viewBox="0 0 {WIDTH} {height}" font-family="sans-serif" font-size="12">',
-        f'<rect width="{WIDTH}" height="{height}" fill="white"/>',
-        f'<text x="{LEFT}" y="22" font-size="14">{escape(title)}</text>',
-    ]
+    figure.set_size_inches(8, 0.8 + 1.6 * len(times))
+    figure.suptitle(title)
+    rows = figure.subplots(len(times), sharex=True, sharey=True, squeeze=False)[:, 0]
     for row, (name, chosen) in enumerate(times.items()):
-        base = 40 + ROW * (row + 1) - 10
-        median_ms = statistics.median(chosen)
+        axes, median_ms = rows[row], statistics.median(chosen)
+        starts_ms = [index * width for index in range(len(binned[name]))]
+        axes.bar(starts_ms, binned[name], 0.96 * width, align="edge", color=f"C{row}")
+        axes.axvline(median_ms, color=INK, linestyle="--")
         span = f"{min(chosen):,.0f} to {max(chosen):,.0f} ms"
-        label = f"{name}: median {median_ms:,.0f} ms, {span}, {len(chosen)} rounds"
-        parts.append(f'<text x="{LEFT}" y="{base - BAND - 8}">{escape(label)}</text>')
-        for index, number in enumerate(binned[name]):
-            high = number / most * BAND
-            parts.append(
-                f'<rect x="{LEFT + index * step:.1f}" y="{base - high:.1f}" width="{step - 1:.1f}" '
-                f'height="{high:.1f}" fill="{("#3b6ea5", "#b5652b")[row % 2]}"/>'
-            )
-        at = LEFT + median_ms / width * step
-        parts.append(
-            f'<line x1="{at:.1f}" y1="{base - BAND}" x2="{at:.1f}" y2="{base}" stroke="black" '
-            f'stroke-dasharray="3 2"/>'
-            f'<line x1="{LEFT}" y1="{base}" x2="{WIDTH - LEFT}" y2="{base}" stroke="black"/>'
-        )
-    for index in range(0, count + 1, max(1, count // 8)):
-        at = LEFT + index * step
-        parts.append(f'<text x="{at:.1f}" y="{height - 14}" text-anchor="middle">{index * width:,}</text>')
-    parts.append(f'<text x="{WIDTH - LEFT}" y="{height - 2}" text-anchor="end">ms</text></svg>')
-    return "\n".join(parts) + "\n"
+        axes.set(title=f"{name}: median {median_ms:,.0f} ms, {span}, {len(chosen)} rounds", ylabel="rounds")
+        axes.locator_params(axis="y", integer=True)
+    rows[-1].set(xlabel="ms", xlim=(0, None))

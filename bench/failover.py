@@ -26,7 +26,6 @@ import contextlib
 import random
 import statistics
 import sys
-import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
 from itertools import pairwise
@@ -38,10 +37,11 @@ if __name__ == "__main__":
 
 import grpc.aio
 
-from bench.distribution import as_svg, as_text
-from bench.reports import columns, write_json
+from bench import runner
+from bench.distribution import as_text, draw
+from bench.reports import columns
+from bench.runner import Result, progress
 from kvstore.pb.rpc_pb2 import MoveLeaderRequest, PutRequest
-from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.history.rpc import Rpc, raw
 from tests.support.cluster.cluster import Kind, LocalCluster, wait_until
 
@@ -62,29 +62,16 @@ STOP_TIMEOUT_S = 30.0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--rounds", type=int, default=5)
+    parser = runner.new_parser(__doc__, rounds=5, chart_flag="--svg")
     parser.add_argument("--how", choices=get_args(How), default="kill", help="what happens to the leader")
     parser.add_argument("--kind", choices=(*KINDS, "both"), default="both")
     parser.add_argument("--size", type=int, default=3)
     parser.add_argument("--heartbeat-interval", type=int, default=100, metavar="MS")
     parser.add_argument("--election-timeout", type=int, default=1000, metavar="MS")
-    parser.add_argument(
-        "--directory", type=Path, default=Path("build"), help="for the data, on the disk to measure"
-    )
-    parser.add_argument("--svg", type=Path, metavar="FILE", help="draw the distributions")
-    parser.add_argument(
-        "--json",
-        nargs="?",
-        const="-",
-        metavar="FILE",
-        help="also write JSON; without FILE, instead of the table",
-    )
-    arguments = parser.parse_args(argv)
-    arguments.directory.mkdir(parents=True, exist_ok=True)
-    conditions = Conditions(arguments.directory)
+    return runner.run(_benchmark, parser.parse_args(argv))
+
+
+def _benchmark(arguments: argparse.Namespace) -> Result:
     kinds = KINDS if arguments.kind == "both" else (arguments.kind,)
     report: dict[str, list[float]] = {kind: [] for kind in kinds}
     usual: dict[str, list[float]] = {kind: [] for kind in kinds}
@@ -94,39 +81,21 @@ def main(argv: Sequence[str] | None = None) -> int:
             stalls_ms, usual_ms = _turn(kind, rounds, arguments)
             report[kind] += stalls_ms
             usual[kind] += usual_ms
-    under = conditions.report()
-    if arguments.json != "-":
-        print(_table(report, usual, arguments))
-        print(f"\n{as_text(report)}\n")
-        print(sentence(under))
-    if arguments.svg is not None:
-        arguments.svg.write_text(as_svg(report, _what(arguments)), encoding="utf-8")
-    if arguments.json:
-        settings = {
-            name: value for name, value in vars(arguments).items() if name not in ("json", "svg", "directory")
-        }
-        whole = {
-            "schema": SCHEMA,
-            "conditions": under,
-            "settings": settings,
-            "stalls_ms": report,
-            "usual_ms": usual,
-        }
-        write_json(whole, arguments.json)
-    return 0
+    return Result(
+        f"{_table(report, usual, arguments)}\n\n{as_text(report)}",
+        {"schema": SCHEMA, "settings": runner.settings(arguments), "stalls_ms": report, "usual_ms": usual},
+        draw=lambda figure, whole: draw(figure, whole["stalls_ms"], _what(arguments)),
+    )
 
 
 def _turn(kind: Kind, rounds: range, arguments: Any) -> tuple[list[float], list[float]]:
-    with (
-        tempfile.TemporaryDirectory(prefix="failover-", dir=arguments.directory) as name,
-        LocalCluster(
-            Path(name).resolve(),
-            kind=kind,
-            size=arguments.size,
-            heartbeat_ms=arguments.heartbeat_interval,
-            election_ms=arguments.election_timeout,
-        ) as cluster,
-    ):
+    with runner.temporary_cluster(
+        arguments.directory,
+        kind=kind,
+        size=arguments.size,
+        heartbeat_ms=arguments.heartbeat_interval,
+        election_ms=arguments.election_timeout,
+    ) as cluster:
         return asyncio.run(_rounds(cluster, rounds, arguments.how))
 
 
@@ -143,7 +112,7 @@ async def _rounds(cluster: LocalCluster, rounds: range, how: How) -> tuple[list[
             stall_ms, before_ms = await _planned(cluster, how)
             stalls_ms.append(stall_ms)
             usual_ms.append(before_ms)
-        print(f"{cluster.kind}, round {number + 1}: {stalls_ms[-1]:,.0f} ms", file=sys.stderr, flush=True)
+        progress(f"{cluster.kind}, round {number + 1}: {stalls_ms[-1]:,.0f} ms")
     return stalls_ms, usual_ms
 
 

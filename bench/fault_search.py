@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from pathlib import Path
 from unittest.mock import patch
 
@@ -23,6 +24,8 @@ if __name__ == "__main__":
 
 import pytest
 
+from bench import runner
+from bench.runner import Result
 from quorumlog_cli.testing.search.cases import KINDS, Case
 from quorumlog_cli.testing.search.pytest_runs import PytestRuns
 
@@ -61,14 +64,19 @@ def measure() -> dict[str, list[float]]:
     return times
 
 
-def main() -> None:
-    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter).parse_args()
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = runner.new_parser(__doc__, has_directory=False, has_json=False)
+    return runner.run(_benchmark, parser.parse_args(argv))
+
+
+def _benchmark(arguments: argparse.Namespace) -> Result:
     times = measure()
-    print(f"\n{'fault':<16} {'cases':>5} {'median s':>9} {'max s':>6}")
+    lines = [f"\n{'fault':<16} {'cases':>5} {'median s':>9} {'max s':>6}"]
     for kind in KINDS:
         each = times[kind]
-        print(f"{kind:<16} {len(each):>5} {statistics.median(each):>9.2f} {max(each):>6.2f}")
+        lines.append(f"{kind:<16} {len(each):>5} {statistics.median(each):>9.2f} {max(each):>6.2f}")
+    return Result("\n".join(lines))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -18,81 +18,21 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from bench import ROOT, runner
+from bench.grpc_application import METHOD, REQUEST, SERVICE
 from bench.interpreter import mismatch
+from bench.runner import Result
 
-SERVICE, METHOD = "bench.Bench", "Call"
-REQUEST, RESPONSE = bytes(256), bytes(16)
 CONNECTIONS = 4
 
 _RATE = re.compile(r"finished in .*, ([\d.]+) req/s")
 _DONE = re.compile(r"requests: .* (\d+) succeeded, (\d+) failed, (\d+) errored")
-
-
-# The servers -------------------------------------------------------------------------------------------
-
-
-async def serve_like_grpcio(grpc: Any, aio: Any, port: int) -> None:
-    async def call(request: bytes, context: Any) -> bytes:
-        return RESPONSE
-
-    server = aio.server(options=[("grpc.max_concurrent_streams", 1024)])
-    methods = {METHOD: grpc.unary_unary_rpc_method_handler(call)}
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, methods),))
-    server.add_insecure_port(f"127.0.0.1:{port}")
-    await server.start()
-    await server.wait_for_termination()
-
-
-async def serve_grpclib(port: int) -> None:
-    from grpclib.const import Cardinality, Handler
-    from grpclib.encoding.base import CodecBase
-    from grpclib.server import Server
-
-    class Bytes(CodecBase):  # type: ignore[misc]
-        __content_subtype__ = "proto"
-
-        def encode(self, message: bytes, message_type: Any) -> bytes:
-            return message
-
-        def decode(self, data: bytes, message_type: Any) -> bytes:
-            return data
-
-    class Service:
-        async def call(self, stream: Any) -> None:
-            await stream.recv_message()
-            await stream.send_message(RESPONSE)
-
-        def __mapping__(self) -> dict[str, Any]:
-            return {f"/{SERVICE}/{METHOD}": Handler(self.call, Cardinality.UNARY_UNARY, bytes, bytes)}
-
-    server = Server([Service()], codec=Bytes())
-    await server.start("127.0.0.1", port)
-    await server.wait_closed()
-
-
-def serve(name: str, port: int) -> None:
-    import uvloop
-
-    if name == "ngrpc":
-        import ngrpc
-
-        uvloop.run(serve_like_grpcio(ngrpc, ngrpc, port))
-    elif name == "grpcio":
-        import grpc
-        import grpc.aio
-
-        uvloop.run(serve_like_grpcio(grpc, grpc.aio, port))
-    else:
-        uvloop.run(serve_grpclib(port))
-
-
-# The measurement ---------------------------------------------------------------------------------------
 
 
 def cpu_s(pid: int) -> float:
@@ -130,7 +70,8 @@ def measure(
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    with subprocess.Popen([python, __file__, "--serve", name, str(port)]) as server:
+    command = [Path(python).absolute(), "-m", "bench.grpc_application", name, str(port)]
+    with subprocess.Popen(command, cwd=ROOT) as server:
         try:
             while True:
                 try:
@@ -151,11 +92,8 @@ def measure(
             server.kill()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--rounds", type=int, default=5)
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = runner.new_parser(__doc__, rounds=5, has_directory=False, has_json=False)
     parser.add_argument("--calls", type=int, default=20_000, help="calls per measurement")
     parser.add_argument(
         "--in-flight", default="4,32,256", help=f"each a multiple of {CONNECTIONS}, the connections"
@@ -163,11 +101,7 @@ def main() -> None:
     parser.add_argument(
         "--grpclib", metavar="PYTHON", help="also measure grpclib, from the environment of this interpreter"
     )
-    parser.add_argument("--serve", nargs=2, metavar=("NAME", "PORT"), help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
-    if arguments.serve:
-        serve(arguments.serve[0], int(arguments.serve[1]))
-        return
+    arguments = parser.parse_args(argv)
     if not shutil.which("h2load"):
         sys.exit("h2load is not installed (Debian: apt-get install nghttp2-client)")
     pythons = {"ngrpc": sys.executable, "grpcio": sys.executable}
@@ -175,24 +109,28 @@ def main() -> None:
         if problem := mismatch(Path(arguments.grpclib)):
             parser.error(f"{problem}. Create its environment with ours: {sys.executable} -m venv DIRECTORY")
         pythons["grpclib"] = arguments.grpclib
+    return runner.run(partial(_benchmark, pythons), arguments)
+
+
+def _benchmark(pythons: dict[str, str], arguments: argparse.Namespace) -> Result:
     widths = [int(width) for width in arguments.in_flight.split(",")]
     found: dict[tuple[str, int], list[tuple[float, float]]] = {}
     with tempfile.TemporaryDirectory(prefix="bench-grpc-") as directory:
         body = Path(directory) / "request"
         body.write_bytes(b"\0" + len(REQUEST).to_bytes(4, "big") + REQUEST)
-        for number in range(arguments.rounds):
-            names = sorted(pythons, reverse=bool(number % 2))
+        for names in runner.alternating(sorted(pythons), arguments.rounds):
             for name in names:
                 for width, figures in measure(name, pythons[name], widths, arguments.calls, body).items():
                     found.setdefault((name, width), []).append(figures)
-    print("| in flight | server | calls per second | CPU time per call |\n|---|---|---|---|")
+    lines = ["| in flight | server | calls per second | CPU time per call |", "|---|---|---|---|"]
     for width in widths:
         for name in pythons:
             rates, costs = zip(*found[name, width], strict=True)
-            print(
+            lines.append(
                 f"| {width} | {name} | {statistics.median(rates):,.0f} | {statistics.median(costs):.0f} us |"
             )
+    return Result("\n".join(lines))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

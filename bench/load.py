@@ -36,11 +36,10 @@ if __name__ == "__main__":  # a script has its own directory on the path, but no
 import grpc
 import grpc.aio
 
-from bench import grpc_driver, h2load_driver
-from bench.reports import table, write_json
+from bench import grpc_driver, h2load_driver, runner
+from bench.reports import table
+from bench.runner import Result
 from kvstore.pb.rpc_pb2 import StatusRequest, StatusResponse
-from quorumlog_cli.bench.conditions import Conditions, sentence
-from quorumlog_cli.bench.driver import DriverError
 from quorumlog_cli.bench.figures import Figures, Options
 from quorumlog_cli.bench.workload import Keys, Mix, ValueSize
 
@@ -75,19 +74,10 @@ def add_load_arguments(parser: argparse.ArgumentParser) -> None:
         help="load generator processes, for the drivers grpc and ngrpc (default 1)",
     )
     parser.add_argument("--seed", type=int, default=0, help="seed of the random requests")
-    parser.add_argument(
-        "--json",
-        nargs="?",
-        const="-",
-        metavar="FILE",
-        help="write the figures as JSON, too; without FILE to standard output in place of the table",
-    )
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = runner.new_parser(__doc__, has_directory=False)
     parser.add_argument(
         "--endpoints",
         default=os.environ.get("QUORUMLOG_ENDPOINTS", "127.0.0.1:2379"),
@@ -140,34 +130,21 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    arguments = _parser().parse_args(argv)
-    try:
-        options = _options(arguments)
-        points = _points(arguments, options)
-        conditions = Conditions(arguments.directory)
-        measured = [measure(arguments.driver, point) for point in points]
-        servers = asyncio.run(_server_versions(options.endpoints))
-    except (ValueError, DriverError, OSError) as error:
-        print(f"load.py: {error}", file=sys.stderr)
-        return 1
-    report = conditions.report()
-    if arguments.json != "-":
-        print(table(measured))
-        print(sentence(report))
-        print("; ".join(f"{endpoint} reports version {version}" for endpoint, version in servers.items()))
-    if arguments.json:
-        write_json(
-            {
-                "schema": SCHEMA,
-                "conditions": {**report, "servers": servers},
-                "runs": [figures.summary() for figures in measured],
-            },
-            arguments.json,
-        )
+    return runner.run(_benchmark, _parser().parse_args(argv), creates_directory=False)
+
+
+def _benchmark(arguments: argparse.Namespace) -> Result:
+    options = _options(arguments)
+    measured = [measure(arguments.driver, point) for point in _points(arguments, options)]
+    servers = asyncio.run(_server_versions(options.endpoints))
+    versions = "; ".join(f"{endpoint} reports version {version}" for endpoint, version in servers.items())
     failed = sum(figures.has_failures for figures in measured)
-    if failed:
-        print(f"load.py: {failed} of {len(measured)} runs had failures", file=sys.stderr)
-    return 3 if failed else 0
+    return Result(
+        f"{table(measured)}\n{versions}",
+        {"schema": SCHEMA, "runs": [figures.summary() for figures in measured]},
+        failures=[f"{failed} of {len(measured)} runs had failures"] if failed else [],
+        conditions={"servers": servers},
+    )
 
 
 def options_from(arguments: argparse.Namespace, endpoints: tuple[str, ...]) -> Options:

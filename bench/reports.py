@@ -11,6 +11,8 @@ from typing import Any
 from quorumlog_cli.bench.figures import Figures
 from quorumlog_cli.bench.histogram import PERCENTILES
 
+Report = dict[str, Any]
+
 
 def table(all_figures: Sequence[Figures]) -> str:
     """Return the figures as a table for people, with the notes below it."""
@@ -109,7 +111,7 @@ def columns(rows: Sequence[Sequence[str]]) -> str:
     )
 
 
-def write_json(report: dict[str, Any], target: str) -> None:
+def write_json(report: Report, target: str) -> None:
     """Write the report to a file, or to standard output if `target` is "-"."""
     text = json.dumps(report, indent=2)
     if target == "-":

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import statistics
-import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -17,6 +16,7 @@ from uuid import uuid4
 from aiohttp import web
 
 from bench.reports import columns
+from bench.runner import progress
 from quorumlog import Coordinator, Run, Saga, TransactionError, WorkflowClient, Workflows
 from quorumlog_cli.testing import LocalCluster
 
@@ -43,7 +43,7 @@ async def measure(rounds: int, directory: Path) -> str:
             with tempfile.TemporaryDirectory(prefix="client-view-", dir=directory) as name:
                 async with LocalCluster(directory=name) as cluster:
                     found.append(await _observe(cluster, role, fault))
-            print(f"round {number}, {role} {fault}: {found[-1]}", file=sys.stderr, flush=True)
+            progress(f"round {number}, {role} {fault}: {found[-1]}")
         row = [f"{role} {fault}", str(sum(stall.errors for pair in found for stall in pair))]
         for stalls in zip(*found, strict=True):
             longest_s = [stall.longest_s for stall in stalls]

@@ -21,7 +21,6 @@ import asyncio
 import os
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -34,12 +33,12 @@ if __name__ == "__main__":
 
 import aiohttp
 
-from bench import ROOT
-from bench.reports import columns, write_json
+from bench import ROOT, runner
+from bench.reports import columns
+from bench.runner import Result, progress
 from bench.transaction_systems import Participant, idle_participant
 from bench.waiting_application import SERVICE, order
 from quorumlog import WorkflowClient
-from quorumlog_cli.bench.conditions import Conditions, sentence
 from quorumlog_cli.bench.cpu import cpu_s
 from quorumlog_cli.bench.transactions import MODELS, Client, keep_in_flight
 from tests.support.cluster.cluster import wait_until
@@ -66,36 +65,20 @@ COLUMNS: Final = {
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = runner.new_parser(__doc__)
     parser.add_argument("--counts", type=int, nargs="+", default=[0, 10_000, 100_000], metavar="N")
-    parser.add_argument(
-        "--directory", type=Path, default=Path("build"), help="for the data, on the disk to measure"
-    )
-    parser.add_argument(
-        "--json",
-        nargs="?",
-        const="-",
-        metavar="FILE",
-        help="also write JSON; without FILE, instead of the table",
-    )
-    arguments = parser.parse_args(argv)
-    arguments.directory.mkdir(parents=True, exist_ok=True)
-    conditions = Conditions(arguments.directory)
+    return runner.run(_benchmark, parser.parse_args(argv))
+
+
+def _benchmark(arguments: argparse.Namespace) -> Result:
     with (
-        tempfile.TemporaryDirectory(prefix="waiting-", dir=arguments.directory) as name,
-        Coordinators(Path(name).resolve(), size=1) as cluster,
+        runner.temporary_directory(arguments.directory) as directory,
+        Coordinators(directory, size=1) as cluster,
         idle_participant() as participant,
     ):
         points = asyncio.run(Bench(cluster, participant).measure(sorted(arguments.counts)))
-    under = conditions.report()
-    if arguments.json != "-":
-        print(columns([[*COLUMNS.values()], *([f"{point[key]:,}" for key in COLUMNS] for point in points)]))
-        print(f"\n{sentence(under)}")
-    if arguments.json:
-        write_json({"schema": SCHEMA, "conditions": under, "points": points}, arguments.json)
-    return 0
+    rows = [[*COLUMNS.values()], *([f"{point[key]:,}" for key in COLUMNS] for point in points)]
+    return Result(columns(rows), {"schema": SCHEMA, "points": points})
 
 
 class Bench:
@@ -124,7 +107,7 @@ class Bench:
                 point["takeover_s"] = await self._take_over(client)
                 point["restart_s"] = await self._start_node()
                 point["restarted_node_mib"] = _mib(self._cluster.members[0].pid)
-                print(point, file=sys.stderr, flush=True)
+                progress(str(point))
                 points.append(point)
         return points
 

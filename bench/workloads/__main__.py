@@ -13,13 +13,16 @@ import argparse
 import math
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from bench import runner
+from bench.reports import Report
+from bench.runner import progress
 from bench.workloads import OURS, PEER, program, summary
 from bench.workloads.catalog import Workload, base_fill, catalog, select
-from bench.workloads.chart import as_svg
-from bench.workloads.program import Report, progress
+from bench.workloads.chart import draw
 from bench.workloads.systems import System, fresh_system
 from quorumlog_cli.bench.driver import DriverError
 
@@ -27,19 +30,17 @@ SCHEMA = "quorumlog-bench-workloads/1"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    parser = program.new_parser("bench.workloads", __doc__, keys=100_000)
+    parser = program.new_parser("bench.workloads", __doc__, keys=100_000, rounds=3, chart_flag="--chart")
     parser.add_argument(
         "--only",
         default="*",
         metavar="PATTERN,...",
         help=f"for example 'put,lock-*'. The workloads are {', '.join(catalog(0))}",
     )
-    parser.add_argument("--rounds", type=int, default=3, help="measurements of each system (default 3)")
-    parser.add_argument("--duration", type=float, default=1.5, metavar="S", help="of each (default 1.5)")
-    parser.add_argument("--chart", type=Path, metavar="FILE", help="draw all ratios as an SVG image")
+    parser.add_argument("--duration", type=float, default=1.5, metavar="S", help="of a round (default 1.5)")
     arguments = parser.parse_args(argv)
-    if arguments.rounds < 1 or not 0 < arguments.duration < math.inf:
-        parser.error("--rounds and --duration must be positive")
+    if not 0 < arguments.duration < math.inf:
+        parser.error("--duration must be positive")
     try:
         workloads = select(catalog(arguments.keys), arguments.only.split(","))
     except ValueError as error:
@@ -47,12 +48,13 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     settings = {name: getattr(arguments, name) for name in ("only", "rounds", "duration", "keys")}
     report: Report = {"schema": SCHEMA, "settings": settings, "points": []}
-    program.run(arguments, report, lambda generator: _measure_all(arguments, workloads, generator, report))
+    measure = partial(_measure_all, arguments, workloads, report=report)
+    return program.run(arguments, report, measure, _summarize, draw)
+
+
+def _summarize(report: Report) -> str:
     summary.evaluate(report)
-    status = program.publish(arguments, report, summary.as_text(report))
-    if arguments.chart:
-        arguments.chart.write_text(as_svg(report), encoding="utf-8")
-    return status
+    return summary.as_text(report)
 
 
 def _measure_all(
@@ -78,11 +80,11 @@ def _measure_all(
 
 
 def _measure(
-    arguments: argparse.Namespace, name: str, workload: Workload, order: list[System], report: Report
+    arguments: argparse.Namespace, name: str, workload: Workload, systems: list[System], report: Report
 ) -> None:
     rounds: list[dict[str, Any]] = []
     report["points"].append({"workload": name, "fixed_rate": workload.has_fixed_rate, "rounds": rounds})
-    for number in range(1, arguments.rounds + 1):
+    for number, order in enumerate(runner.alternating(systems, arguments.rounds), 1):
         figures: dict[str, Any] = {}
         rounds.append({"order": [system.name for system in order], "figures": figures})
         for system in order:
@@ -95,7 +97,6 @@ def _measure(
                 progress(
                     f"  round {number}, {system.name}: {figures[system.name]['throughput_per_s']:,.0f}/s"
                 )
-        order = order[::-1]
 
 
 if __name__ == "__main__":

@@ -20,10 +20,10 @@ from typing import Any
 import grpc
 
 from bench.contenders import rss_mib
-from bench.reports import markdown
+from bench.reports import Report, markdown
+from bench.runner import progress
 from bench.workloads import OURS, PEER, program
 from bench.workloads.catalog import Load, base_fill
-from bench.workloads.program import Report, progress
 from bench.workloads.systems import System, fresh_system
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.bench.driver import DriverError
@@ -53,8 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             with fresh_system(kind, generator, arguments.directory) as system:
                 _measure(system, arguments.keys, figures[kind])
 
-    program.run(arguments, report, measure_both)
-    return program.publish(arguments, report, as_text(report))
+    return program.run(arguments, report, measure_both, as_text)
 
 
 def _measure(system: System, keys: int, figures: dict[str, float]) -> None:

@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.contenders import rss_mib
+from bench.reports import Report
+from bench.runner import progress
 from bench.workloads import OURS, PEER, program, samples, steady_summary
 from bench.workloads.catalog import Clients, Keys, Load
 from bench.workloads.growth import catch_up_s, disk_mib
-from bench.workloads.program import Report, progress
 from bench.workloads.systems import System, fresh_system
 from quorumlog_cli.bench.cpu import cpu_s
 
@@ -90,9 +91,12 @@ def main(argv: Sequence[str] | None = None) -> int:
             with fresh_system(kind, generator, arguments.directory) as system:
                 _measure(system, arguments.keys, points)
 
-    program.run(arguments, report, measure_all)
+    return program.run(arguments, report, measure_all, _summarize)
+
+
+def _summarize(report: Report) -> str:
     steady_summary.evaluate(report)
-    return program.publish(arguments, report, steady_summary.as_text(report))
+    return steady_summary.as_text(report)
 
 
 def _measure(system: System, keys: int, phases: list[dict[str, Any]]) -> None:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import xml.etree.ElementTree as ElementTree
-
-from bench.distribution import as_svg, as_text, bin_width
+from bench.distribution import as_text, bin_width, draw
+from tests.bench.drawing import drawn
 
 TIMES = {"ours": [30.0, 95.0, 99.9, 100.0, 130.0], "theirs": [1010.0, 1500.0]}
 
@@ -26,10 +25,8 @@ def test_bars_stand_side_by_side_on_one_scale() -> None:
     assert as_text({"ours": [1.0] * 100}).splitlines()[-1] == "# is 3 rounds"
 
 
-def test_a_picture_is_a_picture() -> None:
-    picture = ElementTree.fromstring(as_svg(TIMES, "kill of <the leader> & more"))  # noqa: S314 (our own text)
-    texts = [element.text for element in picture.iter("{http://www.w3.org/2000/svg}text")]
-    assert texts[0] == "kill of <the leader> & more"
-    assert "ours: median 100 ms, 30 to 130 ms, 5 rounds" in texts
-    bars = [r for r in picture.iter("{http://www.w3.org/2000/svg}rect") if r.get("fill") == "#3b6ea5"]
-    assert [float(bar.get("height", 0)) for bar in bars[:3]] == [90.0, 60.0, 0.0]
+def test_the_chart_has_all_systems_on_one_scale() -> None:
+    ours, theirs = drawn(draw, TIMES, "kill").axes
+    assert ours.get_title() == "ours: median 100 ms, 30 to 130 ms, 5 rounds"
+    assert [(bar.get_x(), bar.get_height()) for bar in ours.patches[:3]] == [(0, 3), (100, 2), (200, 0)]
+    assert (ours.get_xlim(), ours.get_ylim()) == (theirs.get_xlim(), theirs.get_ylim())

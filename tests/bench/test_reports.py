@@ -10,12 +10,11 @@ import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
-from xml.etree import ElementTree
 
 import pytest
 
 from bench import compare, contenders, h2load_driver
-from bench.comparison_chart import as_svg, round_up
+from bench.comparison_chart import draw
 from bench.reports import table, write_json
 from bench.syncs import CannotTrace, count_syncs
 from quorumlog_cli.bench.conditions import Conditions, sentence
@@ -23,6 +22,7 @@ from quorumlog_cli.bench.cpu import MemberDied
 from quorumlog_cli.bench.figures import Figures, Options
 from quorumlog_cli.bench.loops import Tally
 from quorumlog_cli.bench.workload import Mix, ValueSize
+from tests.bench.drawing import drawn
 from tests.support.bench_fields import DOCUMENT, undocumented
 
 
@@ -317,7 +317,7 @@ def test_a_member_that_died_ends_the_run_as_a_failure(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "words",
     [
-        ["--rounds", "0"],
+        ["--idle", "-1"],
         ["--workload", "nothing"],
         ["--in-flight", "0"],
         ["--value-bytes", "x"],
@@ -358,15 +358,15 @@ def test_open_loops_follow_at_shares_of_the_slower_one_s_peak() -> None:
     compare._evaluate(report)
     assert [one.rates_per_s for one in both] == [[10, 10, 30, 30]] * 2
     assert [point["load"] for point in report.points] == ["4 in flight", "8 in flight", "10/s", "30/s"]
-    picture = as_svg({"contenders": report.contenders, "points": report.points})
-    assert ElementTree.fromstring(picture).tag.endswith("svg")  # noqa: S314
-    for word in ("quorumlog", "etcd", "put: requests per second", "99th percentile", ">75<"):
-        assert word in picture
+    figure = drawn(draw, vars(report))
+    throughput, latency = figure.axes
+    assert [text.get_text() for text in figure.legends[0].texts] == ["quorumlog", "etcd"]
+    assert [max(line.get_ydata()) for line in throughput.lines] == [100, 40]
+    assert [list(line.get_xdata()) for line in latency.lines] == [["25", "75"]] * 4
 
 
-@pytest.mark.parametrize(("value", "top"), [(0.9, 1), (1, 1), (1.1, 2), (3, 4), (17_000, 20_000)])
-def test_a_chart_ends_at_a_round_number(value: float, top: float) -> None:
-    assert round_up(value) == pytest.approx(top)
+def test_the_chart_of_a_run_that_ended_before_its_first_point() -> None:
+    assert drawn(draw, vars(compare.Report())).get_suptitle() == "Nothing was measured"
 
 
 # Syncs

@@ -8,15 +8,16 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
-from xml.etree import ElementTree
 
 import pytest
 
 from bench import ROOT
+from bench.charts import BLUE, ORANGE
 from bench.workloads import growth, summary
 from bench.workloads.__main__ import main
 from bench.workloads.catalog import catalog, select
-from bench.workloads.chart import BETTER, WORSE, Axis, as_svg
+from bench.workloads.chart import draw
+from tests.bench.drawing import drawn
 from tests.support.bench_fields import DOCUMENT, undocumented
 
 
@@ -57,7 +58,7 @@ def test_selection_keeps_the_order_of_the_catalog() -> None:
     [
         ("--only=get,gte", "no workload matches 'gte'"),
         ("--keys=999", "at least 1000"),
-        ("--rounds=0", "must be positive"),
+        ("--rounds=0", "not a number from 1 up"),
         ("--duration=nan", "must be positive"),
     ],
 )
@@ -93,16 +94,18 @@ def test_the_table_has_a_row_for_every_workload(report: dict[str, Any]) -> None:
     ]
 
 
-def test_the_axis_covers_all_ratios() -> None:
-    assert Axis.covering([0.3, 2.1]).ticks == [0.25, 0.5, 1, 2, 4]
-    assert Axis.covering([]).ticks == [0.5, 1, 2]
+def test_the_axis_covers_all_ratios(report: dict[str, Any]) -> None:
+    assert drawn(draw, report).axes[0].get_xlim() == (0.25, 16)
+    assert drawn(draw, report | {"points": []}).axes[0].get_xlim() == (0.5, 2)
 
 
 def test_bars_are_sorted_and_logarithmic(report: dict[str, Any]) -> None:
-    bars = ElementTree.fromstring(as_svg(report)).findall("{*}rect")  # noqa: S314 (our own output)
-    assert [bar.get("fill") for bar in bars] == [BETTER, BETTER, WORSE]
-    eightfold, double, half = (float(bar.attrib["width"]) for bar in bars)
-    assert (eightfold, half) == pytest.approx((3 * double, double), abs=0.5)
+    from matplotlib.colors import to_hex
+
+    bars = drawn(draw, report).axes[0].patches
+    assert [to_hex(bar.get_facecolor()) for bar in bars] == [BLUE, BLUE, ORANGE]
+    eightfold, double, half = (bar.get_window_extent().width for bar in bars)
+    assert (eightfold, half) == pytest.approx((3 * double, double))
 
 
 def measured(module: str, directory: Path, *arguments: str) -> dict[str, Any]:
