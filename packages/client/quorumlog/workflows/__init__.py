@@ -37,7 +37,7 @@ One workflow:
     children.py    what it knows about those workflows; outcomes.py turns their ends into outcomes
     tasks.py       what asyncio does not say about its tasks
     signals.py     the exceptions that stop it
-    legacy.py      converts what release 0.3.0 has stored
+    legacy.py      converts what release 0.3.0 has stored; legacy_replay.py replays it
 
 One worker:
 

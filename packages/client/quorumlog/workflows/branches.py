@@ -182,10 +182,10 @@ class Branch:
         """Return the sequence of ids that the current task uses, and whether it is still another task's."""
         owner, inherited = _OF_TASK.get()
         branch = inherited if owner is self and inherited is not None else self
-        task, replay = asyncio.current_task(), self.execution.replay
+        task = asyncio.current_task()
         while (around := branch._around) is not None and branch._has_left_wait_for():
             branch = around
-        is_new_task = task is not branch._task and not replay.legacy.has_run
+        is_new_task = task is not branch._task and not self.execution.legacy.has_run
         if around is not None and not is_new_task and branch._had_no_task(around):
             return around, False
         return branch, is_new_task

@@ -40,6 +40,8 @@ from .failures import failure_entry
 from .health import Health
 from .identity import awaits_workflow, is_call_of_workflow
 from .journal import Ended, Journal
+from .legacy import Legacy
+from .legacy_replay import LegacyReplay
 from .options import Definition
 from .refusals import describe_bug, reason_to_roll_back, text_of
 from .replay import Replay
@@ -90,6 +92,7 @@ class Execution:
     """
 
     replay: Replay
+    legacy: Legacy
     _siblings: Siblings
 
     def __init__(
@@ -205,7 +208,11 @@ class Execution:
                 self._bytes += len(entry.data)
             elif entry.kind == "undone":
                 self._undone.add(entry.id)
-        self.replay, self._is_open = Replay(legacy, recorded, proxy(self)), True
+        if legacy.entries or legacy.has_run:
+            self.replay = LegacyReplay(legacy, recorded, proxy(self))
+        else:
+            self.replay = Replay(recorded, proxy(self))
+        self.legacy, self._is_open = legacy, True
         self.replay.is_paused = self.is_leaving or BARRIERS in self.holds
         self.progressed()
 

@@ -23,7 +23,6 @@ from typing import Protocol
 from .._protocol.entries import ASKED_KINDS, ELSEWHERE, OUTCOME_KINDS, Entry
 from .identity import describe, is_same_step
 from .inbox import Inbox
-from .legacy import Frontier, Legacy
 from .outcomes import outcome_of
 from .scopes import Operation, Place, Scope
 from .signals import Halted
@@ -57,9 +56,8 @@ class Effects(Protocol):
 class Replay:
     """The state of one execution of a workflow's function, with respect to its journal."""
 
-    def __init__(self, legacy: Legacy, recorded: Sequence[Entry], effects: Effects) -> None:
+    def __init__(self, recorded: Sequence[Entry], effects: Effects) -> None:
         """`recorded` is the journal as it was when this worker claimed the workflow."""
-        self.legacy = legacy
         self.root = Scope("")
         self.operations: dict[str, Operation] = {}
         self.outcomes: dict[str, tuple[int, Entry]] = {}
@@ -80,8 +78,8 @@ class Replay:
         self.calls = 0
         """How many of the operations are calls of other workflows."""
         self._effects = effects
-        self._unread = deque([*legacy.entries, *recorded])
-        self._offset, self._recorded_length = len(legacy.entries), len(self._unread)
+        self._unread = deque(recorded)
+        self._recorded_length = len(recorded)
         self._is_scheduled = self._is_discarded = False
         self._ready: list[Operation] = []
         self.inbox = Inbox()
@@ -100,8 +98,7 @@ class Replay:
         self._early: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
         """For each call that the function has not asked for: the entries that were handed over."""
         self._given_up_locks: list[tuple[str, Scope]] = []
-        self._frontier = Frontier(legacy)
-        self._index(self._unread)
+        self._index(recorded)
 
     def _index(self, entries: Sequence[Entry]) -> None:
         self.recorded: dict[str, Entry] = {}
@@ -117,29 +114,28 @@ class Replay:
         """For each position: what the function must have asked for before that entry is handed over."""
         self._replayed_at, self._last_asked_at = 0, -1
         for position, entry in enumerate(entries):
-            is_legacy = position < self._offset
-            gate = entry.seen + (0 if is_legacy else self._offset)
-            if entry.kind in ASKED_KINDS:
-                self._replayed_at = position + 1
-                if self.recorded.setdefault(entry.id, entry) is entry:
-                    self._asked_at[gate].append(entry)
-                    self._last_asked_at = max(self._last_asked_at, gate)
-                    for branch in _branches_of(entry.id):
-                        self._recorded_branches.setdefault(branch, entry)
-            elif entry.kind == "closed":
-                self._closures[entry.id] = entry
-                self._asked_at[gate].append(entry)
-            if entry.kind in ("begun", "attempt"):
-                self._attempts[entry.id] = entry.attempts if entry.kind == "attempt" else 1
-            if entry.kind in OUTCOME_KINDS or (
-                is_legacy and (entry.kind == "fired" or entry.type == "timer")
-            ):
-                self._has_result.add(entry.id)
+            self._index_entry(position, entry, self._position_after(entry.seen))
+
+    def _index_entry(self, position: int, entry: Entry, asked_at: int) -> None:
+        if entry.kind in ASKED_KINDS:
+            self._replayed_at = position + 1
+            if self.recorded.setdefault(entry.id, entry) is entry:
+                self._asked_at[asked_at].append(entry)
+                self._last_asked_at = max(self._last_asked_at, asked_at)
+                for branch in _branches_of(entry.id):
+                    self._recorded_branches.setdefault(branch, entry)
+        elif entry.kind == "closed":
+            self._closures[entry.id] = entry
+            self._asked_at[asked_at].append(entry)
+        if entry.kind in ("begun", "attempt"):
+            self._attempts[entry.id] = entry.attempts if entry.kind == "attempt" else 1
+        if entry.kind in OUTCOME_KINDS:
+            self._has_result.add(entry.id)
 
     @property
     def seen(self) -> int:
         """How many of the journal's entries have been handed over."""
-        return max(0, self.position - self._offset)
+        return self._seen_at(self.position)
 
     @property
     def is_replaying(self) -> bool:
@@ -162,7 +158,7 @@ class Replay:
     @property
     def is_blank(self) -> bool:
         """Whether no earlier execution has recorded a step, or may have begun one that has a compensation."""
-        return not (self.recorded or self.legacy.has_run)
+        return not self.recorded
 
     @property
     def is_caught_up(self) -> bool:
@@ -195,7 +191,7 @@ class Replay:
         if recorded is None:
             return self.position >= self._recorded_length
         inside = (each for each in self._asked_at[self.position] if each.id.startswith(scope.branches))
-        return self.position >= recorded.seen + self._offset and all(map(self._is_asked, inside))
+        return self.position >= self._position_after(recorded.seen) and all(map(self._is_asked, inside))
 
     # --- what the function does -----------------------------------------------------------------------------
 
@@ -211,7 +207,7 @@ class Replay:
             before, now = describe(recorded, operation.entry)
             raise Halted(f"nondeterminism: step {recorded.id} was {before}, and now it is {now}. {_RESUME}")
         operation.may_have_run = (
-            self._frontier.may_have_run(operation.id) if recorded is None else recorded.kind == "begun"
+            self._may_have_run_unrecorded(operation.id) if recorded is None else recorded.kind == "begun"
         )
         operation.attempts = self._attempts.get(operation.id, 0)
         self.operations[operation.id] = operation.scope.waiting[operation.id] = operation
@@ -271,7 +267,7 @@ class Replay:
         """
         entry, is_own = self._next_entry(self.recorded.values(), own, outer)
         if entry is None:
-            return not self._frontier.may_have_run(f"{own.prefix}{own.number:02}")
+            return not self._may_have_run_unrecorded(f"{own.prefix}{own.number:02}")
         return name in entry.patches.split() or (not is_own and ELSEWHERE + name in entry.patches.split())
 
     def is_past(self, gid: str, own: Place, outer: Sequence[Place], scope: Scope) -> bool:
@@ -279,7 +275,7 @@ class Replay:
 
         The replay may then depend on the call's outcome, which therefore cannot come from the journal's end.
         """
-        if self.legacy.has_run or gid in self.children_ahead:
+        if gid in self.children_ahead:
             return True
         if self.position >= self._recorded_length:
             return False
@@ -301,7 +297,7 @@ class Replay:
             if own.precedes(entry.place or entry.id):
                 return entry, True
         for entry in entries:
-            is_later = entry.seen + self._offset >= self.position
+            is_later = self._position_after(entry.seen) >= self.position
             if is_later and any(place.precedes(entry.place or entry.id, in_tasks=False) for place in outer):
                 return entry, False
         return None, False
@@ -326,10 +322,7 @@ class Replay:
             return
         recorded = self._closures.get(scope.id)
         self._closing[scope.id], scope.cause = scope, int(recorded.data) if recorded else cause
-        if self.position < self._offset:  # release 0.3.0 recorded no closures, and later entries may need it
-            self._close(scope)
-        else:
-            self._to_close.append(scope)
+        self._close_when_due(scope)
         self.schedule()
 
     def abandon(self, operation: Operation) -> None:
@@ -374,7 +367,7 @@ class Replay:
         self._to_record = [scope for scope in self._to_record if not scope.is_left]
         for scope in left:
             self._closures_in_flight += 1
-            seen = max(0, scope.closed_at - self._offset)
+            seen = self._seen_at(scope.closed_at)
             self._effects.append(Entry("closed", scope.id, seen=seen, data=str(scope.cause)))
             self._effects.drop_timers(scope.timers)
         for lock_id, scope in [*self._given_up_locks]:
@@ -445,8 +438,6 @@ class Replay:
     def _hand_over(self, entry: Entry) -> None:
         position, self.position = self.position, self.position + 1
         is_new = position >= self._recorded_length
-        if position >= self._offset and entry.kind in ("done", "refused", "failed", "fired", "wait"):
-            self._frontier.note(entry.id)
         match entry.kind:
             case "begun" | "call" | "done" | "refused" | "failed" | "ended":
                 if entry.id in self.operations:
@@ -536,8 +527,6 @@ class Replay:
             self._effects.stop(operation, interrupt=False)
         elif operation.id not in self._has_result:
             self._resolve(operation, None)
-        elif operation.entry.type == "sleep":  # converted, and its end may follow what waits for this scope
-            self._resolve(operation, operation.entry)
 
     def _resolve(self, operation: Operation, entry: Entry | None) -> None:
         operation.scope.waiting.pop(operation.id, None)
@@ -545,6 +534,23 @@ class Replay:
         if not (operation.result.done() or was_abandoned):
             operation.result.set_result(entry)
             self.schedule()
+
+    # --- hooks for legacy_replay.py -------------------------------------------------------------------------
+
+    def _seen_at(self, position: int) -> int:
+        """Convert a position to a value of `Entry.seen`."""
+        return position
+
+    def _position_after(self, seen: int) -> int:
+        """Convert a value of `Entry.seen` to a position."""
+        return seen
+
+    def _may_have_run_unrecorded(self, step_id: str) -> bool:
+        """Return whether a worker that kept no journal may have begun a step."""
+        return False
+
+    def _close_when_due(self, scope: Scope) -> None:
+        self._to_close.append(scope)
 
 
 def _branches_of(step_id: str) -> Iterator[str]:

@@ -360,14 +360,14 @@ class Run:
 
     def _received_before_conversion(self, name: str, *, is_timed: bool) -> str:
         """Release 0.3.0 took no step to return an event a second time. Return such an event, or ""."""
-        replay = self._execution.replay
-        if name not in replay.legacy.events:
+        replay, events = self._execution.replay, self._execution.legacy.events
+        if name not in events:
             return ""
         recorded = replay.recorded.get(self._branch.peek())
         if is_timed and recorded is not None and recorded.type == "timer":
             recorded = replay.recorded.get(self._branch.peek(2), Entry("wait", type="event", name=name))
         has_waited = recorded is not None and (recorded.type, recorded.name) == ("event", name)
-        return "" if has_waited else replay.legacy.events[name]
+        return "" if has_waited else events[name]
 
     async def now(self) -> datetime:
         """Return the current time in UTC. It is recorded, so a replay returns the same time."""
