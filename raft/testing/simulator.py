@@ -246,11 +246,22 @@ class Simulation:
             )
         self._check_final_states()
 
-    def _progress(self) -> tuple[LogIndex, LogIndex]:
-        """Return the index of the configuration, and where the log of its slowest healthy member ends.
-        The second drops when a member joins."""
-        ends = (self.cluster.nodes[member].last_index for member in self._healthy() if member in self.nodes)
-        return self.cluster.configurations.newest_index, min(ends, default=0)
+    def _progress(self) -> tuple[LogIndex, LogIndex, LogIndex]:
+        """Return the index of the committed configuration, and where the logs of its slowest healthy member
+        and of the slowest joining member end. A later value may drop when an earlier one grows."""
+        index = self.cluster.configurations.newest_index
+        return index, self._shortest_log(self._healthy()), self._shortest_log(self._joining())
+
+    def _shortest_log(self, members: list[NodeId]) -> LogIndex:
+        return min((self.cluster.nodes[each].last_index for each in members if each in self.nodes), default=0)
+
+    def _joining(self) -> list[NodeId]:
+        """Return the members that the leader is adding. Its change may not commit until they catch up."""
+        leader = max(self.cluster.nodes.values(), key=lambda record: record.leader_in)
+        if not leader.leader_in:
+            return []
+        added = leader.configurations.newest.members - self.cluster.configurations.newest.members
+        return sorted(added - self.still_broken)
 
     def _stop_faults(self) -> None:
         """Repair everything except what stays broken for good."""

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from raft.runtime.log_stalls import LogStalled
+from raft.testing.checkers.configurations import ConfigurationHistory
 from raft.testing.faults.environment import LASTING, EnvironmentFaults
 from raft.testing.faults.lasting import LastingFaults, draw_lasting_faults
 from raft.testing.faults.parts import PARTS, left_out
@@ -102,6 +103,20 @@ def test_a_slow_member_gets_time_as_long_as_it_advances() -> None:
         patch.setattr("raft.testing.simulator.draw_lasting_faults", lambda *_: LastingFaults({3: "slow"}))
         result = simulation.run()
     assert (result.violation, result.detail) == ("", "")
+
+
+def test_a_joining_voter_that_catches_up_counts_as_progress() -> None:
+    """Seed 1088 with real nodes: the change that added the voter could not commit without it."""
+    simulation = Simulation(1, steps=600, profile=profile_of(1, voters=2))
+    assert not simulation.run().violation
+    cluster = simulation.cluster
+    joiner, leader = sorted(cluster.nodes.values(), key=lambda record: record.leader_in)
+    alone = replace(cluster.configurations.newest, voters=frozenset({leader.node_id}))
+    cluster.configurations = ConfigurationHistory(alone)
+    entry = joiner.log.pop()
+    before = simulation._progress()
+    joiner.log.append(entry)
+    assert simulation._progress() > before
 
 
 def test_a_process_may_end_because_its_disk_hangs_for_ever() -> None:
