@@ -11,7 +11,7 @@ batches form by themselves. A turn that exceeds its time budget leaves the rest 
 
 The driver decides nothing about Raft. It keeps the order: a reply is sent only after the write that it
 acknowledges is durable, and a caller gets its result only after its entry was applied on this node. Optional
-features watch it as plugins (plugins.py).
+features watch it as plugins (raft/common/plugins.py).
 
 After a crash, appends that the log writer had not reported as durable may or may not be on disk; none of them
 was acknowledged. Callers that were waiting do not know their outcome.
@@ -315,8 +315,8 @@ class Driver:
             self.fail(error)
 
     def _report_conditions(self) -> None:
-        """Tell the core how this process and its disk are doing, and retry what waits for better times."""
-        self._core.gather(self._ticker.is_loop_busy)
+        """Report the event loop's load and the disk's latency to the core, and retry the proposal backlog."""
+        self._core.set_coalescing(self._ticker.is_loop_busy)
         self._core.report_delay(min(int(self.writer.durations.lately_s * 1000), DELAY_MS_MAX))
         self.proposals.retry_backlog()
         if self._core.holds_votes:
