@@ -143,7 +143,8 @@ class Actions:
             await self._apply(decide, f"cannot run again from {step}")
         except NotRunning:
             raise Conflict(
-                f"workflow {self._gid} has ended, and its callers may know how. Start another with a new id"
+                f"workflow {self._gid} has ended, and its callers may know how. Its work stands unless it"
+                " was compensated, and a workflow with a new id would do it again"
             ) from None
         return effects
 

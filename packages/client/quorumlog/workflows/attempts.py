@@ -41,7 +41,8 @@ _TRACED: Final = ("step", "transaction", "post")
 """The others, such as `run.now`, execute no code of the user."""
 _ID_REUSED: Final = (
     "its id was used before by a workflow with other arguments, so the {step} in step {id} was not executed."
-    " Start it under a new id. Check its earlier steps, and run `{stop}`, or `tx rollback` to compensate them"
+    " The earlier work stands, unless it was undone. Check this workflow's steps, and run `{stop}`, or"
+    " `tx rollback` to compensate them"
 )
 
 logger = logging.getLogger("quorumlog.workflows")
