@@ -39,6 +39,8 @@ _FAILED: Final = {
     "workflow": "failed, and rolled back",
 }
 
+_NO_RECORDS: Final = "No steps are recorded: there were none, or their records have been removed."
+
 _FIRST_PHASE: Final = {"tcc": "reserved", "xa": "prepared, with its locks"}
 """What a branch has done before the decision."""
 
@@ -79,7 +81,15 @@ def describe(
     yield ""
     yield from columns([(f"  {label}", text) for label, text in _summary(transaction, cluster, now)])
     yield ""
-    if told := transaction.get("story"):
+    told = transaction.get("story")
+    if (
+        told
+        and is_over(transaction)
+        and not (told["steps_total"] or told["failures"] or transaction["timeline"])
+    ):
+        yield _NO_RECORDS
+        return
+    if told:
         yield from (workflow_story.whole_steps if is_one_step else workflow_story.steps)(told, now)
         if actions := [entry for entry in transaction["timeline"] if not entry["branch"] and not is_one_step]:
             rows = (_timeline_row(entry, parse_time(entry["started"])) for entry in actions)
@@ -181,6 +191,8 @@ def next_event(transaction: Json, now: datetime) -> str:
             return f"resumes when a worker of {short(runs_in['service'])} can run it"
         host = f", on {short(runs_in['host'])}" if runs_in.get("host") else ""
         return f"runs in worker {short(runs_in['process'])} of {short(runs_in['service'])}{host}"
+    if ID_REUSED in (transaction.get("attention") or ""):
+        return "waits for an operator"
     open_calls = [call for call in transaction.get("calls", ()) if call["status"] == "prepared"]
     running = [_name(call) for call in open_calls if call["running"]]
     if running:
@@ -310,6 +322,7 @@ def timeline(transaction: Json, now: datetime) -> Iterator[str]:
     rows = list(timeline_rows(transaction, now))
     is_workflow = transaction["type"] == "workflow"  # a worker reports a step only once it has ended
     none = "No step has ended yet." if is_workflow else "Nothing has been called yet."
+    none = _NO_RECORDS if is_over(transaction) else none
     yield from columns([TIMELINE_HEADER, *rows]) if rows else [none]
 
 
