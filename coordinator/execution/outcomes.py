@@ -19,7 +19,6 @@ from coordinator.models import Model
 from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Options, Result, Transaction
 from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
 from quorumlog._protocol.hints import tx_command
-from quorumlog._protocol.payload_digests import is_reuse_refusal
 
 BACKOFF_MS_MAX: Final = 300_000
 """The limit of the exponential backoff. A `retry_interval` above it is used as it is, and does not grow."""
@@ -107,17 +106,22 @@ def record(
         return
     call.running_since = None
     call.is_write_ahead = False
+    status = CallStatus.SUCCEED if result is Result.DONE else CallStatus.PREPARED
+    is_reuse = result is Result.REFUSED and reused_ids.is_refusal(transaction, detail)
+    if is_reuse:
+        status = reused_ids.refuse(transaction, key, detail)
+    elif result is Result.REFUSED and key.op in model.REFUSABLE_OPS:
+        # A sender has reported earlier work, of which a check-back without our handler says nothing.
+        is_held = transaction.model == "msg" and transaction.last_error
+        status = CallStatus.PREPARED if is_held else CallStatus.FAILED
     call.last_result = result
-    is_final_refusal = result is Result.REFUSED and key.op in model.REFUSABLE_OPS
-    if result is Result.REFUSED and is_reuse_refusal(detail, transaction.payload_digest):
-        is_final_refusal = reused_ids.refuse(transaction, key)
-    if result is Result.DONE:
+    if status is CallStatus.SUCCEED:
         call.status = CallStatus.SUCCEED
         call.failures = 0
         call.ended_unix_ms = now_unix_ms
-        if transaction.last_error:
+        if transaction.last_error and not is_reuse:
             end_conflict(transaction, key)
-    elif is_final_refusal:
+    elif status is CallStatus.FAILED:
         if key in model.next_calls(transaction, now):  # otherwise the transaction was already decided
             transaction.rollback_reason = transaction.rollback_reason or detail
         call.status = CallStatus.FAILED
@@ -126,7 +130,7 @@ def record(
         if result not in (Result.ONGOING, Result.LOST):  # neither is a failure of the participant
             call.failures += 1
         call.retry_at = retry_at(call, transaction.options, now, random)
-        if result is Result.REFUSED and transaction.model in TWO_PHASE:
+        if result is Result.REFUSED and transaction.model in TWO_PHASE and not is_reuse:
             if CONFLICT in detail:
                 transaction.last_error = _describe_conflict(transaction, key)
             elif LOST_BRANCH in detail:

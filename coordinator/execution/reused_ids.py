@@ -2,31 +2,68 @@
 
 The refused step has done nothing. Other steps may only seem to be done: a participant that compares no
 digests takes them for duplicates. Their compensations would then undo the work of the earlier transaction.
+
+If that work stands, the transaction does not end until an operator has seen it. A refusal and its flag are
+stored in one write, so after a crash the call is retried and refused again.
+
+    who is refused                              status     the call
+    ------------------------------------------  ---------  ---------------------------------------
+    a saga that has other steps to compensate   submitted  is retried, even if no work stands
+    any other saga                              aborting   is over; `coordinator.models.saga` waits
+    a message's check-back                      prepared   is retried
+    a message's step, a confirm or a cancel     unchanged  is retried
 """
 
 from __future__ import annotations
 
-from coordinator.transaction import Call, CallKey, CallStatus, Status, Transaction
+from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
 from quorumlog._protocol.hints import tx_command
-from quorumlog._protocol.payload_digests import ID_REUSED
+from quorumlog._protocol.payload_digests import ID_REUSED, NO_WORK_STANDS, WORK_STANDS, is_reuse_refusal
 
 
-def refuse(transaction: Transaction, key: CallKey) -> bool:
-    """Record such a refusal. Return whether it is final, or else flag the transaction for an operator."""
-    can_roll_back = transaction.model == "saga" and key.op == "action"
-    if can_roll_back and (
-        transaction.status is not Status.SUBMITTED or not _may_compensate(transaction, key)
-    ):
-        transaction.calls[CallKey(key.branch_id, "compensate")] = Call(CallStatus.SUCCEED)
-        return True
-    if transaction.status is Status.SUBMITTED:
-        stop = tx_command("stop", "ID", options="--reason TEXT")
-        rollback = tx_command("rollback", "ID", options="--reason TEXT")
+def is_refusal(transaction: Transaction, detail: str) -> bool:
+    """Return whether the text of a refusal says that another transaction has had this id."""
+    if transaction.model == "tcc":  # each branch has its own digest
+        return ID_REUSED in detail
+    return is_reuse_refusal(detail, transaction.payload_digest)
+
+
+def refuse(transaction: Transaction, key: CallKey, detail: str) -> CallStatus:
+    """Handle such a refusal before it is recorded. Return the new status of the call."""
+    is_step = transaction.model == "saga" and key.op in ("action", "compensate")
+    if not is_step or (transaction.status is Status.SUBMITTED and _may_compensate(transaction, key)):
+        flag(transaction, key, detail, can_roll_back=is_step)
+        return CallStatus.PREPARED
+    if NO_WORK_STANDS not in detail and not _has_operator_decided(transaction, key):
+        flag(transaction, key, detail)
+        if not transaction.status.is_final:
+            transaction.status, transaction.rollback_reason = Status.ABORTING, _finding(detail)
+    if key.op == "compensate":
+        return CallStatus.SUCCEED  # this saga has nothing to undo there
+    transaction.calls[CallKey(key.branch_id, "compensate")] = Call(CallStatus.SUCCEED)
+    return CallStatus.FAILED
+
+
+def flag(transaction: Transaction, key: CallKey, detail: str, *, can_roll_back: bool = False) -> None:
+    """Tell an operator of such a refusal, and what to do."""
+    if not transaction.status.is_final:
+        stop, rollback = (tx_command(verb, "ID", options="--reason TEXT") for verb in ("stop", "rollback"))
         transaction.last_error = (
-            f"{key}: its {ID_REUSED} with another payload, so the participant does not do this work."
-            f" Other steps may have been skipped as duplicates. Check them, and run `{stop}`"
-        ) + f", or `{rollback}` to compensate them" * can_roll_back
-    return False
+            f"{key}: {_finding(detail)}. Check what each participant has done, and run `{stop}`"
+            + f", or `{rollback}` to compensate the other steps" * can_roll_back
+        )
+
+
+def _finding(detail: str) -> str:
+    said = (text for text in (WORK_STANDS, NO_WORK_STANDS) if text in detail)
+    return f"its {ID_REUSED} with another payload; {next(said, 'earlier work stands, unless it was undone')}"
+
+
+def _has_operator_decided(saga: Transaction, key: CallKey) -> bool:
+    """Return whether the saga was flagged for this step before. Only an operator rolls such a saga back."""
+    action = saga.call(CallKey(key.branch_id, "action"))
+    was_flagged = action.last_result is Result.REFUSED and action.status is not CallStatus.FAILED
+    return was_flagged and saga.status is Status.ABORTING
 
 
 def _may_compensate(saga: Transaction, refused: CallKey) -> bool:

@@ -4,6 +4,8 @@
     submitted -> aborting   a participant refuses, the saga times out, or an action exceeds its retry limit
     aborting  -> failed     every action that was ever called is compensated, also the one that refused
 
+A saga that has met the work of an earlier one does not fail by itself (`coordinator.execution.reused_ids`).
+
 Steps run one after the other. Those of a concurrent saga run at once, except that a step waits for the steps
 that `orders` names. Compensations run in reverse order.
 
@@ -23,6 +25,8 @@ from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, T
 
 REFUSABLE_OPS: Final = frozenset({"action"})
 FAILURES_BEFORE_FALLBACK: Final = 3
+HELD_MS: Final = 24 * 3600 * 1000
+"""How long a saga sleeps that only an operator can end. Every unfinished transaction needs a due time."""
 IN_FLIGHT: Final = -1
 """A dependency that is never done. It holds a compensation back while its own action is in flight."""
 
@@ -37,7 +41,7 @@ def advance(transaction: Transaction, now: int) -> None:
             transaction.status = Status.ABORTING
             transaction.rollback_reason = transaction.rollback_reason or reason
     if transaction.status is Status.ABORTING and complete(transaction, _compensations):
-        transaction.status = Status.FAILED
+        transaction.status = Status.ABORTING if transaction.last_error else Status.FAILED
 
 
 def next_calls(transaction: Transaction, now: int) -> Sequence[CallKey]:
@@ -65,6 +69,8 @@ def deadline(transaction: Transaction, now: int) -> int | None:
     timeout_s = transaction.options.timeout_to_fail_s
     if transaction.status is Status.SUBMITTED and timeout_s and not transaction.is_decided:
         return transaction.began + timeout_s * 1000
+    if transaction.last_error and transaction.status is Status.ABORTING:
+        return now + HELD_MS
     return None
 
 

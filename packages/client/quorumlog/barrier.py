@@ -32,8 +32,9 @@ commit, or neither does.
     any                 rows with another digest    see below                       nothing
 
 The cluster forgets an id sooner than a barrier does. So a call has a digest of its transaction's payloads,
-which its rows keep (ADR 0048). Rows with another digest belong to an earlier use of the id: a compensation
-then succeeds without the work, a message's check-back says no, and every other call is refused.
+which its rows keep (ADR 0048). Rows with another digest belong to an earlier use of the id: the call is
+refused, and is told whether that work stands, so that its transaction is not reported as undone. A
+compensation succeeds without its work if nothing stands, or if it is a workflow's, which halts at the action.
 
 A branch gets both a confirm and a cancel only from a coordinator that was restored from a backup. A cancel
 also inserts the row of the confirm, as blocked, so only one of the two can commit even if they race.
@@ -102,6 +103,10 @@ _FORGET_ROWS: Final = 500
 class IdReused(Refused):
     """Internal: the barrier has rows of an earlier transaction with the same id and another payload."""
 
+    @property
+    def work_stands(self) -> bool:
+        return payload_digests.WORK_STANDS in str(self)
+
 
 class _Row(NamedTuple):
     """The recorded outcome of an operation."""
@@ -122,7 +127,7 @@ class Barrier:
     * An action that arrives after its compensation is refused.
     * A cancel after a confirm is refused, and so is a confirm after a cancel.
     * A confirm is refused if the database is known to have lost its try.
-    * A call is refused if its id was used before with another payload, and its compensation does nothing.
+    * A call is refused if its id was used before with another payload, and the earlier work is not undone.
 
     The records are rows of the table `dtm_barrier` in your own database, which `create_table` creates.
     Decorators such as `flask_participant` use a barrier for you. To use one directly:
@@ -170,7 +175,7 @@ class Barrier:
         self._calls = 0
         """The number of successful uses. A failed one may be retried under the same number."""
         self.has_worked = False
-        """Internal: whether the last attempt ran the work, and did not only find an earlier outcome."""
+        """Internal: whether the last attempt ran the work with success, so that its commit applies it."""
         self.action_result = "null"
         """Internal: while the work of a compensation runs, the result of its action, as it is stored."""
 
@@ -255,17 +260,26 @@ class Barrier:
                 engine or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is
                 asynchronous, await the result.
         """
-        answer: bool | Awaitable[bool] = use(connection, self.was_committed_on)
+
+        async def ask(database: Database) -> bool:
+            try:
+                return await self.was_committed_on(database)
+            except IdReused:
+                return False
+
+        answer: bool | Awaitable[bool] = use(connection, ask)
         return answer
 
     async def was_committed_on(self, database: Database) -> bool:
-        """Internal: `was_committed` on an open `Database`."""
+        """Internal: `was_committed` on an open `Database`. Raises IdReused if earlier work stands."""
 
         async def look(database: Database) -> bool:
             message = Barrier(self._gid, "msg", "00", "msg", digest=self._digest)
             try:
                 row = (await message._rows(database)).get("msg")
-            except IdReused:
+            except IdReused as error:
+                if error.work_stands:
+                    raise
                 return False
             if row is None:
                 suffix = f" RETURNING {SEND_WARNINGS}" if database.is_postgres else ""
@@ -361,9 +375,9 @@ class Barrier:
         try:
             rows = await self._rows(database)
         except IdReused as error:
-            if self._op in _COMPENSATES:
+            if self._op in _COMPENSATES and (not error.work_stands or self._trans_type == "workflow"):
                 return _Row(self._op)  # its action was refused too
-            return _Row(_REUSED, str(error))
+            return _Row(_REUSED, f"{CONFLICT}: {error}" if self._op == "cancel" else str(error))
         if row := self._recorded(rows):
             await self.rewrite(database)
             return row
@@ -387,9 +401,10 @@ class Barrier:
             await self._insert(database, self._op, _Row(self._op))
             return _Row(self._op)
         await self.begin(database)
-        self.has_worked, self.action_result = True, rows[action].answer if action else "null"
+        self.action_result = rows[action].answer if action else "null"
         row = await self._run(database, work, returns)
         await self.end(database, row)
+        self.has_worked = row.reason == self._op
         return row
 
     async def _detect_lost_try(self, database: Database, row: _Row | None) -> bool:
@@ -452,7 +467,9 @@ class Barrier:
                         f"{gid}, branch {branch_id}: the row of an earlier use of this id has just been"
                         " deleted. Nothing was changed, and it is safe to retry"
                     )
-                raise IdReused(payload_digests.reuse_refusal(self._digest))
+                done = {each for each, reason, _, _ in found if reason in (each, _UNFINISHED)}
+                stands = bool(done) and done.isdisjoint(_COMPENSATES)
+                raise IdReused(payload_digests.reuse_refusal(self._digest, self._op, work_stands=stands))
         rows = {op: _Row(reason, answer) for op, reason, answer, _ in found}
         for op, row in rows.items():
             if row.reason == _UNFINISHED:

@@ -109,8 +109,9 @@ def answer_call(
             back.
         query: The query parameters of the request.
         body: The body of the request.
-        on_commit: Called once this call has committed `work`: not for a duplicate, a refusal or a null
-            compensation, and never in an XA transaction. By default there is none.
+        on_commit: Called once this call has committed `work`, even if a standby may lack the commit: not for
+            a duplicate, a refusal or a null compensation, and never in an XA transaction. By default there is
+            none.
         method: The HTTP method of the request, for its signature. Defaults to POST.
         path: Its percent-decoded path, for its signature. Required if there is a secret.
         headers: Its headers. Required if there is a secret.
@@ -277,8 +278,10 @@ async def _answer(
     except ValueError as error:
         return _respond(400, {"message": str(error)})
     try:
-        result = await call.call_on(database, work)
-    except (ReadOnly, NotReplicated) as error:
+        response = _respond(200, await call.call_on(database, work))
+    except NotReplicated as error:  # committed here, so the retry is a duplicate and runs no callback
+        response = _respond(503, {"message": str(error)})
+    except ReadOnly as error:
         return _respond(503, {"message": str(error)})
     except (Unsupported, UnstorableText) as error:
         return _respond(400, {"message": str(error)})
@@ -286,7 +289,7 @@ async def _answer(
         return _respond(409, {"message": str(refusal)})
     if on_commit is not None and isinstance(call, Barrier) and call.has_worked:
         on_commit()
-    return _respond(200, result)
+    return response
 
 
 def _payload_type(work: Participant) -> Any:

@@ -5,7 +5,9 @@
     action    nothing                       registers the branch, writes the         yes
                                             barrier's row, runs the work, prepares
               nothing, and anything fails   rolls back                               no
-              the branch was decided        nothing                                  no: too late
+              the branch was committed      registers it, so that a rollback finds   no: too late
+                                            the conflict
+              it was rolled back or lost    nothing                                  no: too late
     commit    it is prepared                commits it                               done
               not prepared, but its row     nothing: it was committed before         done
               it was rolled back            nothing                                  no: a conflict
@@ -40,11 +42,12 @@ from types import TracebackType
 from typing import Any, Final
 
 from ._protocol.answers import LOST_BRANCH
+from ._protocol.payload_digests import WORK_STANDS
 from .barrier import Barrier, Json, conflict, parameter
 from .databases import Database, Source, Work, open_database, transact
 from .databases.prepared import Prepared, prepared
 from .databases.replication import commit_and_check
-from .errors import Refused, RolledBack
+from .errors import Refused, Rejected, RolledBack
 from .initiator import BlockingCoordinator, Coordinator
 from .io import run_outside_loop
 from .tls import File, TlsFiles
@@ -115,11 +118,16 @@ class Branch:
             await work.check_writable()
             self._avoids_reads = await work.tracks_reads()
             is_new = self._avoids_reads and await self._barrier.can_begin(database)
+            registration = self._ids | {"url": self._decision_url}
             if not is_new and (row := await self._barrier.find(database, "action")):
-                raise Refused(f"too late, after {row.reason}")
+                if row.reason != "action":
+                    raise Refused(f"too late, after {row.reason}")
+                with suppress(Rejected, RolledBack):  # the call is a late duplicate
+                    await coordinator.register(registration)
+                raise Refused(f"too late, after action: {WORK_STANDS}")
             await work.check_setup()  # before the coordinator expects this service to finish the branch
             try:
-                await coordinator.register(self._ids | {"url": self._decision_url})
+                await coordinator.register(registration)
             except RolledBack as error:
                 raise Refused(f"too late: {error}") from None
             await work.begin()

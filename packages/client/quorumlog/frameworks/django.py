@@ -132,7 +132,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
             lambda function: function.bind(path, unnamed, request),
         )
         status, text, content_type = call.respond(answer, connect, secrets)
-        if status != 200 and request.resolver_match is not None:
+        if status != 200 and not call.is_committed and request.resolver_match is not None:
             _roll_back_request(exempt)
         return HttpResponse(text, status=status, content_type=content_type, headers=BARRIER_HEADERS)
 
