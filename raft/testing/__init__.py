@@ -2,7 +2,7 @@
 whole run.
 
 `check` runs your own state machine on every node of such a cluster (docs/raft/embedding.md).
-Begin with simulator.py. The folders:
+`python -m raft.testing --help` runs seeds. Begin with simulator.py. The folders:
 
     world           clock, network and disk, all virtual.
     faults          the faults that a seed plans, and their injection.
@@ -10,7 +10,8 @@ Begin with simulator.py. The folders:
     actors          clients and operators.
     checkers        invariants after each step, and which responses clients may get.
     planted_bugs    bugs that the simulator must find.
-    runs            the counters and the trace of a run.
+    runs            one run with its counters and trace, many seeds, and the shrinking of a failing run.
+    runtime         the same simulation with complete nodes (raft.Node).
 
 VirtualClock, VirtualNetwork and PowerCutDisk know nothing of the simulator. Cluster and AnswerChecker can
 check any other run that reports its events to them.

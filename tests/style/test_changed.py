@@ -19,7 +19,7 @@ from tests.support import ROOT
         ("quorumlog_cli/main.py", {"cli", "docs", "process"}, {"server", "coordinator"}),
         ("docs/tour.md", {"docs", "style"}, {"cli", "raft"}),
         ("tests/cli/test_tx.py", {"cli", "release", "style"}, {"raft", "process"}),
-        ("tests/raft_simulator/event_loop.py", {"raft", "kvstore"}, {"raft_simulator", "library"}),
+        ("tests/raft_simulator/hosts/host.py", {"raft"}, {"raft_simulator", "library"}),
     ],
 )
 def test_a_change_selects_its_layer_and_those_above(path, runs, skips):

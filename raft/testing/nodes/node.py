@@ -4,7 +4,7 @@
 There are two kinds, and all nodes of a cluster are of the same one:
 
     CoreNode       the real core and log, in a small loop of the simulator's own (core_node.py).
-    RuntimeNode    raft.Node with all of its parts, on a virtual event loop (in tests/raft_simulator).
+    RuntimeNode    raft.Node with all of its parts, on a virtual event loop (in raft/testing/runtime).
 
 Each kind finds bugs that the other misses. Only real nodes run the runtime's code, and only core nodes
 get messages twice or out of order.

@@ -1,1 +1,1 @@
-"""What is recorded of a run: its counters, and its trace."""
+"""Runs of the simulator, and what is recorded of them. Begin with case.py."""

@@ -26,8 +26,8 @@ from kvstore.storage.errors import StateFailed
 from raft import Command, SnapshotMachine, SnapshotSource, StateMachine, Stopping
 from raft.core.types import Entry, NodeId
 from raft.testing import Violation
+from raft.testing.runtime.node import RuntimeNode
 from raft.testing.world.clock import TICK, Time
-from tests.raft_simulator.runtime.node import RuntimeNode
 from tests.support.kvstore.channel import Server
 
 FLUSH_BYTES: Final = 4000

@@ -30,10 +30,10 @@ from raft.core.types import Entry
 from raft.testing import TICK, AnswerChecker, CoreSettings, NetworkFaults, Profile, Violation
 from raft.testing.check import MEMORY_FILE_SYSTEM
 from raft.testing.faults.profile import SnapshotSettings
+from raft.testing.runtime.simulation import RuntimeSimulation
 from raft.testing.simulator import Result
+from raft.testing.world.event_loop import TICK_S, VirtualLoop
 from tests.kvstore.simulation.members import Member, Stores
-from tests.raft_simulator.event_loop import TICK_S, VirtualLoop
-from tests.raft_simulator.runtime.simulation import RuntimeSimulation
 from tests.soak.watch_and_lock_clients import Holder, Locker, Watch, Writer
 from tests.soak.watch_and_lock_judge import DATA, LEASED, Judge, Told, compare
 from tests.support.kvstore.channel import Server, connecting_to

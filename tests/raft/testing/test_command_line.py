@@ -1,4 +1,4 @@
-"""`python -m tests.raft_simulator`: what it prints, its exit status, and commands that repeat a failure."""
+"""`python -m raft.testing`: what it prints, its exit status, and commands that repeat a failure."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import re
 
 import pytest
 
+from raft.testing.__main__ import main
 from raft.testing.planted_bugs.catalog import CORE_BUGS
+from raft.testing.runs.case import Case, planted_bugs
 from raft.testing.runs.counters import NOT_WITH_CORE_NODES, NOT_WITH_RUNTIME_NODES, REACHED
+from raft.testing.runs.summary import COVERAGE_SEEDS_MIN, Summary, missing_coverage, never_reached
+from raft.testing.runtime.catalog import RUNTIME_BUGS
+from raft.testing.runtime.simulation import run_runtime_seed, runtime_profile
 from raft.testing.simulator import Result, run_seed
-from tests.raft_simulator.__main__ import main
-from tests.raft_simulator.runs.case import Case, planted_bugs
-from tests.raft_simulator.runs.summary import COVERAGE_SEEDS_MIN, Summary, missing_coverage, never_reached
-from tests.raft_simulator.runtime.catalog import RUNTIME_BUGS
-from tests.raft_simulator.runtime.simulation import run_runtime_seed, runtime_profile
 from tests.support.seeds import SEEDS_MAX, first_violation
 
 
@@ -48,7 +48,7 @@ def test_failures_end_with_status_1_and_a_line_that_reproduces_each(
     assert main(["--seeds", "0:12", *arguments]) == 1
     lines = [line for line in capsys.readouterr().out.splitlines() if line.startswith("REPRODUCE: ")]
     assert len(lines) > 1
-    found = re.match(r"REPRODUCE: python -m tests.raft_simulator (--seed .*?)  # (.*)", lines[0])
+    found = re.match(r"REPRODUCE: python -m raft.testing (--seed .*?)  # (.*)", lines[0])
     assert found is not None
     assert main([*found[1].split(), "--jobs", "1"]) == 1
     assert lines[0] in capsys.readouterr().out
@@ -92,7 +92,7 @@ def test_the_command_of_a_smaller_run_repeats_it(capsys: pytest.CaptureFixture[s
     command = ["--seed", str(seed), "--steps", "3000", "--plant", "reply-before-sync", "--jobs", "1"]
     assert main([*command, "--minimise", "1"]) == 1
     (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("MINIMISED: ")]
-    arguments, detail = line.removeprefix("MINIMISED: python -m tests.raft_simulator ").split("  # ")
+    arguments, detail = line.removeprefix("MINIMISED: python -m raft.testing ").split("  # ")
     assert main([*arguments.split(), "--jobs", "1", "--minimise", "0"]) == 1
     assert detail in capsys.readouterr().out
 
@@ -133,10 +133,7 @@ def test_runs_of_real_nodes(capsys: pytest.CaptureFixture[str]) -> None:
     bug = ["--plant", "replies-before-write", "--steps", "100", "--jobs", "1"]
     seed = first_violation(lambda seed: Case(seed, steps=100, bug=bug[1], runtime=True).run()).seed
     assert main(["--runtime", "--seed", str(seed), *bug]) == 1
-    assert (
-        f"REPRODUCE: python -m tests.raft_simulator --runtime --seed {seed} --steps 100"
-        in capsys.readouterr().out
-    )
+    assert f"REPRODUCE: python -m raft.testing --runtime --seed {seed} --steps 100" in capsys.readouterr().out
     assert main(["--runtime", "--list-plants"]) == 0
     listed = capsys.readouterr().out
     assert all(name in listed for name in (*RUNTIME_BUGS, "vote-not-durable"))

@@ -11,7 +11,7 @@ import pytest
 from raft.testing.checkers.invariants import Violation
 from raft.testing.world.clock import TICK, VirtualClock
 from raft.testing.world.disk import PowerCut
-from tests.raft_simulator.event_loop import TICK_S, VirtualLoop, VirtualWorker
+from raft.testing.world.event_loop import TICK_S, VirtualLoop, VirtualWorker
 
 
 def make(clock: VirtualClock, died: Callable[[], None] = lambda: None) -> VirtualLoop:

@@ -13,10 +13,10 @@ from raft.testing.faults.lasting import LastingFaults, draw_lasting_faults
 from raft.testing.faults.parts import PARTS, left_out
 from raft.testing.faults.profile import CoreSettings, Profile
 from raft.testing.nodes.snapshots import STALL_TICKS
+from raft.testing.runtime.node import RuntimeNode
+from raft.testing.runtime.simulation import RuntimeSimulation, runtime_profile
 from raft.testing.simulator import Result, Simulation
 from raft.testing.world.clock import TICK
-from tests.raft_simulator.runtime.node import RuntimeNode
-from tests.raft_simulator.runtime.simulation import RuntimeSimulation, runtime_profile
 
 
 def profile_of(seed: int, *kinds: str, voters: int = 5) -> Profile:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raft.testing.faults.parts import PARTS, STOPS, parts_of
+from raft.testing.runs.case import Case
+from raft.testing.runs.minimise import minimise
 from raft.testing.simulator import Simulation
-from tests.raft_simulator.runs.case import Case
-from tests.raft_simulator.runs.minimise import minimise
 
 FAILS = Case(0, steps=3000, bug="reply-before-sync")
 

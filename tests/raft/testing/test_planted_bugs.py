@@ -20,10 +20,10 @@ from raft.testing import planted_bugs
 from raft.testing.checkers.invariants import INVARIANTS
 from raft.testing.checkers.linearizability import RULES
 from raft.testing.planted_bugs.elections_and_reads import somebody_stays_deaf
+from raft.testing.runs.case import CORE_BUGS, Case
+from raft.testing.runtime.catalog import RUNTIME_BUGS
+from raft.testing.runtime.simulation import RuntimeSimulation
 from raft.testing.simulator import STEPS, Result, Simulation
-from tests.raft_simulator.runs.case import CORE_BUGS, Case
-from tests.raft_simulator.runtime.catalog import RUNTIME_BUGS
-from tests.raft_simulator.runtime.simulation import RuntimeSimulation
 from tests.support.seeds import first_violation
 
 FOUND_DIRECTLY_ONLY = {
@@ -107,7 +107,7 @@ def test_a_planted_bug_replaces_only_methods_that_exist() -> None:
     """After a method is renamed, the bug that replaces it would otherwise do nothing."""
     found = 0
     shipped = [each.name for each in pkgutil.iter_modules(planted_bugs.__path__, f"{planted_bugs.__name__}.")]
-    for module in (*shipped, "tests.raft_simulator.joint_bugs", "tests.raft_simulator.runtime.planted_bugs"):
+    for module in (*shipped, "raft.testing.runtime.planted_bugs"):
         for cls in vars(importlib.import_module(module)).values():
             if not inspect.isclass(cls) or cls.__module__ != module or cls.__base__ is object:
                 continue

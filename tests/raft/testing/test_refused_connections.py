@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
+from raft.testing.runtime.simulation import run_runtime_seed
 from raft.testing.simulator import Simulation, run_seed
-from tests.raft_simulator.runtime.simulation import run_runtime_seed
 from tests.support.seeds import safe_runs
 
 

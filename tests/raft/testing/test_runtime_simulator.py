@@ -17,10 +17,10 @@ from raft.runtime.driver import Driver
 from raft.runtime.node import Node
 from raft.runtime.proposals import shared_rounds
 from raft.testing.faults.profile import Profile, grows_from_one
+from raft.testing.runtime.planted_bugs import disks_are_old
+from raft.testing.runtime.simulation import RuntimeSimulation, run_runtime_seed, runtime_profile
 from raft.testing.simulator import Result
-from tests.raft_simulator.event_loop import TICK_S
-from tests.raft_simulator.runtime.planted_bugs import disks_are_old
-from tests.raft_simulator.runtime.simulation import RuntimeSimulation, run_runtime_seed, runtime_profile
+from raft.testing.world.event_loop import TICK_S
 from tests.support.seeds import run_until_counted, safe_runs
 
 STEPS = 2000

@@ -17,8 +17,8 @@ from raft.core.messages import Message
 from raft.core.raft import Raft
 from raft.testing.core_bug import CoreBug
 from raft.testing.runs.counters import NOT_WITH_CORE_NODES, REACHED, add_counts
+from raft.testing.runtime.simulation import run_runtime_seed
 from raft.testing.simulator import Result, Simulation, run_seed
-from tests.raft_simulator.runtime.simulation import run_runtime_seed
 from tests.support.seeds import first_violation, run_until_counted, safe_runs
 
 REACHED_BY_REAL_NODES = (
@@ -79,7 +79,7 @@ def test_a_run_does_not_depend_on_the_hash_seed(arguments: tuple[str, ...]) -> N
     traces = set()
     for hash_seed in ("1", "2"):
         done = subprocess.run(
-            [sys.executable, "-m", "tests.raft_simulator", *arguments, "--trace", "--heartbeats"],
+            [sys.executable, "-m", "raft.testing", *arguments, "--trace", "--heartbeats"],
             capture_output=True,
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             check=True,

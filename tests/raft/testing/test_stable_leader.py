@@ -18,9 +18,9 @@ from raft.testing.core_bug import CoreBug
 from raft.testing.faults.partitions import Link, all_but
 from raft.testing.faults.parts import PARTS, STOPS, left_out
 from raft.testing.faults.profile import CoreSettings, NetworkFaults, Profile
+from raft.testing.runtime.simulation import RuntimeSimulation, runtime_profile
 from raft.testing.simulator import Simulation
 from raft.testing.world.clock import TICK
-from tests.raft_simulator.runtime.simulation import RuntimeSimulation, runtime_profile
 
 ELECTION_TICKS = 10
 SETTLES, LASTS = 6, 15

@@ -24,10 +24,10 @@ from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.invariants import Violation
 from raft.testing.nodes.node import CLUSTER_ID
 from raft.testing.world.clock import TICK, Time
+from raft.testing.world.event_loop import TICK_S, VirtualLoop, VirtualWorker
 from raft.transport.copies import PeerProcesses
 from raft.transport.handshake import PROBE_TIMEOUT_S
 from raft.transport.interface import CopyOfMember, Peer, PipeBroken, TransportHandler, TransportStats
-from tests.raft_simulator.event_loop import TICK_S, VirtualLoop, VirtualWorker
 from tests.raft_simulator.hosts.machine import ComparingMachine
 
 if TYPE_CHECKING:

@@ -24,10 +24,10 @@ from typing import Final
 from raft.core.errors import RaftError
 from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.invariants import Violation
+from raft.testing.runtime.node import initial_members
 from raft.testing.world.clock import Time, VirtualClock
-from tests.raft_simulator.event_loop import VirtualLoop
+from raft.testing.world.event_loop import VirtualLoop
 from tests.raft_simulator.hosts.copied_host import KEEPALIVE_S, SECOND, Host, Process
-from tests.raft_simulator.runtime.node import initial_members
 
 FAULTS: Final = 14
 RETURN_S_MAX: Final = 15

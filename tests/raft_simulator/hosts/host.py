@@ -28,6 +28,7 @@ from raft.storage.errors import WrongIdentity
 from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.invariants import Violation
 from raft.testing.nodes.node import CLUSTER_ID
+from raft.testing.world.event_loop import VirtualLoop, VirtualWorker
 from raft.transport.codec import PROTOCOL_VERSION, Handshake
 from raft.transport.describe import JoinHandler
 from raft.transport.handshake import Admission
@@ -44,7 +45,6 @@ from raft.transport.interface import (
 )
 from raft.transport.options import LocalMember
 from raft.transport.unlisted_peers import UnlistedPeers
-from tests.raft_simulator.event_loop import VirtualLoop, VirtualWorker
 from tests.raft_simulator.hosts.machine import ComparingMachine
 
 if TYPE_CHECKING:

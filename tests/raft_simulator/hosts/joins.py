@@ -38,10 +38,10 @@ from raft.core.types import NO_NODE, Membership, NodeId
 from raft.runtime.node import Node
 from raft.storage.directory import InitialMember
 from raft.testing.checkers.invariants import Violation
+from raft.testing.runtime.node import initial_members
 from raft.testing.world.clock import TICK, Time, VirtualClock
-from tests.raft_simulator.event_loop import TICK_S, VirtualLoop
+from raft.testing.world.event_loop import TICK_S, VirtualLoop
 from tests.raft_simulator.hosts.host import Host, Process
-from tests.raft_simulator.runtime.node import initial_members
 
 SECOND: Final[Time] = int(TICK / TICK_S)
 FAULTS: Final = 60

@@ -19,9 +19,9 @@ from raft.runtime.state_machine import SnapshotChunk, SnapshotMachine
 from raft.runtime.stats import NodeStats
 from raft.storage.directory import InitialMember
 from raft.testing.world.clock import TICK, VirtualClock
+from raft.testing.world.event_loop import TICK_S, VirtualLoop
 from raft.transport.interface import Pipe, PipeBroken, Transport
 from raft.transport.snapshot_codec import Outcome, SnapshotAccept, SnapshotResult, encode
-from tests.raft_simulator.event_loop import TICK_S, VirtualLoop
 
 RECEIVER: NodeId = 2
 KEEP_S = 10.0

@@ -26,13 +26,13 @@ from raft.testing.checkers.cluster import NodeRecord
 from raft.testing.checkers.key_value_state import KeyValueApplication
 from raft.testing.faults.partitions import both_ways
 from raft.testing.nodes.state_machine import DurableState
+from raft.testing.runtime.second_history import SecondHistory, carry_over
 from raft.testing.world.clock import TICK
 from raft.transport.interface import IdentityRefused
-from tests.raft_simulator.runtime.second_history import SecondHistory, carry_over
 
 if TYPE_CHECKING:
+    from raft.testing.runtime.node import RuntimeNode
     from raft.testing.world.interface import World
-    from tests.raft_simulator.runtime.node import RuntimeNode
 
 COPIES_KEPT_MAX = 3
 

@@ -11,11 +11,11 @@ from raft.semisync.tracker import AckTracker
 from raft.testing.core_bug import CoreBug
 from raft.testing.nodes.core_node import CoreNode
 from raft.testing.planted_bugs import catalog
+from raft.testing.planted_bugs.joint_consensus import JOINT_BUGS
+from raft.testing.runtime.catalog import RUNTIME_BUGS, RuntimeBug
+from raft.testing.runtime.simulation import RuntimeSimulation, runtime_profile
 from raft.testing.simulator import STEPS, Result, Simulation
 from raft.testing.world.interface import Trace
-from tests.raft_simulator.joint_bugs import JOINT_BUGS
-from tests.raft_simulator.runtime.catalog import RUNTIME_BUGS, RuntimeBug
-from tests.raft_simulator.runtime.simulation import RuntimeSimulation, runtime_profile
 
 CORE_BUGS = catalog.CORE_BUGS | JOINT_BUGS
 

@@ -20,10 +20,10 @@ from raft.runtime.state_machine import Command, SnapshotSink, SnapshotSource, fi
 from raft.storage.log_store import LogStore
 from raft.testing.checkers.invariants import Violation
 from raft.testing.world.clock import TICK
-from tests.raft_simulator.event_loop import TICK_S
+from raft.testing.world.event_loop import TICK_S
 
 if TYPE_CHECKING:
-    from tests.raft_simulator.runtime.node import RuntimeNode
+    from raft.testing.runtime.node import RuntimeNode
 
 
 def watched(make: type[Raft], node: RuntimeNode) -> type[Raft]:

@@ -11,8 +11,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raft.testing.faults.parts import STOPS, parts_of
+from raft.testing.runs.case import Case
 from raft.testing.simulator import Result
-from tests.raft_simulator.runs.case import Case
 
 RUNS_MAX = 60
 """Limit of runs for one failing seed."""

@@ -24,6 +24,7 @@ from raft.core.messages import ChangeRequest, Message, Propose
 from raft.core.types import NodeId
 from raft.storage.errors import IncarnationMismatch
 from raft.testing.world.clock import TICK, Time
+from raft.testing.world.event_loop import VirtualLoop
 from raft.testing.world.interface import World
 from raft.transport.interface import IdentityRefused, Peer, Pipe, PipeBroken, TransportHandler, TransportStats
 from raft.transport.pipe import (
@@ -34,14 +35,13 @@ from raft.transport.pipe import (
     Inbox,
     check_frame,
 )
-from tests.raft_simulator.event_loop import VirtualLoop
 
 if TYPE_CHECKING:
     from random import Random
 
     from raft.runtime.driver import Driver
     from raft.storage.directory import DataDirectory
-    from tests.raft_simulator.runtime.replaced_disks import ReplacedDisks
+    from raft.testing.runtime.replaced_disks import ReplacedDisks
 
 NOTICED = 0.5
 """Share of sends in which the sender knows that nothing can reach the other end just now."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from raft.runtime.node import Node
 from raft.testing.core_bug import Conditions, one_line
 from raft.testing.faults.profile import grows_from_one
-from tests.raft_simulator.runtime import planted_bugs as runtime
+from raft.testing.runtime import planted_bugs as runtime
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,10 +17,10 @@ from raft.testing.actors.ack_operator import AckOperator
 from raft.testing.actors.membership_operator import Operator
 from raft.testing.checkers.invariants import Violation
 from raft.testing.nodes.node import SimNode
+from raft.testing.runtime.node import RuntimeNode, peer_url
+from raft.testing.runtime.replaced_disks import cut_off, is_grown
+from raft.testing.world.event_loop import TICK_S
 from raft.testing.world.interface import World
-from tests.raft_simulator.event_loop import TICK_S
-from tests.raft_simulator.runtime.node import RuntimeNode, peer_url
-from tests.raft_simulator.runtime.replaced_disks import cut_off, is_grown
 
 EXPECTED_ERRORS = (ChangeRefused, NotLeader, OutcomeUnknown, Stopping, TransferFailed)
 """How a change or a transfer may fail."""

@@ -40,14 +40,14 @@ from raft.testing.faults.lost_data import maybe_lose_data
 from raft.testing.nodes.node import CLUSTER_ID, INBOX_MESSAGES_MAX, SimNode, small_options
 from raft.testing.nodes.requests import Caller
 from raft.testing.nodes.snapshots import STEP_DELAY_MAX
+from raft.testing.runtime.calls import ClientCalls, RefusableCaller
+from raft.testing.runtime.instrumented import PausingMachine, WatchedLog, WatchedMachine, watched
+from raft.testing.runtime.replaced_disks import ReplacedDisks
+from raft.testing.runtime.transport import VirtualTransport
 from raft.testing.world.clock import TICK, Time
 from raft.testing.world.disk import PowerCut, PowerCutDisk
+from raft.testing.world.event_loop import TICK_S, VirtualLoop, VirtualWorker
 from raft.testing.world.interface import World
-from tests.raft_simulator.event_loop import TICK_S, VirtualLoop, VirtualWorker
-from tests.raft_simulator.runtime.calls import ClientCalls, RefusableCaller
-from tests.raft_simulator.runtime.instrumented import PausingMachine, WatchedLog, WatchedMachine, watched
-from tests.raft_simulator.runtime.replaced_disks import ReplacedDisks
-from tests.raft_simulator.runtime.transport import VirtualTransport
 
 LOG_BYTES_NEVER = 1 << 40
 """The limit of a log that is never cut."""

@@ -14,12 +14,12 @@ from raft.core.ready import Role
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.testing.checkers.linearizability import Operation
 from raft.testing.nodes.requests import Caller
+from raft.testing.runtime.acknowledgements import AckChecker
+from raft.testing.world.event_loop import TICK_S
 from raft.testing.world.interface import World
-from tests.raft_simulator.event_loop import TICK_S
-from tests.raft_simulator.runtime.acknowledgements import AckChecker
 
 if TYPE_CHECKING:
-    from tests.raft_simulator.runtime.node import RuntimeNode
+    from raft.testing.runtime.node import RuntimeNode
 
 ACK_REQUESTS_SHARE = 0.4
 """Share of the writes that ask for acknowledgements themselves, while policies are set."""

@@ -8,6 +8,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from raft.testing.runs.case import Case
 from raft.testing.runs.counters import (
     GROUPS,
     NOT_WITH_CORE_NODES,
@@ -17,7 +18,6 @@ from raft.testing.runs.counters import (
     new_counts,
 )
 from raft.testing.simulator import Result
-from tests.raft_simulator.runs.case import Case
 
 CHUNK_SEEDS = 10
 """Seeds that a worker process gets at a time: enough to make the overhead small, few enough for steady

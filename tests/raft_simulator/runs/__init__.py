@@ -1,1 +1,0 @@
-"""Runs of the simulator, as the command line needs them. Begin with case.py."""
