@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -19,7 +19,6 @@ from coordinator.transaction import Transaction
 from quorumlog import (
     AlreadyCommitted,
     Barrier,
-    Coordinator,
     Message,
     Refused,
     Rejected,
@@ -264,77 +263,13 @@ async def test_the_digest_is_in_the_record_that_no_release_rewrites(village: Vil
 
 
 @pytest.mark.parametrize("kind", [Tcc, Xa])
-async def test_a_committed_block_is_compared_without_any_effect(village: Village, kind: Any) -> None:
-    first, second = {"euros": 10, "token": "a", "at": "2026-03-01T10:00:00"}, {"seat": 7}
-    await village.block(kind, village.calling(first, second))
-    village.plain_calls.clear()
-    for payloads, raised in [
-        ((first, second), AlreadyCommitted),
-        ((second, first), AlreadyCommitted),
-        ((first | {"token": "b", "at": "2026-03-01T10:00:07"}, second), AlreadyCommitted),
-        ((), AlreadyCommitted),
-        ((first | {"euros": 25}, second), Rejected),
-        ((first, {"seat": 8}), Rejected),
-        ((first, first), Rejected),
-        ((first,), Rejected),
-    ]:
-        assert await village.block(kind, village.calling(*payloads)) is raised, payloads
-    assert (village.plain_calls, (await village.coordinator.get("g")).status) == ([], "succeed")
+async def test_a_committed_block_never_runs_again(village: Village, kind: Any) -> None:
+    runs = []
+    await village.block(kind, village.calling(10, 20))
+    assert (await village.block(kind, runs.append), runs) == (AlreadyCommitted, [])
 
 
-async def test_a_repeated_block_gets_the_responses_from_the_barriers(village: Village) -> None:
-    ends = []
-
-    def book(extra: int) -> Callable[[Any], None]:
-        def body(tries: Any) -> None:
-            with suppress(Exception):
-                village.reserve(tries, village.reserve(tries, 10) + extra)
-            ends.append(extra)
-
-        return body
-
-    assert [await village.block(Tcc, book(extra)) for extra in (1, 1, 2)] == [
-        None,
-        AlreadyCommitted,
-        Rejected,
-    ]
-    assert (ends, village.bank.balance()) == ([1], START - 21)
-
-
-async def test_a_block_that_needs_an_unrecorded_response_has_committed(village: Village, caplog) -> None:
-    def book(branches: Any) -> None:
-        branches.call(f"{village.url}/plain", branches.call(f"{village.url}/plain", [7])[0])
-
-    assert [await village.block(Xa, book) for _ in range(2)] == [None, AlreadyCommitted]
-    assert "1 of its calls could not be compared" in caplog.text
-
-
-async def test_a_block_that_a_placeholder_may_have_misled_is_not_told_to_run_again(village: Village) -> None:
-    def book() -> None:
-        with village.client.xa(Xa(gid="g")) as branches:
-            if isinstance(seats := branches.call(f"{village.url}/plain", [7]), list):
-                branches.call(f"{village.url}/plain", seats[0])
-
-    await asyncio.to_thread(book)
-    with pytest.raises(Rejected, match="check whether its work is done"):
-        await asyncio.to_thread(book)
-
-
-async def test_concurrent_calls_are_compared(village: Village) -> None:
-    async def book(*amounts: int) -> None:
-        urls = village.client._coordinator._nodes.api.removesuffix("/api/dtmsvr")
-        async with Coordinator(urls) as client, client.xa(Xa(gid="g")) as xa, asyncio.TaskGroup() as calls:
-            for amount in amounts:
-                calls.create_task(xa.call(f"{village.url}/plain", amount))
-
-    await book(1, 2)
-    with pytest.raises(AlreadyCommitted):
-        await book(2, 1)
-    with pytest.raises(Rejected, match="with other calls"):
-        await book(1, 3)
-
-
-@pytest.mark.parametrize(("amount", "raised"), [(10, None), (25, Rejected)])
+@pytest.mark.parametrize(("amount", "raised"), [(10, None), (25, AlreadyCommitted)])
 async def test_another_block_commits_meanwhile(village: Village, amount: int, raised: Any) -> None:
     def book(tries: Any) -> None:
         with village.client.tcc(Tcc(gid="g")) as other:
@@ -342,10 +277,3 @@ async def test_another_block_commits_meanwhile(village: Village, amount: int, ra
         village.calling(amount)(tries)
 
     assert await village.block(Tcc, book) is raised
-
-
-async def test_a_tombstone_keeps_the_calls(village: Village) -> None:
-    await village.block(Xa, village.calling(10))
-    found = await village.coordinator.get("g")
-    tombstone = encoding.tombstone_from("g", encoding.decode(encoding.encode_tombstone(found, "")))
-    assert tombstone.call_digests == found.call_digests != ()

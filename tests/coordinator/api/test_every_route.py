@@ -95,7 +95,12 @@ def initiator_requests(gid: str) -> Iterator[tuple[str, dict]]:
         for method in "prepare", "registerBranch", "submit", "abort":
             yield f"POST {DTM}/{method}", body
             yield "POST /api/json-rpc", {"jsonrpc": "2.0", "id": "1", "method": method, "params": body}
-        for method in "registerTccBranch", "registerXaBranch":
+        for method in (
+            "registerTccBranch",
+            "registerXaBranch",
+            "prepareWithFingerprint",
+            "submitWithFingerprint",
+        ):
             yield f"POST {DTM}/{method}", body
     yield f"POST {DTM}/prepareWorkflow", {"gid": gid, "trans_type": "workflow"}
 

@@ -19,6 +19,7 @@ from tests.support.coordinator.serving import SETTINGS
 
 API = json.loads((ROOT / "docs/reference/coordinator.openapi.json").read_text())
 OTHER_NAMES = {f"/api/dtmsvr/register{model}Branch" for model in ("Tcc", "Xa")}
+OTHER_NAMES |= {f"/api/dtmsvr/{name}WithFingerprint" for name in ("prepare", "submit")}
 
 
 def test_it_has_every_route() -> None:
