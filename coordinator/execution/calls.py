@@ -191,6 +191,7 @@ class Calls:
             transaction.calls[key].attempts,
             transaction.protocol,
             digest,
+            transaction.fingerprint_hash,
         )
 
 

@@ -60,8 +60,9 @@ class Request:
     attempt: int
     protocol: str = ""
     digest: str = ""
-    fingerprint_hash: str = ""
     """Lets a barrier tell two uses of one `gid` apart; "" if there is none."""
+    fingerprint_hash: str = ""
+    """Overrules the digest at a barrier whose rows have one too."""
 
     def is_post(self) -> bool:
         """DTM's participants expect a POST for XA, although it has no payload."""

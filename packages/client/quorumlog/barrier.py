@@ -59,7 +59,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from . import recent_tries
-from ._protocol import payload_digests
+from ._protocol import fingerprints, payload_digests
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
@@ -147,6 +147,7 @@ class Barrier:
         *,
         action_done: bool = False,
         digest: str = "",
+        fingerprint_hash: str = "",
     ) -> None:
         """Create the barrier of one request.
 
@@ -160,14 +161,21 @@ class Barrier:
                 if `forget` has deleted the action's row, and the action itself never runs again.
             digest: The query parameter `quorumlog_digest`, which tells two uses of one `gid` apart. By
                 default, every call with this `gid` belongs to the same transaction.
+            fingerprint_hash: The query parameter `quorumlog_fingerprint`. If both uses have one, it is
+                compared instead of `digest`. By default there is none.
 
         Raises:
             ValueError: An argument is empty or too long, or contains spaces or control characters.
         """
         self._gid = check_name("gid", gid, 128)
-        self._trans_type = check_name("trans_type", trans_type, 36 if digest else 45)
         self._digest = digest and check_name(payload_digests.PARAMETER, digest, 8)
-        """It shares the column `trans_type`, so that existing tables need no migration."""
+        self._fingerprint_hash = fingerprint_hash and check_name(
+            fingerprints.PARAMETER, fingerprint_hash, fingerprints.HASH_CHARACTERS
+        )
+        self._hashes = f"#{fingerprint_hash}" * bool(fingerprint_hash) + f" {digest}" * bool(digest)
+        """They share the column `trans_type`, so that existing tables need no migration. The digest comes
+        last, since release 0.7.0 takes everything after the space for it."""
+        self._trans_type = check_name("trans_type", trans_type, 45 - len(self._hashes))
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
         self._is_action_done = action_done
@@ -196,11 +204,12 @@ class Barrier:
         gid, trans_type, branch_id, op = (
             parameter(query, name) for name in ("gid", "trans_type", "branch_id", "op")
         )
-        action_done, digest = (
-            parameter(query, ACTION_DONE) == "1",
-            parameter(query, payload_digests.PARAMETER),
+        barrier = cls(
+            *(gid, trans_type, branch_id, op),
+            action_done=parameter(query, ACTION_DONE) == "1",
+            digest=parameter(query, payload_digests.PARAMETER),
+            fingerprint_hash=parameter(query, fingerprints.PARAMETER),
         )
-        barrier = cls(gid, trans_type, branch_id, op, action_done=action_done, digest=digest)
         barrier._requires_try = parameter(query, REQUIRE_TRY) == "1"
         return barrier
 
@@ -274,7 +283,9 @@ class Barrier:
         """Internal: `was_committed` on an open `Database`. Raises IdReused if earlier work stands."""
 
         async def look(database: Database) -> bool:
-            message = Barrier(self._gid, "msg", "00", "msg", digest=self._digest)
+            message = Barrier(
+                self._gid, "msg", "00", "msg", digest=self._digest, fingerprint_hash=self._fingerprint_hash
+            )
             try:
                 row = (await message._rows(database)).get("msg")
             except IdReused as error:
@@ -461,7 +472,7 @@ class Barrier:
                 error.add_note(_CREATE_TABLE)
             raise
         for op, _, _, kind in found:
-            if self._digest and kind.partition(" ")[2] not in ("", self._digest):
+            if not self._is_same_use(kind):
                 if not await self._rewrite(database, op, kind):  # a standby that lags may have been read
                     raise RuntimeError(
                         f"{gid}, branch {branch_id}: the row of an earlier use of this id has just been"
@@ -479,12 +490,18 @@ class Barrier:
                 )
         return rows
 
+    def _is_same_use(self, trans_type: str) -> bool:
+        """Return whether a row with this column belongs to the same use of the id as this call."""
+        kind, _, digest = trans_type.partition(" ")
+        matches = not self._digest or digest in ("", self._digest)
+        return fingerprints.is_retry(kind.partition("#")[2], self._fingerprint_hash, otherwise=matches)
+
     async def _insert(self, database: Database, op: str, row: _Row, suffix: str = "") -> None:
         await database.execute(
             "INSERT INTO dtm_barrier"  # noqa: S608 - only a constant
             " (gid, branch_id, op, barrier_id, trans_type, reason, answer, created_unix_s)"
             f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){suffix}",
-            *(*self._key(op), f"{self._trans_type} {self._digest}".rstrip(), *row, int(time.time())),
+            *(*self._key(op), self._trans_type + self._hashes, *row, int(time.time())),
         )
 
 

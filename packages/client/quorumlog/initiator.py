@@ -290,8 +290,10 @@ class Coordinator:
                 delivered. Only if the database stops responding, its standby may lack the commit, or the
                 caller is interrupted, is the outcome open until the coordinator checks back.
         """
-        digest = message._digest()
-        barrier = partial(Barrier, message.gid, message.KIND, "00", "msg", digest=digest)
+        digest, stated = message._digest(), message._fingerprint_hash()
+        barrier = partial(
+            Barrier, message.gid, message.KIND, "00", "msg", digest=digest, fingerprint_hash=stated
+        )
         try:
             await self._prepare("prepare", message.to_wire() | {payload_digests.FIELD: digest})
         except AlreadyCommitted:
