@@ -10,12 +10,13 @@ stored in one write, so after a crash the call is retried and refused again.
     ------------------------------------------  ---------  ---------------------------------------
     a saga that has other steps to compensate   submitted  is retried, even if no work stands
     any other saga                              aborting   is over; `coordinator.models.saga` waits
-    a message's check-back                      prepared   is retried
+    a message's sender or check-back            prepared   the check-back is retried
     a message's step, a confirm or a cancel     unchanged  is retried
 """
 
 from __future__ import annotations
 
+from coordinator.models.message import CHECK_BACK
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
 from quorumlog._protocol.hints import tx_command
 from quorumlog._protocol.payload_digests import ID_REUSED, NO_WORK_STANDS, WORK_STANDS, is_reuse_refusal
@@ -32,10 +33,10 @@ def refuse(transaction: Transaction, key: CallKey, detail: str) -> CallStatus:
     """Handle such a refusal before it is recorded. Return the new status of the call."""
     is_step = transaction.model == "saga" and key.op in ("action", "compensate")
     if not is_step or (transaction.status is Status.SUBMITTED and _may_compensate(transaction, key)):
-        flag(transaction, key, detail, can_roll_back=is_step)
+        _flag(transaction, key, detail, can_roll_back=is_step)
         return CallStatus.PREPARED
     if NO_WORK_STANDS not in detail and not _has_operator_decided(transaction, key):
-        flag(transaction, key, detail)
+        _flag(transaction, key, detail)
         if not transaction.status.is_final:
             transaction.status, transaction.rollback_reason = Status.ABORTING, _finding(detail)
     if key.op == "compensate":
@@ -44,7 +45,16 @@ def refuse(transaction: Transaction, key: CallKey, detail: str) -> CallStatus:
     return CallStatus.FAILED
 
 
-def flag(transaction: Transaction, key: CallKey, detail: str, *, can_roll_back: bool = False) -> None:
+def hold_message(transaction: Transaction, reason: str) -> bool:
+    """Flag a message whose sender aborts it because earlier work stands. Return whether it must wait."""
+    if transaction.model != "msg":
+        return False
+    if is_refusal(transaction, reason) and NO_WORK_STANDS not in reason:
+        _flag(transaction, CHECK_BACK, reason)
+    return bool(transaction.last_error)
+
+
+def _flag(transaction: Transaction, key: CallKey, detail: str, *, can_roll_back: bool = False) -> None:
     """Tell an operator of such a refusal, and what to do."""
     if not transaction.status.is_final:
         stop, rollback = (tx_command(verb, "ID", options="--reason TEXT") for verb in ("stop", "rollback"))
