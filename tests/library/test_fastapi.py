@@ -33,6 +33,7 @@ from quorumlog import Refused, fastapi_participant
 from quorumlog.databases.base import RowExists
 from quorumlog.xa import Branch
 from tests.library.bank import START, Bank
+from tests.library.cancelled_waits import cancelled_waits
 from tests.library.web import Reply, Request, ask_asgi
 
 if TYPE_CHECKING:
@@ -230,6 +231,21 @@ def test_background_tasks_follow_the_commit(bank: Bank, outcomes: Any, mails: An
     for _ in range(3):
         ask(app)
     assert sent == mails
+
+
+@pytest.mark.parametrize(("count", "status", "mails"), [(1, 200, [1]), (9, 409, [])])
+def test_background_tasks_do_not_wait_for_a_standby(bank: Bank, count: int, status: int, mails: Any) -> None:
+    sent: list[int] = []
+
+    def work(cursor: Cursor, count: int, tasks: BackgroundTasks) -> None:
+        tasks.add_task(sent.append, count)
+        if count > 3:
+            raise Refused("too many")
+
+    app = serve(bank.connect, work)
+    with cancelled_waits():
+        assert ask(app, "action", count)[0] == 503
+    assert (ask(app, "action", count)[0], sent) == (status, mails)
 
 
 def test_no_background_task_if_a_duplicate_wins_after_a_conflict(bank: Bank) -> None:

@@ -35,6 +35,7 @@ from tests.library.bank import START, Bank
 from tests.library.town import Town
 
 FIRST, SECOND = "11111111", "22222222"
+STANDS = "earlier work under this id stands"
 
 
 class Village(Town):
@@ -91,6 +92,15 @@ class Village(Town):
                 await asyncio.sleep(0.01)
         return found
 
+    async def stop_flagged(self, status: str) -> None:
+        """Check that the transaction waits for an operator because earlier work stands, and end it."""
+        await self.flagged()
+        await self.coordinator.retry("g", "ada")
+        found = await self.flagged()
+        assert (found.status, STANDS in found.attention()) == (status, True)
+        await self.coordinator.stop("g", "ada")
+        assert not (await self.coordinator.get("g")).attention()
+
 
 @pytest.fixture
 def new_cluster(bank: Bank, tmp_path: Path) -> Callable[[], Any]:
@@ -126,8 +136,17 @@ def call(bank: Bank, op: str, digest: str) -> str:
 def test_a_second_use_is_refused_and_undoes_nothing(bank: Bank, do: str, undo: str) -> None:
     call(bank, do, FIRST)
     assert "used before with another payload" in call(bank, do, SECOND)
-    assert (call(bank, undo, SECOND), bank.rows()) == (None, {do})
+    assert (STANDS in call(bank, undo, SECOND), bank.rows()) == (True, {do})
     assert (call(bank, do, FIRST), call(bank, undo, FIRST)) == (f"{do} {FIRST}", f"{undo} {FIRST}")
+    assert (STANDS in call(bank, do, SECOND), call(bank, undo, SECOND)) == (False, None)
+
+
+def test_release_0_7_0_recognizes_the_refusals(bank: Bank) -> None:
+    call(bank, "action", FIRST)
+    assert f"this id was used before with another payload than {SECOND}: use a new id" in call(
+        bank, "action", SECOND
+    )
+    assert call(bank, "cancel", SECOND).startswith("conflicting decision")
 
 
 @pytest.mark.parametrize(("first", "second"), [("", SECOND), (FIRST, "")])
@@ -153,16 +172,41 @@ def test_a_try_that_is_only_looked_up_never_runs(bank: Bank) -> None:
 # --- once the cluster has forgotten the id ---
 
 
-async def test_a_saga_is_rolled_back_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
+async def test_a_saga_needs_attention_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
     for _ in range(2):
         async with new_cluster() as village:
             await asyncio.to_thread(village.client.run, village.paying(10, 20))
     async with new_cluster() as village:
-        with pytest.raises(RolledBack, match="used before with another payload"):
-            await asyncio.to_thread(village.client.run, village.paying(10, 25))
-        await village.coordinator.wait("g", 60)
+        with pytest.raises(RolledBack, match=STANDS) as raised:
+            await asyncio.to_thread(village.client.run, village.paying(10, 25, request_timeout_s=1))
+        assert "new id" not in str(raised.value)
         assert [each.op for each in await village.coordinator.timeline("g")] == ["action"]
+        assert (await village.flagged()).due > 3_600_000, "the executor does not poll it"
+        await village.stop_flagged("aborting")
     assert bank.balance() == START - 30
+
+
+async def test_a_saga_just_fails_if_the_earlier_work_was_undone(village: Village) -> None:
+    for op in ("action", "compensate"):
+        call(village.bank, op, FIRST)
+    await asyncio.to_thread(village.client.submit, village.paying(10))
+    assert (await village.coordinator.wait("g", 60)).status == "failed"
+    assert not (await village.coordinator.get("g")).attention()
+
+
+async def test_a_saga_needs_attention_if_only_its_compensation_meets_the_work(village: Village) -> None:
+    call(village.bank, "action", FIRST)
+    saga = Saga(gid="g").step(f"{village.url}/plain", compensate=f"{village.url}/give", payload="FAILURE")
+    await asyncio.to_thread(village.client.submit, saga)
+    await village.stop_flagged("aborting")
+
+
+@pytest.mark.slow
+async def test_a_message_needs_attention_if_only_its_check_back_meets_the_work(village: Village) -> None:
+    Barrier("g", "msg", "00", "msg", digest=FIRST).call(village.bank.connect, lambda _: None)
+    body = village.message(10).to_wire() | {"timeout_to_fail": 1}
+    await asyncio.to_thread(run_outside_loop, village.client._coordinator._post("prepare", body))
+    await village.stop_flagged("prepared")
 
 
 @pytest.mark.parametrize("concurrent", [False, True])
@@ -198,7 +242,8 @@ async def test_a_message_is_rejected_unless_it_is_the_same(new_cluster, bank: Ba
     async with new_cluster() as village:
         with pytest.raises(Rejected, match="used before with another payload"):
             await send(village, 25)
-        assert (await village.coordinator.get("g")).status == "failed"
+        assert (await village.coordinator.get("g")).attention()
+        await village.stop_flagged("prepared")
     async with new_cluster() as village:  # without a local transaction, only its receiver notices
         await asyncio.to_thread(village.client.submit, village.message(25))
         assert "01/action: its id was used before" in (await village.flagged()).attention()
@@ -206,11 +251,19 @@ async def test_a_message_is_rejected_unless_it_is_the_same(new_cluster, bank: Ba
 
 
 @pytest.mark.slow
-async def test_a_block_is_rolled_back_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
-    for amount, status in ((10, "succeed"), (10, "succeed"), (25, "failed")):
+async def test_a_block_needs_attention_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
+    def pay(village: Village, amount: int) -> None:
+        with village.client.tcc(Tcc(gid="g")) as tries:
+            village.reserve(tries, amount)
+
+    for _ in range(2):
         async with new_cluster() as village:
-            await village.block(Tcc, lambda tries: village.reserve(tries, amount))  # noqa: B023
-            assert (await village.coordinator.get("g")).status == status
+            await asyncio.to_thread(pay, village, 10)
+            assert (await village.coordinator.wait("g", 60)).has_succeeded
+    async with new_cluster() as village:
+        with pytest.raises(RolledBack, match=STANDS):
+            await asyncio.to_thread(pay, village, 25)
+        await village.stop_flagged("aborting")
     assert bank.balance() == START - 10
 
 

@@ -33,6 +33,7 @@ from quorumlog import (
     reservations,
 )
 from quorumlog.databases.base import RowExists
+from tests.library.cancelled_waits import cancelled_waits
 from tests.library.databases.sites import Site, kinds, site  # noqa: F401 - a fixture
 from tests.library.fake_coordinator import FakeCoordinator
 from tests.library.web import Request, ask_asgi, ask_django, set_up_django
@@ -257,6 +258,16 @@ def test_a_refusal_rolls_back_the_requests_transaction_in_another_database(theat
         raise Refused("no")
 
     assert (theatre.ask_view(work)[0], theatre.state()) == (409, ([], []))
+    set_up_django()
+
+
+@on_sqlite
+def test_what_a_callback_writes_does_not_wait_for_a_standby(theatre: Theatre, tmp_path: Any) -> None:
+    default = set_up_django(tmp_path / "default.db")
+    create_table(default)
+    view = django_participant(default)(lambda cursor: transaction.on_commit(theatre.book))
+    with cancelled_waits():
+        assert (theatre.ask_view(view)[0], theatre.state()) == (503, (["a"], ["a"]))
     set_up_django()
 
 

@@ -56,7 +56,9 @@ async def test_what_was_prepared_is_committed_once(shop: Shop, coordinator: Fake
         assert await shop.call("commit") == 200
         assert (shop.server.prepared(), shop.balance()) == ([], 70)
     assert (await shop.call("rollback"), shop.balance()) == (409, 70)
-    assert await shop.call("action") == 409
+    coordinator.transactions[GID]["branches"].clear()  # as after a restore
+    assert (await shop.call("action"), "earlier work under this id stands" in shop.body) == (409, True)
+    assert "01" in coordinator.transactions[GID]["branches"], "so its rollback finds the conflict"
 
 
 @with_each_source
