@@ -44,6 +44,9 @@ _IGNORED: Final = _names("try dtm id retry_count bin_payloads branch_prefix sub_
 """What DTM's clients, and ours of 0.7.0, also send. These get no warning, and are not suggested."""
 _CUSTOM_DATA: Final = _names("concurrent orders delay results name data")
 _CALL: Final = _names("service process function arguments at_once per_minute")
+_START: Final = _CALL | _names(
+    "gid fingerprint payload_digest canonical_hash canonical_payload_digest fingerprint_hash"
+)
 _DELIVERY: Final = _names("service process gid data")
 
 FIELDS: Final[Mapping[str, frozenset[str]]] = {
@@ -53,7 +56,8 @@ FIELDS: Final[Mapping[str, frozenset[str]]] = {
             "prepare submit abort registerBranch registerTccBranch registerXaBranch prepareWorkflow"
         ).union(fingerprints.ENDPOINTS.values())
     },
-    "/v1/workflows/start": _CALL | _names("gid fingerprint payload_digest fingerprint_hash"),
+    "/v1/workflows/start": _START,
+    "/v1/workflows/start_with_fingerprint": _START,
     "/v1/workflows/schedule": _CALL | _names("schedule cron zone missed"),
     "/v1/workflows/send": _DELIVERY | _names("event"),
     "/v1/workflows/message": _DELIVERY | _names("name message_id"),

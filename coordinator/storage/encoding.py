@@ -120,7 +120,8 @@ def state_fields(
         del state["owner"]
     if transaction.finished_unix_ms:
         state["finished"] = transaction.finished_unix_ms
-        for name in ("digest", "fingerprint_hash", "service", "started_by"):  # trimming deletes the request
+        # Trimming deletes the request, which also has these.
+        for name in ("digest", "canonical_digest", "fingerprint_hash", "service", "started_by"):
             if value := getattr(transaction, name):
                 state[name] = value
     elif transaction.model in TWO_PHASE and len(transaction.branches) <= BRANCH_IDS_MAX:
@@ -209,10 +210,9 @@ def encode_request(transaction: Transaction) -> bytes:
     for name in ("query_prepared", "custom_data", "protocol", "digest", "service", "started_by"):
         if value := getattr(transaction, name):
             request[name] = value
-    if transaction.payload_digest:
-        request["payload_digest"] = transaction.payload_digest
-    if transaction.fingerprint_hash:
-        request["fingerprint_hash"] = transaction.fingerprint_hash
+    for name in ("payload_digest", "fingerprint_hash", "canonical_digest", "canonical_payload_digest"):
+        if value := getattr(transaction, name):
+            request[name] = value
     if transaction.trace:
         request |= trace_fields(transaction.trace)
     return encode(request)
@@ -239,12 +239,9 @@ def encode_tombstone(transaction: Transaction, result: str) -> bytes:
         "stopped": transaction.is_stopped,
         "digest": transaction.digest,
     }
-    if transaction.service:
-        fields["service"] = transaction.service
-    if transaction.started_by:
-        fields["started_by"] = transaction.started_by
-    if transaction.fingerprint_hash:
-        fields["fingerprint_hash"] = transaction.fingerprint_hash
+    for name in ("service", "started_by", "fingerprint_hash", "canonical_digest"):
+        if value := getattr(transaction, name):
+            fields[name] = value
     if result:
         fields["result"] = result
     return encode(fields)
@@ -343,6 +340,8 @@ def transaction_from(
         service=request.get("service") or (_service_in_call(request) if state["model"] == "workflow" else ""),
         trace=read_trace(request) if TRACEPARENT in request else None,
         payload_digest=request.get("payload_digest", ""),
+        canonical_digest=request.get("canonical_digest", ""),
+        canonical_payload_digest=request.get("canonical_payload_digest", ""),
         fingerprint_hash=request.get("fingerprint_hash", ""),
     )
 
@@ -411,5 +410,6 @@ def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
         service=fields.get("service", ""),
         started_by=fields.get("started_by", ""),
         results={WORKFLOW: fields["result"]} if "result" in fields else {},
+        canonical_digest=fields.get("canonical_digest", ""),
         fingerprint_hash=fields.get("fingerprint_hash", ""),
     )

@@ -119,7 +119,7 @@ _OF_EVERY_STATE: Final[dict[str, Shape]] = {
 _STATE: Final = _object(
     _OF_EVERY_STATE | _all(_MS, "began updated due") | {"attempts": int, "calls": _either(int, _map(_CALL))},
     **_HEAD,
-    **_all(str, "reason trouble digest fingerprint_hash service started_by"),
+    **_all(str, "reason trouble digest canonical_digest fingerprint_hash service started_by"),
     **_all(bool, "stopped decided"),
     owner=int,
     **_all(_MS, "finished created_steady finished_steady"),
@@ -128,16 +128,15 @@ _STATE: Final = _object(
 )
 _TOMBSTONE: Final = _object(
     _OF_EVERY_STATE | {"finished": _MS, "reason": str},
-    **_all(str, "digest fingerprint_hash result service started_by"),
+    **_all(str, "digest canonical_digest fingerprint_hash result service started_by"),
     stopped=bool,
     calls=lambda _: False,
 )
 _BRANCH: Final = _object({"id": str, "urls": _map(str), "payload": str}, check_back=str)
 _REQUEST: Final = _object(
     {"branches": _list(_BRANCH)},
-    **_all(
-        str, "query_prepared custom_data protocol digest payload_digest fingerprint_hash service started_by"
-    ),
+    **_all(str, "query_prepared custom_data protocol service started_by"),
+    **_all(str, "digest payload_digest canonical_digest canonical_payload_digest fingerprint_hash"),
 )
 
 _OUTCOME: Final = _object(
