@@ -53,6 +53,7 @@ from quorumlog._protocol.limits import (
     NAME_CHARACTERS_MAX,
     TIME_MAX,
 )
+from quorumlog._protocol.starts import FOR_BARRIERS, WITH_FINGERPRINT
 from quorumlog._protocol.trace_context import TRACEPARENT, TraceContext, read_trace, trace_fields
 
 HOST_CHARACTERS_MAX: Final = 255
@@ -273,10 +274,9 @@ class _Batch:
         arguments = call.arguments if latest is None else latest.value.decode()
         if not self._fits(arguments):
             return {"is": "again"}
+        hashes = {name: getattr(transaction, name) for name in FOR_BARRIERS}
         return {
-            **responses.claimed(
-                run, call.function, arguments, transaction.last_error, transaction.payload_digest
-            ),
+            **responses.claimed(run, call.function, arguments, transaction.last_error, hashes),
             **trace_fields(transaction.trace),
             **await self._journal(transaction.gid, Appended(run, ()), 0),
         }
@@ -305,6 +305,7 @@ class _Batch:
 
 _COMMANDS: Final[Mapping[str, Callable[[_Batch, str, Fields], Awaitable[Json]]]] = {
     "start": _Batch.start,
+    WITH_FINGERPRINT: _Batch.start,
     "claim": _Batch.claim,
     "append": _Batch.append,
     "result": _Batch.result,

@@ -23,6 +23,7 @@ from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.workflows import Step
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.workflows import Start, Taken, Worker
+from quorumlog._protocol import fingerprints, starts
 from quorumlog._protocol.commands import (
     json_text,
     read_call,
@@ -32,7 +33,7 @@ from quorumlog._protocol.commands import (
     read_name,
 )
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
-from quorumlog._protocol.payload_digests import read_digest
+from quorumlog._protocol.payload_digests import FORMAT, read_digest
 from quorumlog._protocol.trace_context import read_trace
 
 PATIENCE_MS_MAX: Final = 3_600_000
@@ -47,6 +48,13 @@ class Workflows:
     def routes(self) -> list[Route]:
         return [
             Route("POST", "/v1/workflows/start", Role.SUBMIT, Rule.SERVICE_IN_BODY, self.start),
+            Route(
+                "POST",
+                f"/v1/workflows/{starts.WITH_FINGERPRINT}",
+                Role.SUBMIT,
+                Rule.SERVICE_IN_BODY,
+                self.start,
+            ),
             Route("POST", "/v1/workflows/message", Role.SUBMIT, Rule.SERVICE_IN_BODY, self.send_message),
             Route("POST", "/v1/workflows/send", Role.SUBMIT, Rule.IN_HANDLER, self.send),
             Route("POST", "/v1/workflows/cancel", Role.SUBMIT, Rule.IN_HANDLER, self.cancel),
@@ -62,7 +70,10 @@ class Workflows:
         start.transaction.trace = read_trace(request.headers)
         flows, gid = self._coordinator.workflows, start.transaction.gid
         match parse(json_text(body, "arguments"), "arguments"):
-            case [list(), dict()] as arguments:
+            case [list(args), dict(kwargs)] as arguments:
+                if not start.digest:  # the sender is not our library, and may write the same JSON differently
+                    hashed = starts.hash_arguments(args, kwargs)
+                    start.transaction.canonical_digest = _digest(client.service, start.run.function, hashed)
                 with TRANSLATING_ERRORS:
                     found = await flows.start(client, start, request.scope)
             case _:
@@ -106,12 +117,20 @@ class Workflows:
 
 def read_start(body: Fields, service: str) -> Start:
     run, arguments = read_call(body)
-    digest = ""
-    if fingerprint := body.text("fingerprint"):
-        digest = sha256(encoding.encode([service, run.function, fingerprint])).hexdigest()[:DIGEST_CHARACTERS]
     new = workflows.new(bodies.read_gid(body), service, run.function, arguments)
     new.payload_digest = read_digest(body, new.gid, [(run.function, arguments)])
-    return Start(new, run, digest)
+    new.canonical_payload_digest = body.text(starts.CANONICAL_DIGEST)
+    if new.canonical_payload_digest and not FORMAT.fullmatch(new.canonical_payload_digest):
+        raise BadRequest(f"{starts.CANONICAL_DIGEST} must be eight hexadecimal digits")
+    new.canonical_digest = _digest(service, run.function, body.text(starts.CANONICAL_HASH))
+    new.fingerprint_hash = fingerprints.read_hash(body)
+    return Start(new, run, _digest(service, run.function, body.text("fingerprint")))
+
+
+def _digest(service: str, function: str, arguments_hash: str) -> str:
+    if not arguments_hash:
+        return ""
+    return sha256(encoding.encode([service, function, arguments_hash])).hexdigest()[:DIGEST_CHARACTERS]
 
 
 def describe_step(step: Step) -> Json:

@@ -30,8 +30,10 @@ from coordinator.workflows.slots import NoSlot, Slots
 from coordinator.workflows.store import NOTHING, Applied, WorkflowStore, update_transaction
 from coordinator.workflows.workflow import NotRunning, Workflow
 from quorumlog._protocol import holds, machine
-from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS, FORMAT_DIGESTS, Entry
+from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS, FORMAT_DIGESTS, FORMAT_FINGERPRINTS, Entry
+from quorumlog._protocol.fingerprints import is_retry
 from quorumlog._protocol.machine import Append, ChildEnd, Decision, Lease
+from quorumlog._protocol.starts import share_a_hash
 from quorumlog._protocol.state import Run
 
 MESSAGE_IDS_MAX: Final = 10_000
@@ -113,10 +115,10 @@ class Workflows:
         """Return the newest format of journals that all coordinators know."""
         return min(self.tools.journal_format(), self._executors_format())
 
-    def _all_send_digests(self, service: str) -> bool:
-        """Return whether no coordinator, and no living worker of a service, would leave a digest out."""
+    def _common_format(self, service: str) -> int:
+        """Return the newest format that all coordinators, and all living workers of a service, know."""
         known = self.index.service(service)
-        return min([self.journal_format(), *map(known.format_of, known.workers())]) >= FORMAT_DIGESTS
+        return min([self.journal_format(), *map(known.format_of, known.workers())])
 
     async def _ends(self, workflow: Workflow) -> Sequence[ChildEnd]:
         """Return the ends that a workflow waits for. They go before whatever else the coordinator appends."""
@@ -138,11 +140,16 @@ class Workflows:
             new, run = replace(new, digest=request.digest or new.digest), run._replace(has_journal=True)
             if not run.queue and self._has_lease(worker):
                 run = run._replace(process=worker.id, starts=1)
-        if not self._all_send_digests(worker.service):  # all attempts of a call must be the same
+        common_format = self._common_format(worker.service)
+        if common_format < FORMAT_FINGERPRINTS:  # all attempts of a call must be the same
+            new = replace(new, canonical_payload_digest="")
+        if common_format < FORMAT_DIGESTS:
             new = replace(new, payload_digest="")
         if run.parent and (parent := self.index.find(run.parent)):
             run = holds.inherit(run, parent[1])
         while await self.tools.kv.get(keys.state_key(gid)) is None:
+            if new.fingerprint_hash and common_format < FORMAT_FINGERPRINTS:
+                raise TooNew("a node or a worker would ignore the fingerprint: retry once all are upgraded")
             condition = await self._while_running(run.parent, scope)
             if condition is None:  # the parent waits until its journal tells it of the rollback
                 return Busy()
@@ -162,7 +169,11 @@ class Workflows:
         transaction = request.transaction
         stored = await self._existing(transaction.gid)
         known = stored.transaction
-        is_same = known.digest in (transaction.digest, request.digest or None)
+        stated = known.fingerprint_hash, transaction.fingerprint_hash
+        digests = transaction.digest, request.digest, transaction.canonical_digest
+        is_same = is_retry(*stated, otherwise=share_a_hash((known.digest, known.canonical_digest), digests))
+        if all(stated) and not (is_same and known.service == worker.service):
+            raise IdTaken.of(transaction.gid, "another fingerprint")
         is_own = stored.was_removed or (known.service == worker.service and workflows.call_of(known))
         if known.model == "workflow" and is_same and is_own and known.status.is_final:
             # A tombstone of release 0.3.0 has no service, but the digest covers it.

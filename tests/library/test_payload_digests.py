@@ -12,7 +12,7 @@ from coordinator.participants.allowed import parse_participant_url
 from quorumlog import Message
 from quorumlog._protocol import payload_digests
 from quorumlog._protocol.payload_digests import branch_digest, payload_digest
-from quorumlog.workflows.arguments import digest_of_start, untyped
+from quorumlog.workflows.arguments import hashes_of_start, untyped
 
 
 def digest(payload: object, url: str = "http://shop/pay") -> str:
@@ -81,11 +81,11 @@ def test_the_arguments_of_a_workflow_count_by_their_parameters() -> None:
     def sign_up(run, name: str, password: str = "") -> None: ...
 
     def of(*args: object, **kwargs: object) -> str:
-        return digest_of_start("g", "sign_up", sign_up, json.dumps([args, kwargs]))
+        return hashes_of_start("g", "sign_up", sign_up, json.dumps([args, kwargs]))["payload_digest"]
 
     assert of("ann", "a") == of("ann", "b") == of(password="c", name="ann") != of("bob", "a")
     by_name = '[["ann"], {}]'
-    assert of("ann") == digest_of_start("g", "sign_up", untyped, by_name)
+    assert of("ann") == hashes_of_start("g", "sign_up", untyped, by_name)["payload_digest"]
     assert of("ann") == payload_digest("g", [("sign_up", by_name)])  # as the coordinator computes it
 
 

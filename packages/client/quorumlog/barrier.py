@@ -59,7 +59,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from . import recent_tries
-from ._protocol import fingerprints, payload_digests
+from ._protocol import fingerprints, payload_digests, starts
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
@@ -148,6 +148,7 @@ class Barrier:
         action_done: bool = False,
         digest: str = "",
         fingerprint_hash: str = "",
+        canonical_digest: str = "",
     ) -> None:
         """Create the barrier of one request.
 
@@ -163,6 +164,8 @@ class Barrier:
                 default, every call with this `gid` belongs to the same transaction.
             fingerprint_hash: The query parameter `quorumlog_fingerprint`. If both uses have one, it is
                 compared instead of `digest`. By default there is none.
+            canonical_digest: The query parameter `quorumlog_canonical`, a second digest of a workflow's
+                arguments. It is enough that one of the two matches. By default there is none.
 
         Raises:
             ValueError: An argument is empty or too long, or contains spaces or control characters.
@@ -176,6 +179,9 @@ class Barrier:
         """They share the column `trans_type`, so that existing tables need no migration. The digest comes
         last, since release 0.7.0 takes everything after the space for it."""
         self._trans_type = check_name("trans_type", trans_type, 45 - len(self._hashes))
+        self._canonical_digest = canonical_digest
+        if canonical_digest:
+            self._hashes = f"~{check_name(starts.CANONICAL_PARAMETER, canonical_digest, 8)}{self._hashes}"
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
         self._is_action_done = action_done
@@ -209,6 +215,7 @@ class Barrier:
             action_done=parameter(query, ACTION_DONE) == "1",
             digest=parameter(query, payload_digests.PARAMETER),
             fingerprint_hash=parameter(query, fingerprints.PARAMETER),
+            canonical_digest=parameter(query, starts.CANONICAL_PARAMETER),
         )
         barrier._requires_try = parameter(query, REQUIRE_TRY) == "1"
         return barrier
@@ -493,15 +500,18 @@ class Barrier:
     def _is_same_use(self, trans_type: str) -> bool:
         """Return whether a row with this column belongs to the same use of the id as this call."""
         kind, _, digest = trans_type.partition(" ")
-        matches = not self._digest or digest in ("", self._digest)
-        return fingerprints.is_retry(kind.partition("#")[2], self._fingerprint_hash, otherwise=matches)
+        kind, _, fingerprint_hash = kind.partition("#")
+        earlier, own = (digest, kind.partition("~")[2]), (self._digest, self._canonical_digest)
+        matches = not (digest and self._digest) or starts.share_a_hash(earlier, own)
+        return fingerprints.is_retry(fingerprint_hash, self._fingerprint_hash, otherwise=matches)
 
     async def _insert(self, database: Database, op: str, row: _Row, suffix: str = "") -> None:
+        kind = self._trans_type[: 45 - len(self._hashes)]  # only people read it, so it gives way
         await database.execute(
             "INSERT INTO dtm_barrier"  # noqa: S608 - only a constant
             " (gid, branch_id, op, barrier_id, trans_type, reason, answer, created_unix_s)"
             f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){suffix}",
-            *(*self._key(op), self._trans_type + self._hashes, *row, int(time.time())),
+            *(*self._key(op), kind + self._hashes, *row, int(time.time())),
         )
 
 

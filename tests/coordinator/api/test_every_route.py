@@ -111,6 +111,7 @@ def worker_requests(gid: str, service: str) -> Iterator[tuple[str, dict]]:
         "poll": {"own": [gid]},
         "await": {"awaited": [gid]},
         "start": {},
+        "start_with_fingerprint": {},
         "message": {"name": "paid", "message_id": "1"},
         "renew": {"waits": [gid]},
         "begin": {},

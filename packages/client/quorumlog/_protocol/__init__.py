@@ -19,6 +19,7 @@ What else both sides use:
     answers         what the response of a participant means
     payload_digests tells a retry from another use of the same id
     fingerprints    does so by what the program states, instead of its payloads
+    starts          the hashes that do so for a workflow
     headers         checks and merges the headers of calls
     signing         signs and verifies calls, in the format of webhooks
     trace_context   validates and forwards W3C trace contexts

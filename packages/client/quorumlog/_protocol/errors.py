@@ -36,9 +36,9 @@ class IdTaken(Conflict):
     """Another transaction with different content has this id."""
 
     @classmethod
-    def of(cls, gid: str) -> IdTaken:
+    def of(cls, gid: str, difference: str = "other arguments") -> IdTaken:
         """Return the error for the start of a workflow."""
-        return cls(f"there is another transaction with the id {gid}: another function, or other arguments")
+        return cls(f"there is another transaction with the id {gid}: another function, or {difference}")
 
 
 HTTP_STATUSES: Final[dict[type[CoordinatorError], int]] = {

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, TypeAlias
 
-from . import payload_digests
+from .starts import FOR_BARRIERS
 from .state import Run, Status
 
 Json: TypeAlias = dict[str, Any]
 
 
-def claimed(run: Run, function: str, arguments: str, attention: str, digest: str) -> Json:
+def claimed(run: Run, function: str, arguments: str, attention: str, hashes: Mapping[str, str]) -> Json:
     """The worker owns the workflow. The fields of `journal` and those of a trace context complete this."""
     return {
         "is": "claimed",
@@ -23,7 +23,7 @@ def claimed(run: Run, function: str, arguments: str, attention: str, digest: str
         "arguments": arguments,
         "generation": run.generation,
         "attention": attention,
-        **({payload_digests.FIELD: digest} if digest else {}),
+        **{name: hashes[name] for name in FOR_BARRIERS if hashes.get(name)},
         **({"holds": [*run.holds]} if run.holds else {}),
     }
 

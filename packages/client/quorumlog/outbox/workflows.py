@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from .._protocol.starts import WITH_FINGERPRINT
 from ..errors import TransactionError
 from ..initiator import nodes_at
 from ..io import LoopIo
@@ -16,9 +17,14 @@ from ..tls import TlsFiles
 from .table import AttemptResult, Message
 
 START_URL: Final = "workflow://start"
+START_WITH_FINGERPRINT_URL: Final = f"workflow://{WITH_FINGERPRINT}"
 MESSAGE_URL: Final = "workflow://message"
 
-_PATHS: Final = {START_URL: "/v1/workflows/start", MESSAGE_URL: "/v1/workflows/message"}
+_PATHS: Final = {
+    START_URL: "/v1/workflows/start",
+    START_WITH_FINGERPRINT_URL: f"/v1/workflows/{WITH_FINGERPRINT}",
+    MESSAGE_URL: "/v1/workflows/message",
+}
 
 
 class WorkflowRequests:

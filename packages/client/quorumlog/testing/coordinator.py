@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from itertools import count
 from math import inf
 
-from .._protocol import commands, machine, payload_digests, responses
+from .._protocol import commands, fingerprints, machine, payload_digests, responses, starts
 from .._protocol.entries import FORMAT
 from .._protocol.errors import HTTP_STATUSES, BadRequest, Conflict, CoordinatorError, IdTaken, NotFound
 from .._protocol.fields import Fields
@@ -62,7 +62,7 @@ class Coordinator:
     def _command(self, service: str, worker: str, command: Answer) -> Answer:
         fields = Fields(command, "command")
         gid, do = commands.read_gid(fields), fields.text("do")
-        if do == "start":
+        if do in ("start", starts.WITH_FINGERPRINT):
             return self._start(service, worker, command)
         if do == "cancel_child":
             return self._cancel_child(gid, fields.text("parent"))
@@ -180,7 +180,12 @@ class Coordinator:
         if (record.service, record.run.function) != (service, run.function):
             raise IdTaken.of(gid)
         first = record.start
-        if first["fingerprint"] != command["fingerprint"] and first["arguments"] != arguments:
+        stated = [each.get(fingerprints.FIELD, "") for each in (first, command)]
+        hashes = [(each["fingerprint"], each.get(starts.CANONICAL_HASH, "")) for each in (first, command)]
+        is_same = starts.share_a_hash(*hashes) or first["arguments"] == arguments
+        if not fingerprints.is_retry(*stated, otherwise=is_same):
+            if all(stated):
+                raise IdTaken.of(gid, "another fingerprint")
             return responses.taken(first["arguments"])
         record.run = record.run._replace(parent=record.run.parent or parent)
         return self._claim(record, worker)
@@ -201,8 +206,9 @@ class Coordinator:
         digest = payload_digests.read_digest(
             Fields(record.start, "command"), record.gid, [(run.function, record.start["arguments"])]
         )
+        hashes = record.start | {payload_digests.FIELD: digest}
         return {
-            **responses.claimed(run, run.function, record.arguments, record.attention, digest),
+            **responses.claimed(run, run.function, record.arguments, record.attention, hashes),
             **trace_fields(read_trace(record.start)),
             **self._journal(record, 0),
         }

@@ -30,7 +30,7 @@ from ..outbox.calls import Calls
 from ..outbox.credentials import Credentials
 from ..outbox.destinations import BROKERS
 from ..outbox.table import AttemptResult, Message
-from ..outbox.workflows import MESSAGE_URL, START_URL, WorkflowRequests
+from ..outbox.workflows import MESSAGE_URL, START_URL, START_WITH_FINGERPRINT_URL, WorkflowRequests
 from ..tls import TlsFiles
 from ..workflows.signals import Gone
 from .faults import Event
@@ -172,7 +172,7 @@ class SimulatedRelay:
 
 def _name_of(message: Message) -> str:
     """Describe a message in the same words in each run, so without its id."""
-    if message.url == START_URL:
+    if message.url in (START_URL, START_WITH_FINGERPRINT_URL):
         return f"the start of {json.loads(message.payload)['function']}"
     if message.url == MESSAGE_URL:
         return f"the message {json.loads(message.payload)['name']}"

@@ -6,12 +6,12 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from hashlib import sha256
 from itertools import chain, repeat
 from typing import Any
 
 from .._protocol.limits import EVENT_NAME_CHARACTERS_MAX, PROGRESS_BYTES_MAX
 from .._protocol.payload_digests import is_left_out, payload_digest
+from .._protocol.starts import CANONICAL_DIGEST, CANONICAL_HASH, hash_arguments
 from ..values import (
     from_stored,
     has_model,
@@ -24,6 +24,7 @@ from ..values import (
     to_json,
     to_stored,
 )
+from .canonical import Argument, canonical_call
 
 
 def check_name(name: object, what: str, characters_max: int = EVENT_NAME_CHARACTERS_MAX) -> None:
@@ -124,26 +125,38 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: 
 
 def decode_arguments(function: Callable[..., Any], text: str) -> tuple[list[Any], dict[str, Any]]:
     """Return the positional and named arguments that `encode_arguments` has stored. Raises InvalidValue."""
+    return _read_arguments(function, text, lambda written, decode: decode(written))
+
+
+def _read_arguments(
+    function: Callable[..., Any], text: str, read: Callable[[Any, Callable[[Any], Any]], Any]
+) -> tuple[list[Any], dict[str, Any]]:
+    """Call `read(parsed JSON, function that decodes it)` for each stored argument."""
     args, kwargs, *rest = json.loads(text)
     corrections = dict(*rest)
 
-    def decode(value: Any, key: str, name: str, annotation: Any) -> Any:
-        return from_stored(join_stored(json.dumps(value), corrections.get(key, ())), annotation)
+    def convert(written: Any, key: str, name: str, annotation: Any) -> Any:
+        own = corrections.get(key, ())
+        return read(written, lambda form: from_stored(join_stored(json.dumps(form), own), annotation))
 
-    return _map_arguments(function, args, kwargs, decode)
-
-
-def fingerprint(function: Callable[..., Any], text: str) -> str:
-    """Return a hash of encoded arguments that does not depend on the order of keys, or on which are named."""
-    return sha256(json.dumps(_normalized(function, text), sort_keys=True).encode()).hexdigest()[:32]
+    return _map_arguments(function, args, kwargs, convert)
 
 
-def digest_of_start(gid: str, name: str, function: Callable[..., Any], text: str) -> str:
-    """Return the digest of encoded arguments for barriers. Unlike the coordinator, this knows their names."""
-    args, kwargs = _normalized(function, text)
-    names = chain(parameters_of(function).positional[1:], repeat(""))
-    args = [None if is_left_out(each) else value for value, each in zip(args, names, strict=False)]
-    return payload_digest(gid, [(name, json.dumps([args, kwargs]))])
+def hashes_of_start(gid: str, name: str, function: Callable[..., Any], text: str) -> dict[str, str]:
+    """Return the fields of a start that identify its encoded arguments (`_protocol/starts.py`)."""
+
+    def digest(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        names = chain(parameters_of(function).positional[1:], repeat(""))  # the coordinator lacks these
+        args = [None if is_left_out(each) else value for value, each in zip(args, names, strict=False)]
+        return payload_digest(gid, [(name, json.dumps([args, kwargs]))])
+
+    written = canonical = _normalized(function, text)
+    with suppress(Exception):  # a validator or a comparison may raise anything
+        canonical = canonical_call(function, *_read_arguments(function, text, Argument.of))
+    fields = {"fingerprint": hash_arguments(*written), "payload_digest": digest(*written)}
+    if (canonical_hash := hash_arguments(*canonical)) != fields["fingerprint"]:
+        fields |= {CANONICAL_HASH: canonical_hash, CANONICAL_DIGEST: digest(*canonical)}
+    return fields
 
 
 def _normalized(function: Callable[..., Any], text: str) -> tuple[Sequence[Any], Mapping[str, Any]]:

@@ -30,6 +30,7 @@ from typing import (
     TypeVar,
     TypeVarTuple,
     cast,
+    overload,
 )
 
 from ..acks import Ack
@@ -49,7 +50,6 @@ from .threads import Said, Waiting, in_thread
 if TYPE_CHECKING:
     from datetime import datetime
     from logging import Logger, LoggerAdapter
-    from typing import overload
     from uuid import UUID
 
     from ..databases import Source
@@ -312,7 +312,11 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
         self._flows.applications.note(gid)
         return workflow
 
-    def submit(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Future[Result]:
+    @overload
+    def submit(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Future[Result]: ...
+    @overload
+    def submit(self, gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any) -> Future[Result]: ...
+    def submit(self, gid: str, /, *args: Any, **kwargs: Any) -> Future[Result]:
         """Like `run`, but return a `concurrent.futures.Future` of the result instead of waiting.
 
         `.result(timeout=10)` waits for at most ten seconds, and raises what `run` would. The workflow keeps
@@ -321,15 +325,23 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
         Args:
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
             *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
+                The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
+                work. If two starts of an id both have one, it is compared in place of the arguments.
         """
         return background.submit(self._starting(gid).run(gid, *args, **kwargs))
 
-    def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
+    @overload
+    def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result: ...
+    @overload
+    def run(self, gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any) -> Result: ...
+    def run(self, gid: str, /, *args: Any, **kwargs: Any) -> Result:
         """Start the workflow with this id unless it exists, wait for it, and return its result.
 
         Args:
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
             *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
+                The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
+                work. If two starts of an id both have one, it is compared in place of the arguments.
 
         Raises:
             RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
@@ -345,7 +357,11 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
     if TYPE_CHECKING:
         name: str
 
+        @overload
         def start(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Ack: ...
+        @overload
+        def start(self, gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any) -> Ack: ...
+        def start(self, gid: str, /, *args: Any, **kwargs: Any) -> Ack: ...
         def schedule(
             self, name: str, when: Schedule, /, *args: Parameters.args, **kwargs: Parameters.kwargs
         ) -> None: ...

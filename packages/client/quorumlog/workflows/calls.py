@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from .._protocol import payload_digests
+from .._protocol import fingerprints, starts
 from .._protocol.answers import verdict
 from .._protocol.entries import Entry
 from .._protocol.redaction import redact, redact_url, secrets_of
@@ -64,7 +64,14 @@ class Step(NamedTuple):
         """Return a function that creates the barrier of a step's action or compensation."""
         execution = self.execution
         key = execution.gid, KIND, execution.branch_id(entry), op
-        return partial(Barrier, *key, action_done=action_done, digest=execution.payload_digest)
+        return partial(
+            Barrier,
+            *key,
+            action_done=action_done,
+            digest=execution.payload_digest,
+            canonical_digest=execution.claimed.get(starts.CANONICAL_DIGEST, ""),
+            fingerprint_hash=execution.claimed.get(fingerprints.FIELD, ""),
+        )
 
     def _of_code(
         self,
@@ -140,8 +147,9 @@ class Step(NamedTuple):
             branch_id = self.execution.branch_id(entry)
             params = {"gid": self.execution.gid, "trans_type": KIND, "branch_id": branch_id, "op": op}
             params |= {ACTION_DONE: "1"} if action_done else {}
-            if digest := self.execution.payload_digest:
-                params[payload_digests.PARAMETER] = digest
+            for field, parameter in starts.FOR_BARRIERS.items():
+                if value := self.execution.claimed.get(field):
+                    params[parameter] = value
             reply = await self.execution.world.post(url, params, content, timeout_s)
             found = verdict(reply.status, reply.text)
             if found != "SUCCESS":

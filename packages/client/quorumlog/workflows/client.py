@@ -101,6 +101,10 @@ class WorkflowClient(Transactional):
         *args: Parameters.args,
         **kwargs: Parameters.kwargs,
     ) -> Ack: ...
+    @overload
+    async def start(
+        self, workflow: Typed[..., Any], gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any
+    ) -> Ack: ...
     async def start(self, workflow: str | Typed[..., Any], gid: str, /, *args: Any, **kwargs: Any) -> Ack:
         """Start the workflow with this id unless it exists, and return once the coordinator has stored it.
 
@@ -110,6 +114,9 @@ class WorkflowClient(Transactional):
             workflow: The workflow, or the name of its function.
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
             *args, **kwargs: The function's arguments after `run`.
+                The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
+                work. If two starts of an id both have one, it is compared in place of the arguments.
+                If `workflow` is a name, every keyword goes to the function.
 
         Raises:
             Rejected: The id is invalid, or was used with another function or other arguments.
@@ -126,6 +133,10 @@ class WorkflowClient(Transactional):
         /,
         *args: Parameters.args,
         **kwargs: Parameters.kwargs,
+    ) -> Result: ...
+    @overload
+    async def run(
+        self, workflow: Typed[..., Result], gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any
     ) -> Result: ...
     async def run(self, workflow: str | Typed[..., Any], gid: str, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, but also wait for the workflow, and return its result. Raises what `result` does."""

@@ -63,7 +63,11 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
     def _call(self, gid: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
         return Call.of(self.function, gid, args, kwargs)._replace(limits=self._limits)
 
-    async def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
+    @overload
+    async def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result: ...
+    @overload
+    async def run(self, gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any) -> Result: ...
+    async def run(self, gid: str, /, *args: Any, **kwargs: Any) -> Result:
         """Start the workflow with this id unless it exists, wait for it, and return its result.
 
         A workflow runs once for each id, and a later call returns the recorded result for as long as the
@@ -72,6 +76,8 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         Args:
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
             *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
+                The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
+                work. If two starts of an id both have one, it is compared in place of the arguments.
 
         Raises:
             RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
@@ -86,7 +92,11 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         result: Result = await self._flows.worker.run(call, result_type(self.function))
         return result
 
-    async def start(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Ack:
+    @overload
+    async def start(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Ack: ...
+    @overload
+    async def start(self, gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any) -> Ack: ...
+    async def start(self, gid: str, /, *args: Any, **kwargs: Any) -> Ack:
         """Start the workflow with this id unless it exists, and return once the coordinator has stored it.
 
         To get its result later, call `result`.
@@ -94,6 +104,8 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         Args:
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
             *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
+                The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
+                work. If two starts of an id both have one, it is compared in place of the arguments.
 
         Raises:
             Rejected: The id is invalid, or was used with another function or other arguments.

@@ -14,7 +14,9 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
+from .._protocol import fingerprints
 from .._protocol.backoff import backoff_s
+from .._protocol.starts import WITH_FINGERPRINT
 from .._protocol.trace_context import trace_fields
 from ..acks import Ack, read_ack
 from ..databases import WrongUse
@@ -29,14 +31,13 @@ from ..errors import (
 )
 from ..initiator import TIMEOUT_S, urls_of
 from ..tracing import current_trace
-from ..values import to_json
+from ..values import parameters_of, to_json
 from .arguments import (
     are_equal_arguments,
     check_name,
     decode_result,
-    digest_of_start,
     encode_arguments,
-    fingerprint,
+    hashes_of_start,
     untyped,
 )
 from .branches import Branch
@@ -67,15 +68,32 @@ class Call(NamedTuple):
     """Its signature and annotations describe the arguments."""
     arguments: str
     limits: Limits = Limits()
+    fingerprint_hash: str = ""
 
     @classmethod
     def of(
         cls, function: str | Callable[..., Any], gid: str, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Call:
-        """Raises TypeError if the function does not accept the arguments, and Rejected for an invalid id."""
+        """Raises TypeError if the function does not accept the arguments, and Rejected for an invalid id.
+
+        The keyword `fingerprint` is an argument of the function if that may accept it.
+        """
         check_gid(gid)
         name, function = (function, untyped) if isinstance(function, str) else (function.__name__, function)
-        return cls(gid, name, function, encode_arguments(function, args, kwargs))
+        parameters, named, stated = parameters_of(function), dict(kwargs), ""
+        if "fingerprint" not in parameters.names and not parameters.more_named:
+            # With the name in the hash, no caller gets the result of another function.
+            stated = fingerprints.hash_fingerprint(f"{gid} {name}", named.pop("fingerprint", None))
+        return cls(gid, name, function, encode_arguments(function, args, named), fingerprint_hash=stated)
+
+    def fields(self) -> dict[str, str]:
+        """Return the fields of a request that say what to start."""
+        return {
+            "function": self.name,
+            "arguments": self.arguments,
+            **hashes_of_start(str(self.gid), self.name, self.function, self.arguments),
+            **({fingerprints.FIELD: self.fingerprint_hash} if self.fingerprint_hash else {}),
+        }
 
 
 def check_gid(gid: str) -> None:
@@ -187,11 +205,8 @@ class ServiceClient:
     async def ask_to_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer:
         self._check_open()
         command = {
-            "do": "start",
-            "function": call.name,
-            "arguments": call.arguments,
-            "fingerprint": fingerprint(call.function, call.arguments),
-            "payload_digest": digest_of_start(call.gid, call.name, call.function, call.arguments),
+            "do": WITH_FINGERPRINT if call.fingerprint_hash else "start",
+            **call.fields(),
             "parent": parent,
             **call.limits._asdict(),
             **trace_fields(current_trace()),
@@ -226,9 +241,11 @@ class ServiceClient:
                 if answer["is"] != "error":
                     self._accept(gid, answer)
                     return _settle(first, answer)
+                if answer["error"].startswith("do must be one of"):  # from release 0.7.0 or earlier
+                    answer |= {"retry": True, "error": "a fingerprint needs a newer coordinator: upgrade it"}
                 if not answer["retry"]:
                     return _settle(first, Rejected(gid, f"{answer['status']}: {answer['error']}"))
-                if loop.time() >= deadline:  # the coordinator is full
+                if loop.time() >= deadline:  # the coordinator is full, or is being upgraded
                     return _settle(first, Unavailable(gid, answer["error"]))
             except TransactionError as error:
                 _settle(first, error)

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, overload
 
 from ..databases import AsyncSource
 from ..outbox.table import store
-from ..outbox.workflows import MESSAGE_URL, START_URL
-from .arguments import check_name, digest_of_start, fingerprint, function_of
+from ..outbox.workflows import MESSAGE_URL, START_URL, START_WITH_FINGERPRINT_URL
+from .arguments import check_name, function_of
 from .execution import DATA_BYTES_MAX
 from .service_client import Call, check_gid, message_fields
 
@@ -48,6 +48,17 @@ class Transactional:
     ) -> Awaitable[str]: ...
     @overload
     def start_in_transaction(
+        self,
+        connection: AsyncSource,
+        workflow: Typed[..., Any],
+        gid: str,
+        /,
+        *args: Any,
+        fingerprint: str | None,
+        **kwargs: Any,
+    ) -> Awaitable[str]: ...
+    @overload
+    def start_in_transaction(
         self, connection: Any, workflow: str, gid: str, /, *args: Any, **kwargs: Any
     ) -> str: ...
     @overload
@@ -59,6 +70,17 @@ class Transactional:
         /,
         *args: Parameters.args,
         **kwargs: Parameters.kwargs,
+    ) -> str: ...
+    @overload
+    def start_in_transaction(
+        self,
+        connection: Any,
+        workflow: Typed[..., Any],
+        gid: str,
+        /,
+        *args: Any,
+        fingerprint: str | None,
+        **kwargs: Any,
     ) -> str: ...
     def start_in_transaction(
         self, connection: Any, workflow: str | Typed[..., Any], gid: str, /, *args: Any, **kwargs: Any
@@ -84,13 +106,8 @@ class Transactional:
         call = Call.of(function_of(workflow), gid, args, kwargs)
         check_name(call.name, "the name of a workflow", SHORT_NAME_CHARACTERS_MAX)
         _check_size(call.arguments, "the arguments of a workflow")
-        fields = {
-            "function": call.name,
-            "arguments": call.arguments,
-            "fingerprint": fingerprint(call.function, call.arguments),
-            "payload_digest": digest_of_start(str(gid), call.name, call.function, call.arguments),
-        }
-        return self._store(connection, START_URL, gid, fields)
+        url = START_WITH_FINGERPRINT_URL if call.fingerprint_hash else START_URL
+        return self._store(connection, url, gid, call.fields())
 
     @overload
     def send_message_in_transaction(

@@ -1,0 +1,41 @@
+"""The hashes by which the retry of a workflow's start is recognized (ADR 0048).
+
+                  for the coordinator and its tombstones    for barriers, without credentials and timestamps
+    as written    fingerprint                               payload_digest
+    canonical     canonical_hash                            canonical_payload_digest
+
+Two starts are the same if they have a hash in common. A canonical hash is sent only if it differs from the
+other. The field `fingerprint` is unrelated to the argument of that name, which is sent as `fingerprint_hash`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from hashlib import sha256
+from typing import Any, Final
+
+from . import fingerprints, payload_digests
+
+CANONICAL_HASH: Final = "canonical_hash"
+CANONICAL_DIGEST: Final = "canonical_payload_digest"
+CANONICAL_PARAMETER: Final = "quorumlog_canonical"
+"""The query parameter with which a call carries the canonical digest."""
+FOR_BARRIERS: Final = {
+    payload_digests.FIELD: payload_digests.PARAMETER,
+    CANONICAL_DIGEST: CANONICAL_PARAMETER,
+    fingerprints.FIELD: fingerprints.PARAMETER,
+}
+"""The fields of a start that its claims repeat, and the query parameters that pass them on."""
+WITH_FINGERPRINT: Final = "start_with_fingerprint"
+"""An alias of the command and the route `start`. A release that would ignore a fingerprint lacks it."""
+
+
+def hash_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return a hash of parsed JSON that does not depend on the order of keys."""
+    return sha256(json.dumps([args, kwargs], sort_keys=True).encode()).hexdigest()[:32]
+
+
+def share_a_hash(earlier: Iterable[str], later: Iterable[str]) -> bool:
+    """Return whether two starts have a hash in common. "" stands for none."""
+    return any({*earlier} & {*later})
