@@ -32,6 +32,7 @@ One workflow:
     child_ids.py   recognizes a child to which a replay gives a new id
     restores.py    checks it against its barriers after a restore from a backup
     arguments.py   encodes arguments and results; refusals.py does so for refusals
+    canonical.py   writes equal arguments alike, so that a hash recognizes a retry
     snapshots.py   keeps a step's arguments for its compensation; sharing.py leaves out shared state
     child_calls.py its calls of other workflows; callers.py says which part of it is calling
     children.py    what it knows about those workflows; outcomes.py turns their ends into outcomes
