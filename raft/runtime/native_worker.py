@@ -37,6 +37,16 @@ _FileWriter: Final = _load_file_writer()
 IS_AVAILABLE: Final = _FileWriter is not None
 
 
+def has_real_threads() -> bool:
+    """False if a library such as gevent or eventlet has replaced threads by greenlets. The compiled loop
+    never yields to another greenlet, so it would freeze the process."""
+    ids = {threading.get_native_id()}
+    probe = threading.Thread(target=lambda: ids.add(threading.get_native_id()), name="raft probe")
+    probe.start()
+    probe.join()
+    return len(ids) == 2
+
+
 class StagingLog(Protocol):
     """What a native write needs of raft.storage.log_store.LogStore."""
 

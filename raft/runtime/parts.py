@@ -30,6 +30,7 @@ from raft.runtime.state_check import CheckedMachine
 from raft.runtime.state_machine import StateMachine, use_directory
 from raft.runtime.worker import ThreadWorker, Worker, run_in
 from raft.semisync.tracker import AckTracker
+from raft.storage.descriptors import hold_spares
 from raft.storage.directory import DataDirectory
 from raft.storage.disk import OsDisk
 from raft.storage.errors import IncarnationMismatch, TooManyPeers
@@ -122,7 +123,7 @@ async def open_parts(
             closing.add(directory.close)
     finally:
         closing.add(machine.close)
-    _keep_lock_from_children(directory, closing)
+    _guard_descriptors(directory, closing)
     name = f"{directory.identity.node_id:x}"
     log_worker = _log_worker(f"raft log {name}", make_worker, directory, factories)
     flush_worker = make_worker(f"raft flush {name}")
@@ -179,14 +180,16 @@ def _log_worker(
 ) -> Worker:
     """A native write would bypass a worker, a disk or a log that the caller has replaced."""
     is_standard = (make_worker, type(directory.disk), factories.open_log) == (ThreadWorker, OsDisk, open_log)
-    if is_standard and native_worker.IS_AVAILABLE:
+    if is_standard and native_worker.IS_AVAILABLE and native_worker.has_real_threads():
         return native_worker.NativeWorker(name)
     return make_worker(name)
 
 
-def _keep_lock_from_children(directory: DataDirectory, closing: Closing) -> None:
-    """Close the lock in children that are forked while the node runs. Earlier ones share it, so that a
-    program may open the directory and then daemonize."""
+def _guard_descriptors(directory: DataDirectory, closing: Closing) -> None:
+    """Hold spare descriptors, and close the lock in children that are forked while the node runs. Earlier
+    ones share it, so that a program may open the directory and then daemonize."""
+    if isinstance(directory.disk, OsDisk):
+        closing.add(hold_spares())
     if (descriptor := directory.lock_descriptor) is not None:
         forks.close_on_fork(descriptor)
         closing.add(partial(forks.forget, descriptor))

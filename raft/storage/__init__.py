@@ -15,6 +15,7 @@ Read log_store.py first, then recovery.py.
     starts, past_terms      files in it that detect a stale copy, and a snapshot from a divergent history
     json_file               atomic, checksummed writes of its small files
     disk, memory_disk       the real file system, and one in memory that can lose power
+    descriptors             opens files while the process is at its limit of file descriptors
     inspection              read-only inspection of a data directory
     durations, errors       a latency histogram; the storage errors
 """

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Concatenate, ParamSpec, Protocol, TypeAlias, TypeVar
 
+from raft.storage.descriptors import refill_spares, with_descriptor
 from raft.storage.sync import sync_file, sync_path
 
 P = ParamSpec("P")
@@ -90,6 +91,14 @@ def write_file(disk: Disk, path: str, data: bytes) -> None:
         file.sync_data()
     finally:
         file.close()
+
+
+def replace_file(disk: Disk, directory: str, name: str, data: bytes) -> None:
+    """Replace the file `name` by one with `data`, durably and atomically."""
+    path = f"{directory}/{name}"
+    write_file(disk, f"{path}.new", data)
+    disk.rename(f"{path}.new", path)
+    disk.sync_directory(directory)
 
 
 _READ_BYTES_MAX = 1 << 30
@@ -174,6 +183,7 @@ class OsFile:
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
             os.close(descriptor)
+            refill_spares()
 
 
 class OsDisk:
@@ -184,7 +194,7 @@ class OsDisk:
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
-        return OsFile(os.open(path, flags, 0o600), path)
+        return OsFile(with_descriptor(lambda name: os.open(name, flags, 0o600), path), path)
 
     def exists(self, path: str) -> bool:
         # Not os.path.exists: it returns False if a directory cannot be read. A log without read permission
@@ -196,7 +206,7 @@ class OsDisk:
         return True
 
     def listdir(self, path: str) -> list[str]:
-        return sorted(os.listdir(path))
+        return sorted(with_descriptor(os.listdir, path))
 
     def make_directory(self, path: str) -> None:
         with contextlib.suppress(FileExistsError):
@@ -213,4 +223,4 @@ class OsDisk:
         return found.f_bavail * found.f_frsize
 
     def sync_directory(self, path: str) -> None:
-        sync_path(path)
+        with_descriptor(sync_path, path)

@@ -12,7 +12,7 @@ from typing import Any
 from zlib import crc32
 
 from raft.core.membership_codec import MEMBERSHIP_BYTES_MAX
-from raft.storage.disk import Disk, write_file
+from raft.storage.disk import Disk, replace_file
 from raft.storage.errors import CorruptIdentity, FormatTooNew
 
 JSON_FORMAT_VERSION = 1
@@ -28,11 +28,7 @@ def write_json(disk: Disk, directory: str, name: str, content: Mapping[str, Any]
     """
     body = {"format": JSON_FORMAT_VERSION, **content}
     text = json.dumps({**body, _CHECKSUM: _checksum(body)}, indent=2, sort_keys=True) + "\n"
-    path = f"{directory}/{name}"
-    temporary = f"{path}.new"
-    write_file(disk, temporary, text.encode())
-    disk.rename(temporary, path)
-    disk.sync_directory(directory)
+    replace_file(disk, directory, name, text.encode())
 
 
 def read_json(disk: Disk, directory: str, name: str) -> dict[str, Any]:
@@ -46,6 +42,11 @@ def read_json(disk: Disk, directory: str, name: str) -> dict[str, Any]:
         raw = file.read_at(size, 0)
     finally:
         file.close()
+    return parse_json(raw, path)
+
+
+def parse_json(raw: bytes, path: str) -> dict[str, Any]:
+    """Return the content of the file `path`, whose bytes are `raw`. Raises CorruptIdentity, FormatTooNew."""
     try:
         content = json.loads(raw.decode())
     except (ValueError, RecursionError):

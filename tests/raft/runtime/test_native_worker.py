@@ -2,10 +2,13 @@
 
 import asyncio
 import os
+import subprocess
+import sys
 import threading
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
+from importlib.util import find_spec
 from random import Random
 
 import pytest
@@ -16,6 +19,7 @@ from raft.runtime import native_worker
 from raft.runtime.worker import run_in
 from raft.storage import LogOptions, OsDisk
 from raft.storage.log_store import STAGED_BYTES_MAX
+from tests.support.ports import free_port
 from tests.support.raft.logs import change, image, make_append, make_entries, open_log, voters, write
 
 pytestmark = pytest.mark.skipif(not native_worker.IS_AVAILABLE, reason="it needs Linux and a compiler")
@@ -146,3 +150,29 @@ async def test_stop_waits_for_the_write_and_ends_both_threads(log):
     assert ended.result() is None
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("stopping")]
     assert begin(worker, log, make_append(make_entries(3, 1))) is None
+
+
+def test_ordinary_threads_are_real():
+    assert native_worker.has_real_threads()
+
+
+GEVENT_PROGRAM = """
+from gevent import monkey; monkey.patch_all()
+import asyncio, sys, raft
+
+async def main():
+    members = raft.members_at(sys.argv[1])
+    config = raft.NodeConfig(node_id=1, members=members, data_dir=sys.argv[2], log_segment_bytes=1 << 16)
+    node = await raft.Node.start(config, raft.JsonMachine(lambda state, command: command, {}))
+    assert await node.propose([1], timeout_s=30) == [1]
+    await node.stop()
+
+asyncio.run(main())
+"""
+
+
+def test_a_node_runs_where_threads_are_greenlets(tmp_path):
+    if not find_spec("gevent"):
+        pytest.skip("it needs gevent")
+    command = [sys.executable, "-c", GEVENT_PROGRAM, f"127.0.0.1:{free_port()}", str(tmp_path / "data")]
+    subprocess.run(command, check=True, timeout=50)

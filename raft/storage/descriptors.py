@@ -1,0 +1,93 @@
+"""Lets a node open its files while the process is at its limit of file descriptors.
+
+A node shares that limit with its program, whose connections may use it up for a while. So the process holds
+spare descriptors while a node runs, and closes one when a file cannot be opened. Without a spare, the call
+waits for a free descriptor. Unlike a write or a sync, a failed open has changed nothing, and can be retried.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, TypeVar
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+SPARES: Final = 12
+LOOP_SPARES: Final = 4
+"""Worker threads leave these to the event loop, which closes no connections while it waits."""
+
+WORKER_WAIT_S_MAX: Final = 15.0
+"""Then the error is raised: before the wait is taken for a hung disk, and so that a node can be stopped."""
+LOOP_WAIT_S_MAX: Final = 2.0
+RETRY_S: Final = 0.01
+
+# Threads share these lists without a lock: `append` and `pop` are atomic, and the counts need not be exact.
+_spares: list[int] = []
+_loop_threads: list[int] = []
+"""The thread of each running node's event loop."""
+
+
+def hold_spares() -> Callable[[], None]:
+    """Hold the spare descriptors until the returned function is called. Call this on the event loop."""
+    thread = threading.get_ident()
+    _loop_threads.append(thread)
+    refill_spares()
+
+    def release() -> None:
+        _loop_threads.remove(thread)
+        if not _loop_threads:
+            _close_spares()
+
+    return release
+
+
+def refill_spares() -> None:
+    """Replace the spare descriptors that were used, as far as the limit allows."""
+    with suppress(OSError):
+        while _loop_threads and len(_spares) < SPARES:
+            _spares.append(os.open(os.devnull, os.O_RDONLY))
+
+
+def with_descriptor(call: Callable[[str], T], path: str) -> T:
+    """Return `call(path)`, which opens one file. While a node runs, retry it if no descriptor is free."""
+    is_loop = threading.get_ident() in _loop_threads
+    kept, wait_s_max = (0, LOOP_WAIT_S_MAX) if is_loop else (LOOP_SPARES, WORKER_WAIT_S_MAX)
+    end_s, has_waited = time.monotonic() + wait_s_max, False
+    while True:
+        try:
+            result = call(path)
+        except OSError as error:
+            is_at_limit = error.errno in (errno.EMFILE, errno.ENFILE)
+            if not (is_at_limit and _loop_threads and time.monotonic() < end_s):
+                raise
+            if len(_spares) > kept:
+                _close_spare()
+                continue
+            if not has_waited:
+                logger.warning("waiting for a free file descriptor to open %s: %s", path, error.strerror)
+            time.sleep(RETRY_S)
+            has_waited = True
+        else:
+            refill_spares()
+            return result
+
+
+def _close_spare() -> None:
+    with suppress(IndexError):  # another thread has taken the last one
+        os.close(_spares.pop())
+
+
+def _close_spares() -> None:
+    while _spares:
+        _close_spare()
+
+
+os.register_at_fork(after_in_child=_close_spares)  # a child may close all descriptors and reuse their numbers

@@ -1,0 +1,72 @@
+"""Nodes outlast a time in which their program has used up the file descriptors."""
+
+import asyncio
+import os
+import resource
+from contextlib import ExitStack, contextmanager, suppress
+
+import pytest
+
+import raft
+from raft.storage import OsDisk, descriptors
+from tests.raft.runtime.job_cluster import Jobs, new
+from tests.support.raft.cluster import until
+
+
+@contextmanager
+def limited_to(count):
+    """Lower the limit, and take every descriptor that it leaves."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with ExitStack() as undo:
+        undo.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (count, limits[1]))
+        with suppress(OSError):
+            while True:
+                undo.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        yield
+
+
+def at_the_limit():
+    return limited_to(max(map(int, os.listdir("/dev/fd"))) + 1)
+
+
+async def test_a_member_saves_votes_images_and_segments_at_the_limit(tmp_path):
+    async with Jobs(tmp_path, size=1) as cluster:
+        with at_the_limit():
+            for job in range(10):
+                await cluster.write(1, "add", job)
+                with pytest.raises(raft.Refused):
+                    await cluster.write(1, "unknown")
+                await cluster.nodes[1].compact_log()
+            assert await cluster.read(1) == list(range(10))
+
+
+async def test_a_diverged_state_is_replaced_at_the_limit(tmp_path):
+    async with Jobs(tmp_path) as cluster:
+        await cluster.restart(3, new)
+        for node_id in cluster.members:
+            with pytest.raises(raft.Refused):
+                await cluster.write(node_id, "unknown")
+        with at_the_limit():
+            with pytest.raises(raft.Refused):
+                await cluster.write(1, "urgent", "fire")
+            await until(lambda: cluster.nodes[3].stats.snapshots_installed, "the state is replaced")
+        assert await cluster.read(3) == []
+
+
+async def test_without_a_spare_a_worker_waits(tmp_path, caplog):
+    async with Jobs(tmp_path, size=1) as cluster:
+        await cluster.write(1, "add", "mow")
+        with limited_to(0):
+            compaction = asyncio.create_task(cluster.nodes[1].compact_log())
+            await until(lambda: "waiting for a free file descriptor" in caplog.text, "a worker waits")
+        await compaction
+        await cluster.write(1, "add", "wash")
+
+
+def test_the_wait_has_a_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(descriptors, "LOOP_WAIT_S_MAX", 0.02)
+    release = descriptors.hold_spares()
+    with pytest.raises(OSError, match="Too many open files"), limited_to(0):
+        OsDisk().listdir(str(tmp_path))
+    release()
