@@ -14,6 +14,7 @@ defaultdicts.py   keeps lookups from changing the state
 files.py          the image of the state, and the other files of its directory
 outcomes.py       which commands succeeded, and which failed
 votes.py          how the voters decide on outcomes. Pure functions
+vote_files.py     a member's vote on disk
 held_results.py   results that wait for that decision
 digest.py         the hash of a state, computed in steps
 digest_rounds.py  when members hash their states

@@ -104,6 +104,8 @@ class Comparison(StateCheck):
         """The index of the latest digest, and the members whose digests it was compared with."""
         self._versions = VoterVersions()
         self._saved_history: DigestHistory | None = replica.history
+        if replica.is_history_lost:
+            replica.history = DigestHistory(disputers=self._voter_ids - {self._core.node_id})
         if not (replica.applied_index or snapshots.is_lost):
             replica.history = replica.history._replace(is_copy=False)
         self._news: object = None

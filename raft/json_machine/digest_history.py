@@ -8,6 +8,7 @@ A voter with another digest *disputes* this state. That lasts, also while it is 
 match, a majority that counts against it shares this state, or it has given up its state or its vote.
 
 A snapshot resets the history before it replaces the state. A member without a history counts as a copy.
+If its history is damaged, every other voter also counts as disputing it.
 """
 
 from __future__ import annotations

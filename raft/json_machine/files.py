@@ -1,19 +1,20 @@
 """The files of a JsonMachine, and the snapshots that carry its image to other members.
 
     state.json        the image: a line with a header, then the encoded state
-    failures.json     this member's vote (votes.py): which commands failed, including those after the image
-    voted             how far the vote reaches, if only successes have followed the writing of failures.json
+    failures.json     with failures.tail and `voted`: this member's vote (vote_files.py)
     rebuild.json      exists while the state must be replaced by another member's, and says why
+    discarded         accompanies the rebuild.json of a state that has diverged
     digests.json      whether the state is a copy, and who disputes it (digest_history.py)
     diverged-*.json   the images of states that differed from another member's, and were replaced
     replaced-*.json   the images of states that were too far behind to be compared, and were replaced
 
-`voted` is overwritten in place, and is valid only with the failures.json whose checksum it has. The others
-are replaced atomically. A snapshot sets the old image aside, removes digests.json, replaces the image, and
-then removes rebuild.json. After a crash between these steps, the member asks for another snapshot.
+Images and the small JSON files are replaced atomically. A snapshot sets the old image aside, removes
+digests.json, replaces the image, and then removes rebuild.json. After a crash between these steps, the member
+asks for another snapshot. Without a usable image, the log is replayed or another member sends its state.
 
-Without a usable image, the log is replayed or another member sends its state. A vote cannot be recovered that
-way, so its loss fails the start, unless the image has all of its failures.
+An operator keeps a diverged state by deleting rebuild.json and failures.json. `discarded` tells that from the
+accidental loss of failures.json: it is written after rebuild.json and removed before it, so no crash leaves
+it alone.
 """
 
 from __future__ import annotations
@@ -21,9 +22,8 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, suppress
-from struct import Struct
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 from zlib import crc32
 
@@ -32,6 +32,7 @@ from raft.core.types import LogIndex
 from raft.json_machine.digest_history import DigestHistory
 from raft.json_machine.encoding import Encoded
 from raft.json_machine.outcomes import Outcomes
+from raft.json_machine.vote_files import FAILURES_NAME, VOTED_NAME, VoteFiles
 from raft.json_machine.votes import Vote
 from raft.runtime.state_machine import SNAPSHOT_CHUNK_BYTES, SnapshotChunk
 from raft.storage.disk import OsDisk, write_file
@@ -41,16 +42,12 @@ from raft.storage.json_file import read_json, write_json
 logger = logging.getLogger(__name__)
 
 IMAGE_NAME: Final = "state.json"
-FAILURES_NAME: Final = "failures.json"
-VOTED_NAME: Final = "voted"
 REBUILD_NAME: Final = "rebuild.json"
+DISCARDED_NAME: Final = "discarded"
 DIGESTS_NAME: Final = "digests.json"
 
 DIVERGED_KEPT_MAX: Final = 10
 """Older images of each kind are removed, since a faulty program may diverge again and again."""
-
-_VOTED: Final = Struct("<QQI")
-"""The last index, the decided index, and a checksum of both and of the failures."""
 
 PLAIN_FORMAT: Final = 1
 TAGGED_FORMAT: Final = 2
@@ -105,12 +102,6 @@ def _checksum(content: object) -> int:
     return crc32(json.dumps(content).encode())
 
 
-def _pack_voted(last_index: LogIndex, decided_index: LogIndex, failures_crc32: int) -> bytes:
-    return _VOTED.pack(
-        last_index, decided_index, crc32(_VOTED.pack(last_index, decided_index, failures_crc32))
-    )
-
-
 class Rebuild(NamedTuple):
     """Why the state must come from another member."""
 
@@ -128,9 +119,10 @@ class Files:
         self.image_problem = ""
         """Why there is no usable image on disk, if `read_image` found none and none was saved since."""
         self._disk = OsDisk()
-        self._saved_failures: object = None
-        """What failures.json has, if this process has written it."""
-        self._failures_crc32 = 0
+        self._votes = VoteFiles(path)
+
+    def close(self) -> None:
+        self._votes.close()
 
     def read_image(self) -> Image | None:
         """Raises FormatTooNew, OSError."""
@@ -172,60 +164,24 @@ class Files:
             self._disk.rename(f"{self.image_path}.diverged", path)
             self._disk.sync_directory(self.path)
             logger.warning("the %s state, as of index %d, is kept in %s", kind, image.applied_index, path)
-        kept = [entry for entry in os.scandir(self.path) if entry.name.startswith(f"{kind}-")]
-        for entry in sorted(kept, key=lambda entry: entry.stat().st_mtime_ns)[:-DIVERGED_KEPT_MAX]:
-            logger.warning("removing %s, the oldest of the states that were set aside", entry.path)
-            self._disk.unlink(entry.path)
+        kept = [
+            f"{self.path}/{name}" for name in self._disk.listdir(self.path) if name.startswith(f"{kind}-")
+        ]
+        for oldest in sorted(kept, key=lambda each: os.stat(each).st_mtime_ns)[:-DIVERGED_KEPT_MAX]:
+            logger.warning("removing %s, the oldest of the states that were set aside", oldest)
+            self._disk.unlink(oldest)
 
     def read_vote(self, imaged: Outcomes) -> tuple[Vote, bool]:
-        """Return the saved vote, and whether it is complete. Release 0.6.0 saved only the failures, and
-        earlier ones nothing. `imaged` are the outcomes of the saved image. Raises StorageError, OSError."""
-        try:
-            content = read_json(self._disk, self.path, FAILURES_NAME)
-        except (FileNotFoundError, CorruptIdentity) as error:
-            is_missing = isinstance(error, FileNotFoundError)
-            if is_missing and not self._disk.exists(f"{self.path}/{VOTED_NAME}"):
-                return Vote(), False
-            if (vote := self._read_voted(imaged.encode())) is not None:
-                return vote, True
-            raise StorageError(
-                f"{self.path}/{FAILURES_NAME} is {'missing' if is_missing else 'damaged'}, so commands that "
-                "were refused could take effect when the log is replayed. What to do: put the file back. To "
-                f"let this program judge these commands again, delete both it and {self.path}/{VOTED_NAME}"
-            ) from error
-        failures = json.loads(content["failures"])
-        if "last_index" not in content:
-            return Vote(Outcomes.decode(failures)), False
-        vote = self._read_voted(failures)
-        if vote is None or vote.outcomes.last_index < content["last_index"]:
-            vote = Vote(Outcomes.decode(failures, content["last_index"]))
-        return vote, True
-
-    def _read_voted(self, failures: Sequence[int]) -> Vote | None:
-        """Return the vote, if the file `voted` is intact and was written for these encoded failures."""
-        with suppress(FileNotFoundError), open(f"{self.path}/{VOTED_NAME}", "rb") as file:
-            if len(data := file.read()) == _VOTED.size:
-                last_index, decided_index, _ = _VOTED.unpack(data)
-                if data == _pack_voted(last_index, decided_index, _checksum(failures)):
-                    return Vote(Outcomes.decode(failures, last_index), decided_index)
-        return None
+        """See VoteFiles.read. If an operator has chosen to keep a diverged state, the vote is forgotten."""
+        if self._has(DISCARDED_NAME) and not self._has(REBUILD_NAME):
+            if not self._has(FAILURES_NAME):
+                self._remove(VOTED_NAME)
+            self._remove(DISCARDED_NAME)
+        return self._votes.read(imaged)
 
     def write_vote(self, vote: Vote, *, syncs: bool) -> None:
-        """Save a vote. Failures are always synced. Unless `syncs`, later successes survive only the end of
-        the process, which saves a sync for each batch of commands. Raises StorageError."""
-        outcomes = vote.outcomes
-        failures = (outcomes.origin, outcomes.unlisted_count, outcomes.listed_after, outcomes.failures)
-        if failures != self._saved_failures:
-            encoded = outcomes.encode()  # as text, since an indented list is slow to write
-            self._write(FAILURES_NAME, {"failures": json.dumps(encoded), "last_index": outcomes.last_index})
-            self._saved_failures, self._failures_crc32 = failures, _checksum(encoded)
-        try:
-            with closing(self._disk.open(f"{self.path}/{VOTED_NAME}", create=True)) as file:
-                file.write_at(_pack_voted(outcomes.last_index, vote.decided_index, self._failures_crc32), 0)
-                if syncs:
-                    file.sync_data()
-        except OSError as error:
-            raise StorageError(f"{VOTED_NAME} cannot be written: {os_reason(error, self.path)}") from error
+        """See VoteFiles.write."""
+        self._votes.write(vote, syncs=syncs)
 
     def read_rebuild(self) -> Rebuild | None:
         try:
@@ -237,19 +193,27 @@ class Files:
     def write_rebuild(self, rebuild: Rebuild) -> None:
         """Raises StorageError."""
         self._write(REBUILD_NAME, {**rebuild._asdict(), "failed_index": 0})  # release 0.6.0 needs the field
+        self.mark_discarded(rebuild)
+
+    def mark_discarded(self, rebuild: Rebuild) -> None:
+        """Write the file `discarded` if this rebuild lacks it. Raises StorageError."""
+        if rebuild.applied_index and not self._has(DISCARDED_NAME):
+            self._write(DISCARDED_NAME, {})
 
     def remove_rebuild(self) -> None:
+        self._remove(DISCARDED_NAME)
         self._remove(REBUILD_NAME)
 
-    def read_history(self) -> DigestHistory:
-        """Raises FormatTooNew, OSError."""
+    def read_history(self) -> DigestHistory | None:
+        """Return None if the file is damaged. Raises FormatTooNew, OSError."""
         try:
             content = read_json(self._disk, self.path, DIGESTS_NAME)
         except FileNotFoundError:
             return DigestHistory()
         except CorruptIdentity:
-            logger.warning("%s/%s is damaged. The next comparison replaces it", self.path, DIGESTS_NAME)
-            return DigestHistory()
+            path = f"{self.path}/{DIGESTS_NAME}"
+            logger.warning("%s is damaged, so the state counts as a disputed copy until it is compared", path)
+            return None
         matched, disputers = frozenset(content["matched"]), frozenset(content["disputers"])
         return DigestHistory(content["is_copy"], matched, disputers)
 
@@ -260,6 +224,9 @@ class Files:
 
     def remove_history(self) -> None:
         self._remove(DIGESTS_NAME)
+
+    def _has(self, name: str) -> bool:
+        return self._disk.exists(f"{self.path}/{name}")
 
     def _remove(self, name: str) -> None:
         with suppress(FileNotFoundError):

@@ -6,6 +6,7 @@ two records differ, only the first difference counts, since later ones may be it
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,6 +17,9 @@ from raft.core.types import LogIndex
 
 FAILURES_KEPT_MAX: Final = 4096
 """Older failures are only counted. This bounds a report to other members to some tens of kilobytes."""
+
+FAILURES_DROPPED_AT_ONCE: Final = 128
+"""The list is cut only once it exceeds its limit by this many, since its file must then be rewritten."""
 
 
 class Match(NamedTuple):
@@ -37,8 +41,13 @@ class Outcomes:
     listed_after: LogIndex = 0
     unlisted_count: int = 0
     """The number of failures after `origin`, up to `listed_after`."""
-    failures: tuple[LogIndex, ...] = ()
-    """The failures after `listed_after`, in ascending order."""
+    failures: Sequence[LogIndex] = ()
+    """The failures after `listed_after`, in ascending order. Records are copied and compared several times
+    for each command, so this is stored as an array, which is never modified."""
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.failures, array):
+            object.__setattr__(self, "failures", array("Q", self.failures))
 
     def covers(self, index: LogIndex) -> bool:
         """Whether the record says what became of the command at `index`."""
@@ -55,7 +64,7 @@ class Outcomes:
         if self.origin == other.origin and self.failure_count(after) != other.failure_count(after):
             return Match(0, after)
         own, others = self._between(after, through), other._between(after, through)
-        if own == others:
+        if own is others or own == others:
             return Match(through)
         index = min(set(own) ^ set(others))
         return Match(index - 1, index)
@@ -63,8 +72,19 @@ class Outcomes:
     def failure_count(self, through: LogIndex) -> int:
         return self.unlisted_count + bisect_right(self.failures, through)
 
-    def _between(self, after: LogIndex, through: LogIndex) -> tuple[LogIndex, ...]:
-        return self.failures[bisect_right(self.failures, after) : bisect_right(self.failures, through)]
+    def _between(self, after: LogIndex, through: LogIndex) -> Sequence[LogIndex]:
+        start, end = bisect_right(self.failures, after), bisect_right(self.failures, through)
+        return self.failures if end - start == len(self.failures) else self.failures[start:end]
+
+    def extends(self, other: Outcomes) -> bool:
+        """Whether the encoding of this record begins with that of `other`."""
+        return self._head == other._head and (
+            self.failures is other.failures or self.failures[: len(other.failures)] == other.failures
+        )
+
+    @property
+    def _head(self) -> tuple[int, ...]:
+        return self.origin, self.unlisted_count, self.listed_after
 
     def through(self, index: LogIndex) -> Outcomes:
         """Return the record without the commands after `index`."""
@@ -82,9 +102,11 @@ class Outcomes:
 
     def followed_by(self, failures: Sequence[LogIndex], last_index: LogIndex) -> Outcomes:
         """Return the record with the commands up to `last_index` added, of which `failures` have failed."""
-        listed = self.failures + tuple(failures)
+        listed = array("Q", self.failures) + array("Q", failures) if failures else self.failures
         longer = Outcomes(last_index, self.origin, self.listed_after, self.unlisted_count, listed)
-        return longer.after(listed[-FAILURES_KEPT_MAX - 1]) if len(listed) > FAILURES_KEPT_MAX else longer
+        excess = len(listed) - FAILURES_KEPT_MAX
+        dropped = excess - excess % FAILURES_DROPPED_AT_ONCE
+        return longer.after(listed[dropped - 1]) if dropped > 0 else longer
 
     def continued_by(self, other: Outcomes) -> Outcomes:
         """Return the record with the later outcomes of `other` added, or `other` if there is a gap."""
@@ -92,17 +114,28 @@ class Outcomes:
             return self
         if self.last_index < max(self.listed_after, other.listed_after):
             return other
+        if other.extends(self) and other.failure_count(self.last_index) == self.failure_count(
+            self.last_index
+        ):
+            return other  # records that share their array are compared at no cost
         return self.followed_by(other._between(self.last_index, other.last_index), other.last_index)
 
     def encode(self) -> tuple[int, ...]:
         """Return all but `last_index` as numbers. Indexes are delta-encoded."""
-        gaps = [later - earlier for earlier, later in pairwise([self.listed_after, *self.failures])]
-        return (self.origin, self.unlisted_count, self.listed_after, *gaps)
+        return (*self._head, *self.gaps())
+
+    def gaps(self, start: int = 0) -> list[int]:
+        """Return each failure's distance from the previous one, beginning at position `start` of the list."""
+        previous = self.failures[start - 1] if start else self.listed_after
+        return [later - earlier for earlier, later in pairwise([previous, *self.failures[start:]])]
 
     @classmethod
     def decode(cls, numbers: Sequence[int], last_index: LogIndex | None = None) -> Outcomes:
         """Without `last_index`, the record ends with its last failure. Raises ValueError."""
         origin, unlisted_count, listed_after, *gaps = numbers
-        indexes = tuple(accumulate(gaps, initial=listed_after))
+        try:
+            indexes = array("Q", accumulate(gaps, initial=listed_after))
+        except OverflowError:
+            raise ValueError("an index is out of range") from None
         whole = cls(max(indexes[-1], last_index or 0), origin, listed_after, unlisted_count, indexes[1:])
         return whole if last_index is None else whole.through(last_index)

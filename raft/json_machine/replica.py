@@ -75,6 +75,8 @@ class Replica(Generic[S]):
         self._flush_after_bytes = 1
         self.defaultdicts = Defaultdicts()
         self.history = DigestHistory()
+        self.is_history_lost = False
+        """Whether the saved history was damaged at the start."""
         self.vote = Vote()
         self.has_complete_vote = False
         """False in a new directory, and in one of an older release."""
@@ -88,11 +90,14 @@ class Replica(Generic[S]):
         try:
             image = files.read_image() or self._first_image
             self.vote, self.has_complete_vote = files.read_vote(image.outcomes)
-            rebuild, self.history = files.read_rebuild(), files.read_history()
+            rebuild, history = files.read_rebuild(), files.read_history()
         except OSError as error:
             raise StorageError(f"the state cannot be read: {os_reason(error, path)}") from error
         self._require_version(image.version)
         self.use(image)
+        self.history, self.is_history_lost = history or DigestHistory(), history is None
+        if rebuild is not None:
+            files.mark_discarded(rebuild)  # releases up to 0.7.0 did not
         # A new member that has an image got it just before a crash.
         self.rebuild = rebuild if rebuild and (rebuild.applied_index or not image.applied_index) else None
         if not self.has_complete_vote:

@@ -9,12 +9,13 @@ import pytest
 
 import raft
 from raft.json_machine.encoding import encode_state
-from raft.json_machine.files import Files, Image
+from raft.json_machine.files import Files, Image, Rebuild
 from raft.json_machine.outcomes import Outcomes
 from raft.json_machine.votes import Vote
 from raft.storage.errors import FormatTooNew
 from tests.raft.runtime.job_cluster import Jobs, old
 from tests.raft.runtime.virtual_cluster import VirtualJobs
+from tests.support.raft.cluster import until
 
 DAMAGES = pytest.mark.parametrize(
     "damage", [Path.unlink, lambda path: path.write_bytes(b"")], ids=["missing", "empty"]
@@ -74,3 +75,34 @@ def test_a_member_that_has_joined_does_not_fall_back_on_its_own_initial_state(tm
     machine.use_directory(str(tmp_path))
     machine.discard_initial_state(is_new=False)
     assert machine.is_lost and not machine.flush() and not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("rebuild", ["deleted by the operator", "pending", "finished"])
+def test_only_the_choice_of_a_diverged_state_forgets_the_vote(tmp_path: Path, rebuild: str) -> None:
+    files = Files(str(tmp_path))
+    files.write_rebuild(Rebuild("it differs", 7))
+    files.write_vote(Vote(Outcomes(9, failures=(5,)), 8), syncs=False)
+    (tmp_path / "failures.json").unlink()
+    if rebuild == "deleted by the operator":
+        (tmp_path / "rebuild.json").unlink()
+        assert files.read_vote(Outcomes()) == files.read_vote(Outcomes()) == (Vote(), False)
+        return
+    if rebuild == "finished":
+        files.remove_rebuild()
+    with pytest.raises(raft.StorageError, match=r"failures\.json is missing"):
+        files.read_vote(Outcomes())
+
+
+def test_with_a_damaged_history_a_state_is_disputed_until_it_is_compared(tmp_path: Path) -> None:
+    async def scenario(cluster: Jobs) -> None:
+        await cluster.write(1, "add", "mow")
+        for node_id in cluster.members:
+            await cluster.stop(node_id)
+        (tmp_path / "n1/state/digests.json").write_bytes(b"")
+        await cluster.restart(1, old, version=1)
+        assert "sent to nobody" in await cluster.problem(1)
+        for node_id in (2, 3):
+            await cluster.restart(node_id, old, version=1)
+        await until(lambda: not cluster.nodes[1].status().state_problem, "the dispute ends")
+
+    VirtualJobs(tmp_path, version=1).run(scenario)
