@@ -289,16 +289,14 @@ class Barrier:
     async def was_committed_on(self, database: Database) -> bool:
         """Internal: `was_committed` on an open `Database`. Raises IdReused if earlier work stands."""
 
-        async def look(database: Database) -> bool:
+        async def look(database: Database) -> bool | IdReused:
             message = Barrier(
                 self._gid, "msg", "00", "msg", digest=self._digest, fingerprint_hash=self._fingerprint_hash
             )
             try:
                 row = (await message._rows(database)).get("msg")
             except IdReused as error:
-                if error.work_stands:
-                    raise
-                return False
+                return error if error.work_stands else False  # it counts only after the commit
             if row is None:
                 suffix = f" RETURNING {SEND_WARNINGS}" if database.is_postgres else ""
                 await message._insert(database, "msg", _Row("rollback"), suffix)
@@ -306,7 +304,9 @@ class Barrier:
                 await message.rewrite(database)
             return row is not None and row.reason == "msg"
 
-        return await transact(database, look)
+        if isinstance(answer := await transact(database, look), IdReused):
+            raise answer
+        return answer
 
     # For XA branches, whose work is a `with` block instead of a function (xa.py).
 

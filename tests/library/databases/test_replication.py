@@ -259,7 +259,7 @@ async def test_an_earlier_use_of_an_id_counts_only_once_the_standby_has_it(mysql
         rows = shop.server.execute("SELECT * FROM dtm_barrier")
         for request, final in (
             (partial(status, "action", "2"), 409),
-            (partial(status, "compensate", "2"), 200),
+            (partial(status, "compensate", "2"), 409),
             (partial(check_back, "msg", "msg"), 409),
         ):
             assert [await turned_off(mysql, request()), await request()] == [503, final]
