@@ -13,8 +13,8 @@ A slot is in one of three conditions:
                  removed once a complete state has replaced it (`Store.remove_damaged`)
 
 If the state is corrupt, or `active` is damaged or missing, a start leaves both as they are, and continues
-with an empty, disposable slot. The server activates that only if the log can rebuild the state. Until then, or
-until a snapshot arrives, putting the damaged file back restores everything. `Store.open_or_rebuild` knows
+with an empty, disposable slot. The server activates that only if the log can rebuild the state. Until then,
+or until a snapshot arrives, putting the damaged file back restores everything. `Store.open_or_rebuild` knows
 nothing of the log, and activates it at once.
 
 What a crash leaves, and what the next start finds (each line: the last step that was done):
