@@ -70,6 +70,13 @@ async def reason_of_failure(producer: Producer, url: str, **options) -> str:
     return producer.status().stuck[0].reason
 
 
+async def test_a_fingerprint_decides_whether_a_start_is_a_retry(producer, database, url) -> None:
+    for notes, fingerprint in (0, "a"), (1, "a"), (0, "b"):
+        SHOP.start_in_transaction(database, order, "1", CART, notes=notes, fingerprint=fingerprint)
+    database.commit()
+    assert "another fingerprint" in await reason_of_failure(producer, url)
+
+
 async def test_only_what_is_committed_is_delivered_and_in_order(producer, database, url, shop) -> None:
     SHOP.start_in_transaction(database, order, "rolled-back", CART)
     database.rollback()

@@ -162,6 +162,12 @@ async def steps(run: Run, sync_run: SyncRun) -> None:
     sync_run.step(len, "a", timeout_s="1")  # wrong
     number: int = await run.patched("a") + ""  # wrong
 
+async def in_a_worker(run: Run, sync_run: SyncRun) -> None:
+    assert_type(await decorated.run("1", 3, fingerprint="a"), str)
+    assert_type(await run.step(decorated.run, "1", 3), str)
+    assert_type(sync_run.step(sync_decorated.run, "1", 3), str)
+    await decorated.run("1", "three")  # wrong
+
 async def by_name() -> None:
     anything: bytes = await shop.run("plain", "1", "any", thing=1)
     assert_type(await shop.result("1", returns=int), int)
@@ -171,6 +177,7 @@ async def by_name() -> None:
 CALLS = """
 async def with_{name}_{number}() -> None:
     assert_type({call}run({name}, "1", 3), str)
+    assert_type({call}run({name}, "1", 3, fingerprint="a"), str)
     {call}start({name}, "1", count=3)
     {call}start({name}, "1", "three")  # wrong
     {call}start({name}, "1")  # wrong

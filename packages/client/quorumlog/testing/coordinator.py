@@ -206,7 +206,7 @@ class Coordinator:
         digest = payload_digests.read_digest(
             Fields(record.start, "command"), record.gid, [(run.function, record.start["arguments"])]
         )
-        hashes = record.start | {payload_digests.FIELD: digest}
+        hashes = {**record.start, payload_digests.FIELD: digest}
         return {
             **responses.claimed(run, run.function, record.arguments, record.attention, hashes),
             **trace_fields(read_trace(record.start)),

@@ -131,7 +131,7 @@ def _has_default(value: Any, name: str) -> bool:
         return bool(item == kind._field_defaults.get(name, dataclasses.MISSING))
     field = _field(value, name)
     factory = field.default_factory
-    if factory is type(item) and (names := field_names(factory)):
+    if factory is type(item) and (names := field_names(field.default_factory)):
         return all(_has_default(item, each) for each in names)
     return bool(item == (factory() if _is_constant(factory) else field.default))
 
