@@ -84,6 +84,7 @@ class _Writer(NamedTuple):
         return json.loads(_to_json(self._reduce(value)))
 
     def _reduce(self, value: Any) -> Any:
+        kind: type = type(value)
         match value:
             case None | str() | int():
                 return value
@@ -98,7 +99,7 @@ class _Writer(NamedTuple):
             case set() | frozenset():
                 return sorted(map(self._reduce, value), key=_to_json)
             case list() | tuple():
-                items, names = [*value], field_names(type(value))
+                items, names = [*value], field_names(kind)
                 while names and items and _has_default(value, names[len(items) - 1]):
                     items.pop()
                 return [*map(self._reduce, items)]
@@ -106,7 +107,7 @@ class _Writer(NamedTuple):
             return self._reduce(value.root)
         if not (is_model(value) or dataclasses.is_dataclass(value)):
             return value
-        fields = {name: getattr(value, name) for name in field_names(type(value)) if self._keeps(value, name)}
+        fields = {name: getattr(value, name) for name in field_names(kind) if self._keeps(value, name)}
         return self._reduce(fields | (getattr(value, "__pydantic_extra__", None) or {}))
 
     def _keeps(self, value: Any, name: str) -> bool:
