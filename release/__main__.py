@@ -1,5 +1,7 @@
 """Build and test the files of a release: an sdist and wheels of both the server and the library.
 
+First, ordinary programs must behave as with the previous release, or as the changelog explains.
+
 For each Python, the server's wheel contains the compiled modules and the shared library that they need. The
 wheels are installed outside the checkout without a compiler, and tested there. The files reach the output
 directory only if every step has passed. Nothing is published, and no tag is created.
@@ -33,7 +35,8 @@ examples:
   ./release.sh
   ./release.sh --python python{SUPPORTED[0]} --python /opt/python/bin/python{SUPPORTED[-1]}
 
-It needs Linux, a C compiler and the headers of nghttp2. design/releasing.md has the whole procedure.
+It needs Linux, a C compiler, the headers of nghttp2 and the git history.
+design/releasing.md has the whole procedure.
 """
 
 
@@ -95,6 +98,8 @@ def make(names: Sequence[str], work: Path) -> Path:
     with step("find the interpreters"):
         found = (interpreters.find(name, SUPPORTED, work) for name in dict.fromkeys(names))
         pythons = {python.version: python for python in found}.values()
+    with step("compare what programs do with the previous release and with the checkout"):
+        run(sys.executable, "-m", "tests.compatibility.replays", cwd=ROOT, is_shown=True)
     with step("build the sdists, and the library's wheel"):
         sources = build.copy_sources(work / "sources")
         sdist = build.sdist(sources, files)

@@ -17,6 +17,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # the previous release is built from the history
       - uses: actions/setup-python@v6
         with:
           python-version: |

@@ -1,6 +1,7 @@
 """What each release offered and what it stored must work with the current code.
 
     upgrades/      rolling upgrades from earlier releases, and back
+    replays/       runs the same programs with two versions, and compares their effects
     surface/       describes the public Python names, the gRPC API and the command line
     scenarios/     create data of each kind, and archive it
     programs/      services as they were written for a release. Never adapt them to a later one

@@ -32,13 +32,15 @@ QUORUMLOG = [sys.executable, "-m", "quorumlog"]
 class Nodes(LocalCluster):
     """A cluster on the fixed ports."""
 
+    RETENTION_FLAGS = ("--coordinator-retention", "900000h", "--coordinator-id-retention", "900000h")
+    """Archived transactions must outlast the tests."""
+
     def __init__(self, directory: Path, *, size: int = 1, has_coordinator: bool = False) -> None:
         self.url = f"http://127.0.0.1:{free_port()}" if has_coordinator else ""
         flags = ["--log-segment-bytes", "65536"]  # segments are preallocated
         if has_coordinator:
             flags += ["--listen-coordinator-urls", self.url, "--participant-allow", "127.0.0.1"]
-            flags += ["--coordinator-retention", "900000h"]  # finished transactions must outlast the tests
-            flags += ["--coordinator-id-retention", "900000h"]
+            flags += self.RETENTION_FLAGS
         super().__init__(directory, size=size, extra_args=flags, token="compatibility")
 
     def make_member(self, *, joins: bool = False) -> int:

@@ -55,6 +55,15 @@ def test_all_suites_run_and_each_failure_is_reported() -> None:
     assert installation.test.call_count == len(SUITES)
 
 
+def test_an_unexplained_difference_stops_the_release(tmp_path: Path, monkeypatch) -> None:
+    failing = create_autospec(run, side_effect=ReleaseError("exit status 1"))
+    monkeypatch.setattr(command, "run", failing)
+    monkeypatch.setattr(command, "build", None)  # nothing may be built
+    with pytest.raises(ReleaseError):
+        command.make([sys.executable], tmp_path)
+    assert failing.call_args.args[1:] == ("-m", "tests.compatibility.replays")
+
+
 def test_versions_are_ordered_by_number() -> None:
     classifiers = [f"Programming Language :: Python :: {version}" for version in ("3", "3.10", "3.9")]
     assert supported_versions([*classifiers, "Typing :: Typed"]) == ["3.9", "3.10"]

@@ -1,6 +1,12 @@
-"""Runs the same workflows on the libraries of earlier releases and on this one, and compares their effects.
+"""Runs the same programs with earlier releases and with the checkout, and compares their effects.
 
-programs.py      ordinary workflows, before and after a deploy
-worker.py        a process that begins or finishes them
-test_effects.py  the comparison, and the reason for each difference
+__main__.py         the command that compares two versions. release.sh runs it
+applications/       short programs as users write them
+programs.py         ordinary workflows, before and after a deploy
+worker.py           a process that begins or finishes them
+effects.py          takes them through restarts and deploys
+builds.py           builds and caches earlier releases
+runs.py             runs the applications and the workflows with one version
+comparison.py       judges two runs by the changelog
+test_effects.py     compares the workflows with every release, also across an upgrade
 """
