@@ -60,7 +60,23 @@ class Row(NamedTuple):
 @dataclass
 class Traced:
     euros: int
-    trace: str = field(compare=False)
+    trace: str = field(default="", compare=False)
+
+
+@dataclass
+class Named(Traced):
+    def __eq__(self, other):
+        return vars(self) == vars(other)
+
+
+@dataclass
+class Mail:
+    address: str = field(compare=False)
+
+
+@dataclass
+class Sms:
+    number: str = field(compare=False)
 
 
 @dataclass
@@ -109,6 +125,8 @@ def are_same(*both: dict[str, str]) -> bool:
         ((dict[int, set[Order]], {1: {Order(1)}}), (dict[int, set[NewOrder]], {1: {NewOrder(1)}}), True),
         ((tuple[int], (1,)), (Row, Row(1)), True),
         ((Traced, Traced(1, "a")), (Traced, Traced(1, "b")), True),
+        ((Named, Named(1, "a")), (Named, Named(1, "b")), False),
+        ((Mail | Sms, Mail("a")), (Mail | Sms, Sms("1")), False),
         ((Numbered, Numbered()), (Numbered, Numbered()), False),
         ((Charge | Refund, Charge()), (Charge | Refund, Refund()), False),
         ((Charge | Refund, Refund()), (Charge | NewRefund, NewRefund()), True),

@@ -42,10 +42,8 @@ class Argument(NamedTuple):
         value = decode(written)
         for keeps_tags in (False, True):
             with suppress(Exception):  # a validator, a serializer or a comparison may raise anything
-                form = _Writer(keeps_tags, keeps_uncompared=False).write(value)
-                if form == written:
-                    return cls(value, form)
-                if decode(_Writer(keeps_tags, keeps_uncompared=True).write(value)) == value:
+                form = _Writer(keeps_tags).write(value)
+                if form == written or decode(form) == value:
                     return cls(value, form)
         return cls(value, written)
 
@@ -75,8 +73,6 @@ def canonical_call(
 class _Writer(NamedTuple):
     keeps_tags: bool
     """Whether fields of a `Literal` type stay. They may be all that tells the classes of a union apart."""
-    keeps_uncompared: bool
-    """Whether fields with `compare=False` stay. They do not count, but decoding may need them."""
 
     def write(self, value: Any) -> Any:
         if value is None or type(value) in (str, int, bool):
@@ -112,8 +108,8 @@ class _Writer(NamedTuple):
 
     def _keeps(self, value: Any, name: str) -> bool:
         field = _field(value, name)
-        if not getattr(field, "compare", True):
-            return self.keeps_uncompared
+        if not getattr(field, "compare", True):  # a required one stays, since the form must decode
+            return field.default is field.default_factory is dataclasses.MISSING
         if self.keeps_tags:
             annotation = field.annotation if is_model(value) else parameter_types(value.__init__).get(name)
             if get_origin(annotation) is Literal:
