@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from raft.core.changes import leave_joint
+from raft.core.config import Config
 from raft.core.configurations import Configurations
 from raft.core.leader import Leadership
 from raft.core.raft import Raft
 from raft.core.reconfiguration import Reconfiguration
-from raft.core.types import Membership
+from raft.core.types import LogIndex, Membership, StoredLog
 from raft.testing.core_bug import CoreBug
 
 
 class _CountsNewVoters(Leadership):
     __slots__ = ()
 
-    def quorum_commit_index(self):
+    def quorum_commit_index(self) -> LogIndex:
         membership, self.membership = self.membership, Membership(self.membership.voters)
         index = super().quorum_commit_index()
         self.membership = membership
@@ -24,15 +27,16 @@ class _CountsNewVoters(Leadership):
 class CommitsByNewVoters(Raft):
     """Commits in a joint configuration without a majority of the outgoing voters."""
 
-    def become_leader(self):
+    def become_leader(self) -> None:
         super().become_leader()
+        assert self.leadership is not None
         self.leadership.__class__ = _CountsNewVoters
 
 
 class ElectsByNewVoters(Raft):
     """Wins an election in a joint configuration without a majority of the outgoing voters."""
 
-    def _count_votes(self):
+    def _count_votes(self) -> None:
         granted = {member for member, is_granted in self._votes.items() if is_granted}
         if Membership(self._membership.voters).has_quorum(granted):
             self._votes = dict.fromkeys(self._membership.members, True)
@@ -42,7 +46,7 @@ class ElectsByNewVoters(Raft):
 class ForgetsConfigurations(Raft):
     """Restarts in the initial configuration, whatever its log says."""
 
-    def __init__(self, config, *, log, membership, **others):
+    def __init__(self, config: Config, *, log: StoredLog, membership: Membership, **others: Any) -> None:
         super().__init__(config, log=log, membership=membership, **others)
         self.configurations = Configurations(membership, [], log.first_index, self.log.commit_index)
         self._membership = membership
@@ -51,21 +55,21 @@ class ForgetsConfigurations(Raft):
 class SnapshotHasNewestMembers(Raft):
     """Sends the newest configuration with a snapshot, not the one at its index."""
 
-    def membership_at(self, index):
+    def membership_at(self, index: LogIndex) -> Membership:
         return self.configurations.newest.membership
 
 
 class _SkipsJoint(Reconfiguration):
     __slots__ = ()
 
-    def append(self, membership, leadership):
+    def append(self, membership: Membership, leadership: Leadership) -> LogIndex:
         return super().append(leave_joint(membership) if membership.is_joint else membership, leadership)
 
 
 class ChangesAllAtOnce(Raft):
     """Replaces any number of voters in one step, without a joint configuration."""
 
-    def become_leader(self):
+    def become_leader(self) -> None:
         super().become_leader()
         self.reconfiguration.__class__ = _SkipsJoint
 
