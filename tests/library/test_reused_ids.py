@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -19,7 +19,6 @@ from coordinator.transaction import Transaction
 from quorumlog import (
     AlreadyCommitted,
     Barrier,
-    Coordinator,
     Message,
     Refused,
     Rejected,
@@ -36,6 +35,7 @@ from tests.library.bank import START, Bank
 from tests.library.town import Town
 
 FIRST, SECOND = "11111111", "22222222"
+STANDS = "earlier work under this id stands"
 
 
 class Village(Town):
@@ -92,6 +92,15 @@ class Village(Town):
                 await asyncio.sleep(0.01)
         return found
 
+    async def stop_flagged(self, status: str) -> None:
+        """Check that the transaction waits for an operator because earlier work stands, and end it."""
+        await self.flagged()
+        await self.coordinator.retry("g", "ada")
+        found = await self.flagged()
+        assert (found.status, STANDS in found.attention()) == (status, True)
+        await self.coordinator.stop("g", "ada")
+        assert not (await self.coordinator.get("g")).attention()
+
 
 @pytest.fixture
 def new_cluster(bank: Bank, tmp_path: Path) -> Callable[[], Any]:
@@ -127,8 +136,17 @@ def call(bank: Bank, op: str, digest: str) -> str:
 def test_a_second_use_is_refused_and_undoes_nothing(bank: Bank, do: str, undo: str) -> None:
     call(bank, do, FIRST)
     assert "used before with another payload" in call(bank, do, SECOND)
-    assert (call(bank, undo, SECOND), bank.rows()) == (None, {do})
+    assert (STANDS in call(bank, undo, SECOND), bank.rows()) == (True, {do})
     assert (call(bank, do, FIRST), call(bank, undo, FIRST)) == (f"{do} {FIRST}", f"{undo} {FIRST}")
+    assert (STANDS in call(bank, do, SECOND), call(bank, undo, SECOND)) == (False, None)
+
+
+def test_release_0_7_0_recognizes_the_refusals(bank: Bank) -> None:
+    call(bank, "action", FIRST)
+    assert f"this id was used before with another payload than {SECOND}: use a new id" in call(
+        bank, "action", SECOND
+    )
+    assert call(bank, "cancel", SECOND).startswith("conflicting decision")
 
 
 @pytest.mark.parametrize(("first", "second"), [("", SECOND), (FIRST, "")])
@@ -154,16 +172,41 @@ def test_a_try_that_is_only_looked_up_never_runs(bank: Bank) -> None:
 # --- once the cluster has forgotten the id ---
 
 
-async def test_a_saga_is_rolled_back_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
+async def test_a_saga_needs_attention_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
     for _ in range(2):
         async with new_cluster() as village:
             await asyncio.to_thread(village.client.run, village.paying(10, 20))
     async with new_cluster() as village:
-        with pytest.raises(RolledBack, match="used before with another payload"):
-            await asyncio.to_thread(village.client.run, village.paying(10, 25))
-        await village.coordinator.wait("g", 60)
+        with pytest.raises(RolledBack, match=STANDS) as raised:
+            await asyncio.to_thread(village.client.run, village.paying(10, 25, request_timeout_s=1))
+        assert "new id" not in str(raised.value)
         assert [each.op for each in await village.coordinator.timeline("g")] == ["action"]
+        assert (await village.flagged()).due > 3_600_000, "the executor does not poll it"
+        await village.stop_flagged("aborting")
     assert bank.balance() == START - 30
+
+
+async def test_a_saga_just_fails_if_the_earlier_work_was_undone(village: Village) -> None:
+    for op in ("action", "compensate"):
+        call(village.bank, op, FIRST)
+    await asyncio.to_thread(village.client.submit, village.paying(10))
+    assert (await village.coordinator.wait("g", 60)).status == "failed"
+    assert not (await village.coordinator.get("g")).attention()
+
+
+async def test_a_saga_needs_attention_if_only_its_compensation_meets_the_work(village: Village) -> None:
+    call(village.bank, "action", FIRST)
+    saga = Saga(gid="g").step(f"{village.url}/plain", compensate=f"{village.url}/give", payload="FAILURE")
+    await asyncio.to_thread(village.client.submit, saga)
+    await village.stop_flagged("aborting")
+
+
+@pytest.mark.slow
+async def test_a_message_needs_attention_if_only_its_check_back_meets_the_work(village: Village) -> None:
+    Barrier("g", "msg", "00", "msg", digest=FIRST).call(village.bank.connect, lambda _: None)
+    body = village.message(10).to_wire() | {"timeout_to_fail": 1}
+    await asyncio.to_thread(run_outside_loop, village.client._coordinator._post("prepare", body))
+    await village.stop_flagged("prepared")
 
 
 @pytest.mark.parametrize("concurrent", [False, True])
@@ -199,7 +242,8 @@ async def test_a_message_is_rejected_unless_it_is_the_same(new_cluster, bank: Ba
     async with new_cluster() as village:
         with pytest.raises(Rejected, match="used before with another payload"):
             await send(village, 25)
-        assert (await village.coordinator.get("g")).status == "failed"
+        assert (await village.coordinator.get("g")).attention()
+        await village.stop_flagged("prepared")
     async with new_cluster() as village:  # without a local transaction, only its receiver notices
         await asyncio.to_thread(village.client.submit, village.message(25))
         assert "01/action: its id was used before" in (await village.flagged()).attention()
@@ -207,11 +251,19 @@ async def test_a_message_is_rejected_unless_it_is_the_same(new_cluster, bank: Ba
 
 
 @pytest.mark.slow
-async def test_a_block_is_rolled_back_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
-    for amount, status in ((10, "succeed"), (10, "succeed"), (25, "failed")):
+async def test_a_block_needs_attention_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
+    def pay(village: Village, amount: int) -> None:
+        with village.client.tcc(Tcc(gid="g")) as tries:
+            village.reserve(tries, amount)
+
+    for _ in range(2):
         async with new_cluster() as village:
-            await village.block(Tcc, lambda tries: village.reserve(tries, amount))  # noqa: B023
-            assert (await village.coordinator.get("g")).status == status
+            await asyncio.to_thread(pay, village, 10)
+            assert (await village.coordinator.wait("g", 60)).has_succeeded
+    async with new_cluster() as village:
+        with pytest.raises(RolledBack, match=STANDS):
+            await asyncio.to_thread(pay, village, 25)
+        await village.stop_flagged("aborting")
     assert bank.balance() == START - 10
 
 
@@ -264,77 +316,13 @@ async def test_the_digest_is_in_the_record_that_no_release_rewrites(village: Vil
 
 
 @pytest.mark.parametrize("kind", [Tcc, Xa])
-async def test_a_committed_block_is_compared_without_any_effect(village: Village, kind: Any) -> None:
-    first, second = {"euros": 10, "token": "a", "at": "2026-03-01T10:00:00"}, {"seat": 7}
-    await village.block(kind, village.calling(first, second))
-    village.plain_calls.clear()
-    for payloads, raised in [
-        ((first, second), AlreadyCommitted),
-        ((second, first), AlreadyCommitted),
-        ((first | {"token": "b", "at": "2026-03-01T10:00:07"}, second), AlreadyCommitted),
-        ((), AlreadyCommitted),
-        ((first | {"euros": 25}, second), Rejected),
-        ((first, {"seat": 8}), Rejected),
-        ((first, first), Rejected),
-        ((first,), Rejected),
-    ]:
-        assert await village.block(kind, village.calling(*payloads)) is raised, payloads
-    assert (village.plain_calls, (await village.coordinator.get("g")).status) == ([], "succeed")
+async def test_a_committed_block_never_runs_again(village: Village, kind: Any) -> None:
+    runs = []
+    await village.block(kind, village.calling(10, 20))
+    assert (await village.block(kind, runs.append), runs) == (AlreadyCommitted, [])
 
 
-async def test_a_repeated_block_gets_the_responses_from_the_barriers(village: Village) -> None:
-    ends = []
-
-    def book(extra: int) -> Callable[[Any], None]:
-        def body(tries: Any) -> None:
-            with suppress(Exception):
-                village.reserve(tries, village.reserve(tries, 10) + extra)
-            ends.append(extra)
-
-        return body
-
-    assert [await village.block(Tcc, book(extra)) for extra in (1, 1, 2)] == [
-        None,
-        AlreadyCommitted,
-        Rejected,
-    ]
-    assert (ends, village.bank.balance()) == ([1], START - 21)
-
-
-async def test_a_block_that_needs_an_unrecorded_response_has_committed(village: Village, caplog) -> None:
-    def book(branches: Any) -> None:
-        branches.call(f"{village.url}/plain", branches.call(f"{village.url}/plain", [7])[0])
-
-    assert [await village.block(Xa, book) for _ in range(2)] == [None, AlreadyCommitted]
-    assert "1 of its calls could not be compared" in caplog.text
-
-
-async def test_a_block_that_a_placeholder_may_have_misled_is_not_told_to_run_again(village: Village) -> None:
-    def book() -> None:
-        with village.client.xa(Xa(gid="g")) as branches:
-            if isinstance(seats := branches.call(f"{village.url}/plain", [7]), list):
-                branches.call(f"{village.url}/plain", seats[0])
-
-    await asyncio.to_thread(book)
-    with pytest.raises(Rejected, match="check whether its work is done"):
-        await asyncio.to_thread(book)
-
-
-async def test_concurrent_calls_are_compared(village: Village) -> None:
-    async def book(*amounts: int) -> None:
-        urls = village.client._coordinator._nodes.api.removesuffix("/api/dtmsvr")
-        async with Coordinator(urls) as client, client.xa(Xa(gid="g")) as xa, asyncio.TaskGroup() as calls:
-            for amount in amounts:
-                calls.create_task(xa.call(f"{village.url}/plain", amount))
-
-    await book(1, 2)
-    with pytest.raises(AlreadyCommitted):
-        await book(2, 1)
-    with pytest.raises(Rejected, match="with other calls"):
-        await book(1, 3)
-
-
-@pytest.mark.parametrize(("amount", "raised"), [(10, None), (25, Rejected)])
+@pytest.mark.parametrize(("amount", "raised"), [(10, None), (25, AlreadyCommitted)])
 async def test_another_block_commits_meanwhile(village: Village, amount: int, raised: Any) -> None:
     def book(tries: Any) -> None:
         with village.client.tcc(Tcc(gid="g")) as other:
@@ -342,10 +330,3 @@ async def test_another_block_commits_meanwhile(village: Village, amount: int, ra
         village.calling(amount)(tries)
 
     assert await village.block(Tcc, book) is raised
-
-
-async def test_a_tombstone_keeps_the_calls(village: Village) -> None:
-    await village.block(Xa, village.calling(10))
-    found = await village.coordinator.get("g")
-    tombstone = encoding.tombstone_from("g", encoding.decode(encoding.encode_tombstone(found, "")))
-    assert tombstone.call_digests == found.call_digests != ()

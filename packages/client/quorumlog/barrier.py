@@ -32,8 +32,9 @@ commit, or neither does.
     any                 rows with another digest    see below                       nothing
 
 The cluster forgets an id sooner than a barrier does. So a call has a digest of its transaction's payloads,
-which its rows keep (ADR 0048). Rows with another digest belong to an earlier use of the id: a compensation
-then succeeds without the work, a message's check-back says no, and every other call is refused.
+which its rows keep (ADR 0048). Rows with another digest belong to an earlier use of the id: the call is
+refused, and is told whether that work stands, so that its transaction is not reported as undone. A
+compensation succeeds without its work if nothing stands, or if it is a workflow's, which halts at the action.
 
 A branch gets both a confirm and a cancel only from a coordinator that was restored from a backup. A cancel
 also inserts the row of the confirm, as blocked, so only one of the two can commit even if they race.
@@ -58,7 +59,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from . import recent_tries
-from ._protocol import payload_digests
+from ._protocol import fingerprints, payload_digests, starts
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
@@ -102,6 +103,10 @@ _FORGET_ROWS: Final = 500
 class IdReused(Refused):
     """Internal: the barrier has rows of an earlier transaction with the same id and another payload."""
 
+    @property
+    def work_stands(self) -> bool:
+        return payload_digests.WORK_STANDS in str(self)
+
 
 class _Row(NamedTuple):
     """The recorded outcome of an operation."""
@@ -122,7 +127,7 @@ class Barrier:
     * An action that arrives after its compensation is refused.
     * A cancel after a confirm is refused, and so is a confirm after a cancel.
     * A confirm is refused if the database is known to have lost its try.
-    * A call is refused if its id was used before with another payload, and its compensation does nothing.
+    * A call is refused if its id was used before with another payload, and the earlier work is not undone.
 
     The records are rows of the table `dtm_barrier` in your own database, which `create_table` creates.
     Decorators such as `flask_participant` use a barrier for you. To use one directly:
@@ -142,6 +147,8 @@ class Barrier:
         *,
         action_done: bool = False,
         digest: str = "",
+        fingerprint_hash: str = "",
+        canonical_digest: str = "",
     ) -> None:
         """Create the barrier of one request.
 
@@ -155,14 +162,26 @@ class Barrier:
                 if `forget` has deleted the action's row, and the action itself never runs again.
             digest: The query parameter `quorumlog_digest`, which tells two uses of one `gid` apart. By
                 default, every call with this `gid` belongs to the same transaction.
+            fingerprint_hash: The query parameter `quorumlog_fingerprint`. If both uses have one, it is
+                compared instead of `digest`. By default there is none.
+            canonical_digest: The query parameter `quorumlog_canonical`, a second digest of a workflow's
+                arguments. It is enough that one of the two matches. By default there is none.
 
         Raises:
             ValueError: An argument is empty or too long, or contains spaces or control characters.
         """
         self._gid = check_name("gid", gid, 128)
-        self._trans_type = check_name("trans_type", trans_type, 36 if digest else 45)
         self._digest = digest and check_name(payload_digests.PARAMETER, digest, 8)
-        """It shares the column `trans_type`, so that existing tables need no migration."""
+        self._fingerprint_hash = fingerprint_hash and check_name(
+            fingerprints.PARAMETER, fingerprint_hash, fingerprints.HASH_CHARACTERS
+        )
+        self._hashes = f"#{fingerprint_hash}" * bool(fingerprint_hash) + f" {digest}" * bool(digest)
+        """They share the column `trans_type`, so that existing tables need no migration. The digest comes
+        last, since release 0.7.0 takes everything after the space for it."""
+        self._trans_type = check_name("trans_type", trans_type, 45 - len(self._hashes))
+        self._canonical_digest = canonical_digest
+        if canonical_digest:
+            self._hashes = f"~{check_name(starts.CANONICAL_PARAMETER, canonical_digest, 8)}{self._hashes}"
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
         self._is_action_done = action_done
@@ -170,7 +189,7 @@ class Barrier:
         self._calls = 0
         """The number of successful uses. A failed one may be retried under the same number."""
         self.has_worked = False
-        """Internal: whether the last attempt ran the work, and did not only find an earlier outcome."""
+        """Internal: whether the last attempt ran the work with success, so that its commit applies it."""
         self.action_result = "null"
         """Internal: while the work of a compensation runs, the result of its action, as it is stored."""
 
@@ -191,11 +210,13 @@ class Barrier:
         gid, trans_type, branch_id, op = (
             parameter(query, name) for name in ("gid", "trans_type", "branch_id", "op")
         )
-        action_done, digest = (
-            parameter(query, ACTION_DONE) == "1",
-            parameter(query, payload_digests.PARAMETER),
+        barrier = cls(
+            *(gid, trans_type, branch_id, op),
+            action_done=parameter(query, ACTION_DONE) == "1",
+            digest=parameter(query, payload_digests.PARAMETER),
+            fingerprint_hash=parameter(query, fingerprints.PARAMETER),
+            canonical_digest=parameter(query, starts.CANONICAL_PARAMETER),
         )
-        barrier = cls(gid, trans_type, branch_id, op, action_done=action_done, digest=digest)
         barrier._requires_try = parameter(query, REQUIRE_TRY) == "1"
         return barrier
 
@@ -255,18 +276,27 @@ class Barrier:
                 engine or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is
                 asynchronous, await the result.
         """
-        answer: bool | Awaitable[bool] = use(connection, self.was_committed_on)
+
+        async def ask(database: Database) -> bool:
+            try:
+                return await self.was_committed_on(database)
+            except IdReused:
+                return False
+
+        answer: bool | Awaitable[bool] = use(connection, ask)
         return answer
 
     async def was_committed_on(self, database: Database) -> bool:
-        """Internal: `was_committed` on an open `Database`."""
+        """Internal: `was_committed` on an open `Database`. Raises IdReused if earlier work stands."""
 
-        async def look(database: Database) -> bool:
-            message = Barrier(self._gid, "msg", "00", "msg", digest=self._digest)
+        async def look(database: Database) -> bool | IdReused:
+            message = Barrier(
+                self._gid, "msg", "00", "msg", digest=self._digest, fingerprint_hash=self._fingerprint_hash
+            )
             try:
                 row = (await message._rows(database)).get("msg")
-            except IdReused:
-                return False
+            except IdReused as error:
+                return error if error.work_stands else False  # it counts only after the commit
             if row is None:
                 suffix = f" RETURNING {SEND_WARNINGS}" if database.is_postgres else ""
                 await message._insert(database, "msg", _Row("rollback"), suffix)
@@ -274,7 +304,9 @@ class Barrier:
                 await message.rewrite(database)
             return row is not None and row.reason == "msg"
 
-        return await transact(database, look)
+        if isinstance(answer := await transact(database, look), IdReused):
+            raise answer
+        return answer
 
     # For XA branches, whose work is a `with` block instead of a function (xa.py).
 
@@ -361,9 +393,9 @@ class Barrier:
         try:
             rows = await self._rows(database)
         except IdReused as error:
-            if self._op in _COMPENSATES:
+            if self._op in _COMPENSATES and (not error.work_stands or self._trans_type == "workflow"):
                 return _Row(self._op)  # its action was refused too
-            return _Row(_REUSED, str(error))
+            return _Row(_REUSED, f"{CONFLICT}: {error}" if self._op == "cancel" else str(error))
         if row := self._recorded(rows):
             await self.rewrite(database)
             return row
@@ -387,9 +419,10 @@ class Barrier:
             await self._insert(database, self._op, _Row(self._op))
             return _Row(self._op)
         await self.begin(database)
-        self.has_worked, self.action_result = True, rows[action].answer if action else "null"
+        self.action_result = rows[action].answer if action else "null"
         row = await self._run(database, work, returns)
         await self.end(database, row)
+        self.has_worked = row.reason == self._op
         return row
 
     async def _detect_lost_try(self, database: Database, row: _Row | None) -> bool:
@@ -446,13 +479,15 @@ class Barrier:
                 error.add_note(_CREATE_TABLE)
             raise
         for op, _, _, kind in found:
-            if self._digest and kind.partition(" ")[2] not in ("", self._digest):
+            if not self._is_same_use(kind):
                 if not await self._rewrite(database, op, kind):  # a standby that lags may have been read
                     raise RuntimeError(
                         f"{gid}, branch {branch_id}: the row of an earlier use of this id has just been"
                         " deleted. Nothing was changed, and it is safe to retry"
                     )
-                raise IdReused(payload_digests.reuse_refusal(self._digest))
+                done = {each for each, reason, _, _ in found if reason in (each, _UNFINISHED)}
+                stands = bool(done) and done.isdisjoint(_COMPENSATES)
+                raise IdReused(payload_digests.reuse_refusal(self._digest, self._op, work_stands=stands))
         rows = {op: _Row(reason, answer) for op, reason, answer, _ in found}
         for op, row in rows.items():
             if row.reason == _UNFINISHED:
@@ -462,12 +497,21 @@ class Barrier:
                 )
         return rows
 
+    def _is_same_use(self, trans_type: str) -> bool:
+        """Return whether a row with this column belongs to the same use of the id as this call."""
+        kind, _, digest = trans_type.partition(" ")
+        kind, _, fingerprint_hash = kind.partition("#")
+        earlier, own = (digest, kind.partition("~")[2]), (self._digest, self._canonical_digest)
+        matches = not (digest and self._digest) or starts.share_a_hash(earlier, own)
+        return fingerprints.is_retry(fingerprint_hash, self._fingerprint_hash, otherwise=matches)
+
     async def _insert(self, database: Database, op: str, row: _Row, suffix: str = "") -> None:
+        kind = self._trans_type[: 45 - len(self._hashes)]  # only people read it, so it gives way
         await database.execute(
             "INSERT INTO dtm_barrier"  # noqa: S608 - only a constant
             " (gid, branch_id, op, barrier_id, trans_type, reason, answer, created_unix_s)"
             f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){suffix}",
-            *(*self._key(op), f"{self._trans_type} {self._digest}".rstrip(), *row, int(time.time())),
+            *(*self._key(op), kind + self._hashes, *row, int(time.time())),
         )
 
 

@@ -95,7 +95,12 @@ def initiator_requests(gid: str) -> Iterator[tuple[str, dict]]:
         for method in "prepare", "registerBranch", "submit", "abort":
             yield f"POST {DTM}/{method}", body
             yield "POST /api/json-rpc", {"jsonrpc": "2.0", "id": "1", "method": method, "params": body}
-        for method in "registerTccBranch", "registerXaBranch":
+        for method in (
+            "registerTccBranch",
+            "registerXaBranch",
+            "prepareWithFingerprint",
+            "submitWithFingerprint",
+        ):
             yield f"POST {DTM}/{method}", body
     yield f"POST {DTM}/prepareWorkflow", {"gid": gid, "trans_type": "workflow"}
 
@@ -106,6 +111,7 @@ def worker_requests(gid: str, service: str) -> Iterator[tuple[str, dict]]:
         "poll": {"own": [gid]},
         "await": {"awaited": [gid]},
         "start": {},
+        "start_with_fingerprint": {},
         "message": {"name": "paid", "message_id": "1"},
         "renew": {"waits": [gid]},
         "begin": {},
