@@ -5,11 +5,15 @@ once on every member, to be applied.
 
 To add a kind of command:
 
-1. Give it the next number in `CommandKind`, and a message in proto/kvstore/pb/command.proto.
-2. Write its handler in kvstore.interpreter, and list its result in kvstore.results.
+1. Give it the next number in `CommandKind`. Define its message in command.proto, and run proto/generate.
+2. Write its handler, add that to `Interpreter._handlers`, and list its result in kvstore.results.
 3. Propose it with `ApiContext.propose`, which first makes sure that all members know it. From then on the
-   cluster cannot return to an earlier release (kvstore.server.command_kinds).
-4. Describe it for `quorumlog wal` in quorumlog_server/entry_descriptions.py.
+   cluster cannot return to an earlier release (kvstore.server.command_kinds). A new RPC also needs an entry
+   in kvstore.server.access_rules.
+4. If it changes keys, teach it to the checks before the log, which know only puts, deletes, txns and leases:
+   alarms.py, reserved.py and room.py in kvstore.server, and `txn.value_reads`.
+5. Teach it to the readers of the log: quorumlog_server/entry_descriptions.py for `quorumlog wal`, and
+   logged_writes.py for the history checker.
 """
 
 from __future__ import annotations

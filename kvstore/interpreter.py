@@ -59,7 +59,7 @@ class SlicedCommand(NamedTuple):
 
 Handler: TypeAlias = Callable[[Overlay, Command], Result | SlicedCommand]
 """Applies one kind of command, or returns the work if that may take long. It may raise ApiError, DecodeError
-or ValueDamaged, but must then leave the overlay unchanged."""
+or ValueDamaged, but must then leave the overlay unchanged. `txn.put` shows how to read and write a key."""
 
 
 class RetryAfterRepair(Protocol):

@@ -20,6 +20,8 @@ routines: Routines | None = load("kvstore.accelerated._apply", version=15)
 key_index = load("kvstore.accelerated._known_keys", version=4)
 bulk_reader = load("kvstore.accelerated._gather", version=2)
 
+_SINGLE_WRITES = frozenset({CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN})
+
 
 def apply(overlay: object, command: Command) -> Result | None:
     """Apply a command to a kvstore.mvcc.view.Overlay, as its handler in kvstore.interpreter would.
@@ -31,7 +33,7 @@ def apply(overlay: object, command: Command) -> Result | None:
     if routines is None or not data:
         return None
     kind = data[0]
-    if kind in RESPONSE_TYPES:  # a single put, delete or txn
+    if kind in _SINGLE_WRITES:
         result = routines.write(overlay, data, command.is_awaited)
         return RESPONSE_TYPES[kind].FromString(result) if isinstance(result, bytes) else result
     if kind == CommandKind.PUTS:

@@ -29,15 +29,8 @@ from kvstore.server import command_kinds
 from kvstore.server.calls import Call
 from kvstore.validation import may_put
 
-_REFUSED_IF_CORRUPT: Final = frozenset(
-    {
-        CommandKind.PUT,
-        CommandKind.DELETE_RANGE,
-        CommandKind.TXN,
-        CommandKind.OVERLAPPING_TXN,
-        CommandKind.COMPACT,
-        CommandKind.LEASE,
-    }
+_ALLOWED_IF_CORRUPT: Final = frozenset(
+    {CommandKind.ALARM, CommandKind.AUTH, CommandKind.FORMAT, CommandKind.PUBLISH}
 )
 
 
@@ -79,7 +72,7 @@ async def check_write(member: Member, kind: CommandKind, request: Message | None
 
 def _refusal(member: Member, kind: CommandKind, request: Message | None) -> Fault | None:
     types = in_force(member)
-    if AlarmType.CORRUPT in types and kind in _REFUSED_IF_CORRUPT:
+    if AlarmType.CORRUPT in types and kind not in _ALLOWED_IF_CORRUPT:
         return CORRUPT
     if AlarmType.NOSPACE in types and _adds(request):
         return NO_SPACE

@@ -227,11 +227,11 @@ class ApiContext:
         timeout_s: float = 0.0,
         tag: bytes = b"",
     ) -> Result:
-        """Propose the request, wait until it is applied, and return the store's result. Raises ApiError. If
-        `data` is given, it goes into the log instead of the request's own bytes. While disk space is low, a
-        write reserves space first, and is refused if it may not fit; this needs `request`. So does the
-        protection of reserved keys. `timeout_s` replaces the timeout that follows from the call's deadline.
-        `tag` puts the write into a session.
+        """Propose the request, wait until it is applied, and return the store's result. Raises ApiError.
+
+        The log gets `data`, or else `call.request_bytes`. `request` is their parsed form, which is only
+        checked: against alarms, reserved keys and free disk space. `timeout_s` replaces the timeout that
+        follows from the call's deadline. `tag` puts the write into a session.
 
         If the request's metadata or the cluster's ack policy ask for acknowledgements, the answer has
         trailers that report them. If `request` is simple enough, the client may ask for the leader's

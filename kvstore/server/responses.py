@@ -7,8 +7,9 @@ from typing import Final
 from kvstore.commands import CommandKind
 from kvstore.errors import SESSION_EXPIRED
 from kvstore.mvcc.ranges import encoded_items
-from kvstore.pb.rpc_pb2 import RangeResponse
+from kvstore.pb.rpc_pb2 import PutResponse, RangeResponse
 from kvstore.results import RESPONSE_TYPES, Result, Revision, WriteResponse
+from kvstore.server.ack_metadata import LEADER_ACKED
 from kvstore.server.context import ApiContext
 
 _COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()
@@ -17,7 +18,7 @@ _COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()
 def write_response(context: ApiContext, kind: CommandKind, result: Result) -> WriteResponse:
     """Return the response to a put, delete or txn. Raises ApiError."""
     response_type = RESPONSE_TYPES[kind]
-    if isinstance(result, Revision):
+    if isinstance(result, Revision) and (response_type is PutResponse or result == LEADER_ACKED):
         return context.with_header(response_type(), result)
     if isinstance(result, response_type):
         return context.with_header(result)

@@ -59,11 +59,9 @@ class Event:
         previous = None
         if before is not None and not self._creates_key():
             previous = self._previous or before(self.key, self.revision)
-        if (
-            self.is_put and accelerated.routines is not None
-        ):  # protobuf would copy each value several times more
-            encoded: bytes = accelerated.routines.encode_put_event(self.key, self._record, previous)
-            return encoded
+        # protobuf would copy each value several times more.
+        if self.is_put and accelerated.routines is not None:
+            return accelerated.routines.encode_put_event(self.key, self._record, previous)
         reply = WatchResponse()
         event = reply.events.add()
         if self.is_put:

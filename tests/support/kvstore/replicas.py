@@ -14,7 +14,7 @@ from kvstore import ApiContext, ApiSettings, LeaseExpiry, Store, build_methods
 from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand, PublishRequest
-from kvstore.pb.rpc_pb2 import AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest
+from kvstore.pb.rpc_pb2 import AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.server.client_port import ClientPort
 from kvstore.server.grpc_server import GrpcServerSettings
@@ -39,6 +39,7 @@ from raft import (
 from raft.core.types import Membership
 
 KINDS = {
+    TxnRequest: CommandKind.TXN,
     PutRequest: CommandKind.PUT,
     DeleteRangeRequest: CommandKind.DELETE_RANGE,
     CompactionRequest: CommandKind.COMPACT,
@@ -54,7 +55,7 @@ GENERAL_PATH = (("x-acknowledged", "no"),)
 
 
 def command_of(request: Any) -> bytes:
-    kind = KINDS.get(type(request), CommandKind.TXN)
+    kind = KINDS[type(request)]
     return encode_command(kind, request.SerializeToString())
 
 
@@ -112,7 +113,10 @@ class LocalMember:
 
 
 class LocalReplica:
-    """Implements kvstore.replica.Replica. If `failure` is set, it is raised instead of doing anything."""
+    """Implements kvstore.replica.Replica. If `failure` is set, it is raised instead of doing anything.
+
+    To propose the kinds of later releases, list them in `command_kinds`.
+    """
 
     def __init__(self, store: Store) -> None:
         self.store = store
