@@ -1,8 +1,8 @@
 """Prints the folders of tests that uncommitted and unpushed changes can affect, for `./tests/run --changed`.
 
-Tests start whole servers, and read the manual and deploy/, whichever layer they belong to. So a change
-selects every folder, with two exceptions: a test module affects only the folders that name it, and the
-layers above Raft do not affect Raft's tests.
+Tests do not keep to the layers of the source: even those of Raft read the manual, and use helpers from the
+command line and the store. So a change selects every folder, unless it is to a test module, which no other
+module imports.
 """
 
 from __future__ import annotations
@@ -12,12 +12,6 @@ from collections.abc import Iterable
 from pathlib import Path
 
 TESTS = Path(__file__).parent
-
-RAFT_TESTS = {"raft", "explorer", "mixed_programs"}
-ABOVE_RAFT = {"kvstore", "coordinator", "quorumlog_server", "quorumlog_cli", "bench", "deploy"}
-"""The folders that RAFT_TESTS do not use, as tests/style/test_changed.py checks."""
-PYTEST_PLUGIN = {"quorumlog_cli/__init__.py", "quorumlog_cli/pytest_plugin.py"}
-"""Every run of pytest loads these."""
 
 
 def folders_with_tests() -> set[str]:
@@ -33,8 +27,6 @@ def affected_by(path: str, folders: set[str]) -> set[str]:
     file = Path(path)
     if file.parts[0] == "tests" and file.match("test_*.py"):
         return {folder for folder in folders if folder == file.parts[1] or mentions(folder, file.stem)}
-    if file.parts[0] in ABOVE_RAFT and path not in PYTEST_PLUGIN:
-        return folders - RAFT_TESTS
     return folders
 
 

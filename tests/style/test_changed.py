@@ -2,18 +2,10 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 
-from tests.changed import ABOVE_RAFT, RAFT_TESTS, TESTS, folders_with_tests, selected
+from tests.changed import TESTS, folders_with_tests, selected
 from tests.scheduling import BASIC_TESTS, part_of
-from tests.support import ROOT
-
-
-@pytest.mark.parametrize("path", ["kvstore/store.py", "quorumlog_cli/main.py", "deploy/alerts.yaml"])
-def test_a_change_above_raft_skips_only_the_tests_of_raft(path):
-    assert set(selected([path])) == folders_with_tests() - RAFT_TESTS
 
 
 def test_a_test_module_selects_its_folder():
@@ -26,26 +18,13 @@ def test_a_test_module_selects_its_folder():
         "raft/core/raft.py",
         "docs/raft/embedding.md",
         "packages/client/quorumlog/testing/virtual_loop.py",
-        "pyproject.toml",
+        "deploy/alerts.yaml",
         "quorumlog_cli/pytest_plugin.py",
         "tests/cli/helpers.py",
     ],
 )
 def test_any_other_change_selects_everything(path):
     assert set(selected([path])) == folders_with_tests()
-
-
-def test_the_tests_of_raft_and_their_helpers_use_no_higher_layer():
-    names = "|".join(ABOVE_RAFT)
-    use = re.compile(rf'(?:^ *from |^ *import |"-m", "|ROOT / ")(?:{names})\b', re.MULTILINE)
-    files = [path for folder in RAFT_TESTS for path in (TESTS / folder).rglob("*.py")]
-    for path in files:  # grows by the helpers that they import
-        text = path.read_text("utf-8")
-        assert not use.search(text), path
-        for module, name in re.findall(r"from (tests[\w.]*) import (\w*)", text):
-            base = ROOT / module.replace(".", "/")
-            helpers = base.with_suffix(".py"), base / "__init__.py", base / f"{name}.py"
-            files.extend(each for each in helpers if each.exists() and each not in files)
 
 
 def test_the_basic_tests_exist():
