@@ -79,6 +79,7 @@ class Comparison(StateCheck):
         config, parts, snapshots = components.config, components.parts, components.snapshots
         assert snapshots is not None
         super().__init__(parts, snapshots)
+        parts.closing.add(replica.files.close)  # `_save_vote` keeps its files open
         self._replica = replica
         self._core = parts.core
         self._applier = applier = components.applier

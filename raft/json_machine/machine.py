@@ -106,7 +106,7 @@ class JsonMachine(CheckedMachine, Generic[S]):
         return self._replica.flush()
 
     def close(self) -> None:
-        self._replica.files.close()
+        pass
 
     def open_snapshot(self) -> Source:
         if not self._replica.agrees_with_vote(self._replica.outcomes):

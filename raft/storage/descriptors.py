@@ -37,11 +37,13 @@ _loop_threads: list[int] = []
 
 def hold_spares() -> Callable[[], None]:
     """Hold the spare descriptors until the returned function is called. Call this on the event loop."""
-    thread = threading.get_ident()
+    process, thread = os.getpid(), threading.get_ident()
     _loop_threads.append(thread)
     refill_spares()
 
     def release() -> None:
+        if os.getpid() != process:
+            return
         _loop_threads.remove(thread)
         if not _loop_threads:
             _close_spares()
@@ -90,4 +92,10 @@ def _close_spares() -> None:
         _close_spare()
 
 
-os.register_at_fork(after_in_child=_close_spares)  # a child may close all descriptors and reuse their numbers
+def _reset_in_child() -> None:
+    """A forked child runs none of its parent's nodes. It may close all descriptors and reuse the numbers."""
+    _loop_threads.clear()
+    _close_spares()
+
+
+os.register_at_fork(after_in_child=_reset_in_child)

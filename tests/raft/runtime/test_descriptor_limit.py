@@ -5,6 +5,7 @@ import os
 import resource
 from contextlib import ExitStack, contextmanager, suppress
 
+import psutil
 import pytest
 
 import raft
@@ -70,3 +71,27 @@ def test_the_wait_has_a_limit(tmp_path, monkeypatch):
     with pytest.raises(OSError, match="Too many open files"), limited_to(0):
         OsDisk().listdir(str(tmp_path))
     release()
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_forked_child_holds_no_spares_for_the_node_of_its_parent(tmp_path):
+    release = descriptors.hold_spares()
+    if not (child := os.fork()):
+        status = 1
+        try:
+            before = len(os.listdir("/dev/fd"))
+            OsDisk().listdir(str(tmp_path))
+            added = len(os.listdir("/dev/fd")) - before
+            release()  # a child that calls sys.exit runs its parent's cleanup
+            status = added
+        finally:
+            os._exit(status)
+    release()
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+
+async def test_a_machine_that_overrides_close_leaves_no_file_open(tmp_path, monkeypatch):
+    monkeypatch.setattr(raft.JsonMachine, "close", lambda _: None)
+    async with Jobs(tmp_path, size=1) as cluster:
+        await cluster.write(1, "add", "mow")
+    assert not [file for file in psutil.Process().open_files() if file.path.startswith(str(tmp_path))]
