@@ -39,8 +39,8 @@ def decode_command(data: bytes) -> Any:
         raise ValueError(_TOO_DEEP)
     try:
         # Only as UTF-8. In UTF-16, which `json` also accepts, quotes are encoded differently, and the depth
-        # check would be wrong.
-        return json.loads(data.decode("utf-8-sig"))
+        # check would be wrong. The codec utf-8-sig is imported on first use, which needs a file descriptor.
+        return json.loads(data.decode().removeprefix("\ufeff"))
     except ValueError:
         raise ValueError("the command is not JSON") from None
 

@@ -3,6 +3,8 @@
 import asyncio
 import os
 import resource
+import subprocess
+import sys
 from contextlib import ExitStack, contextmanager, suppress
 
 import psutil
@@ -95,3 +97,13 @@ async def test_a_machine_that_overrides_close_leaves_no_file_open(tmp_path, monk
     async with Jobs(tmp_path, size=1) as cluster:
         await cluster.write(1, "add", "mow")
     assert not [file for file in psutil.Process().open_files() if file.path.startswith(str(tmp_path))]
+
+
+def test_the_first_command_of_a_process_is_decoded_at_the_limit():
+    program = r"""
+import resource
+from raft.runtime.json_commands import decode_command
+resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+assert decode_command(b"[1]") == decode_command(b"\xef\xbb\xbf[1]") == [1]
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
