@@ -63,6 +63,8 @@ async def test_permissions_hold_on_every_member_and_after_restarts(make_cluster:
     cluster.kill(0, 1)
     assert "green" in await ctl(2, f"{ROOT} --dial-timeout=30s get config/colour --consistency=s")
     cluster.start(0, 1)
+    # Until it knows a leader, a member authenticates callers by its own state.
+    await until(1, f"{ROOT} get config/colour", "green")
     await until(0, f"{ROOT} auth disable", "Disabled")
     assert await ctl(1, "put config/colour red") == "OK\n"
 
