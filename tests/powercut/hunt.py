@@ -40,8 +40,8 @@ too."""
 ABOUT = "about.json"
 
 REFUSED_WEAK = re.compile(r"Corruption: (\d+ missing files|checksum mismatch)")
-REFUSED_WEAK_REOPENED = re.compile(r"Corruption: CURRENT points to a non-existent file")
-"""The error of LevelDB in states that the weak model allows, but ext4 and xfs do not.
+REFUSED_WEAK_REOPENED = re.compile(r"CURRENT names \S+MANIFEST-\w+, which is missing")
+"""The errors in states that the weak model allows, but ext4 and xfs do not.
 
 LevelDB writes to its manifest before the name of a table is durable, and a manifest may have missing
 parts. When it opens a database, it also deletes the old manifest before the name of the new one is
