@@ -52,7 +52,7 @@ def as_svg(settings: Settings, rows: Sequence[Row], caption: Sequence[str]) -> s
             parts.append(_text(_MARGIN, y + _LINE, workload))
             for row in (row for row in section if row.step.workload == workload):
                 y += _LINE
-                colour = _COLOURS[settings.topologies.index(row.step.topology) % len(_COLOURS)]
+                colour = _COLOURS[settings.headings.index(row.step.heading) % len(_COLOURS)]
                 parts += _bars(row, section, y, colour)
         y += 2 * _LINE
     for line in (_LEGEND, *caption):
@@ -69,7 +69,7 @@ def as_svg(settings: Settings, rows: Sequence[Row], caption: Sequence[str]) -> s
 
 def _bars(row: Row, section: Sequence[Row], y: int, colour: str) -> Iterator[str]:
     """Draw a row in both charts, at scales that fit all rows of its section."""
-    yield _text(_CLUSTER_LEFT, y, f"{row.step.topology}{' *' if row.total.is_driver_bound else ''}")
+    yield _text(_CLUSTER_LEFT, y, f"{row.step.heading}{' *' if row.total.is_driver_bound else ''}")
     for metric in _METRICS:
         scale = _BAR_MAX / (max(metric.of(result) for other in section for result in other.rounds) or 1)
         dots = [metric.left + scale * metric.of(result) for result in row.rounds if result.latencies.count]

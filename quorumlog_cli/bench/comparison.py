@@ -1,6 +1,6 @@
 """Compares the rows of `quorumlog bench`, and tells differences from noise.
 
-Two rows are compared if they differ in one respect: the number of nodes, the distant replica, or semi-sync.
+Two rows are compared if they differ in one respect: cluster size, distant replica, target or semi-sync.
 Each round gives one sample of their difference, so a slowdown of the machine that affects both cancels out.
 A difference is significant if the 99% confidence interval of its mean excludes zero (a paired t-test). The
 level is not the usual 95% because a report has dozens of intervals, of which one in 20 would then be wrong.
@@ -67,12 +67,16 @@ def _pairs(steps: Sequence[Step]) -> Iterator[tuple[str, Step, Step]]:
     """Yield a title, a step and its baseline, for each respect in which the step may differ from another."""
     for difference in ({"nodes": steps[0].topology.nodes}, {"delay_ms": 0}):
         for step in steps:
-            other = step.topology._replace(**difference)
-            yield f"{step.topology} compared with {other}", step, step._replace(topology=other)
+            other = step._replace(topology=step.topology._replace(**difference))
+            yield f"{step.heading} compared with {other.heading}", step, other
+    for step in steps:
+        if step.target == "followers":
+            title = f"The followers compared with the leader, on {step.topology}"
+            yield title, step, step._replace(target="leader")
     for step in steps:
         if step.workload == "semi-sync put":
             yield (
-                f"Semi-sync compared with a plain put, on {step.topology}",
+                f"Semi-sync compared with a plain put, on {step.heading}",
                 step,
                 step._replace(workload="put"),
             )

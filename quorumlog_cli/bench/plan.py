@@ -15,14 +15,15 @@ from typing import Final, Literal, NamedTuple, TypeAlias, get_args
 from kvstore.client import AckSettings
 
 Workload: TypeAlias = Literal["put", "get", "semi-sync put", "saga"]
+Target: TypeAlias = Literal["leader", "followers"]
 
 _ROUND_S: Final = 0.5
 _LONG_ROUND_S: Final = 2.0
 _LONG_ROUND_BYTES: Final = 1024 * 1024
 """With more than this in flight, a single put may take as long as a short round."""
-_ROUND_TRIPS_MIN: Final = 20
-"""Responses that wait for a distant replica arrive in bursts, one per round trip. Among this many, one burst
-more or less changes the throughput by 5%."""
+_BURSTS_MIN: Final = 20
+"""Responses that wait for delayed messages arrive in bursts. Among this many, one burst more or less
+changes the throughput by 5%."""
 _WARMUP_S_MIN: Final = 0.1
 _WARMUP_S_MAX: Final = 0.3
 
@@ -45,9 +46,16 @@ class Step(NamedTuple):
     topology: Topology
     workload: Workload
     in_flight: int
+    target: Target | None = None
+    """The nodes that get the requests, if the leader and the followers are measured separately."""
 
     def __str__(self) -> str:
-        return f"{self.topology}, {self.workload}, {self.in_flight} in flight"
+        return f"{self.heading}, {self.workload}, {self.in_flight} in flight"
+
+    @property
+    def heading(self) -> str:
+        """The cluster and the target, by which the rows are grouped."""
+        return f"{self.topology} at the {self.target}" if self.target else str(self.topology)
 
     @property
     def ack_policy(self) -> AckSettings:
@@ -70,6 +78,25 @@ class Settings:
     """The timeout of a put or get."""
     delay_ms: int = 0
     workloads: Sequence[Workload] = get_args(Workload)
+    link_delay_ms: int | None = None
+    """The delay of every link, in each direction. Unless it is None, each step has a target."""
+
+    @property
+    def network_wait_s(self) -> float:
+        """How long a put may wait for delayed messages: one round trip to a distant replica, or two if a
+        follower forwards it over delayed links."""
+        return (2 * self.delay_ms + 4 * (self.link_delay_ms or 0)) / 1000
+
+    @property
+    def shortest_duration_s(self) -> float:
+        """The duration below which the delays make the throughput inaccurate."""
+        return round(self.rounds * _BURSTS_MIN * self.network_wait_s, 3)
+
+    @property
+    def default_duration_s(self) -> float:
+        """A duration whose rounds are short, but much longer than a request."""
+        round_s = _LONG_ROUND_S if max(self.in_flight) * self.value_bytes > _LONG_ROUND_BYTES else _ROUND_S
+        return max(self.rounds * round_s, self.shortest_duration_s)
 
     @property
     def round_s(self) -> float:
@@ -79,15 +106,16 @@ class Settings:
     @property
     def warmup_s(self) -> float:
         """The time under load before each measurement, which is not counted."""
-        return max(_WARMUP_S_MIN, min(self.round_s / 5, _WARMUP_S_MAX), 2 * _round_trip_s(self.delay_ms))
+        return max(_WARMUP_S_MIN, min(self.round_s / 5, _WARMUP_S_MAX), 2 * self.network_wait_s)
 
     @property
     def steps(self) -> list[Step]:
         """The rows of the table. A single node has no follower to delay or to wait for."""
         return [
-            Step(Topology(nodes, delay_ms), workload, in_flight)
+            Step(Topology(nodes, delay_ms), workload, in_flight, target)
             for nodes in self.sizes
             for delay_ms in sorted({0, self.delay_ms})
+            for target in ((None,) if self.link_delay_ms is None else get_args(Target))
             for workload in self.workloads
             if nodes > 1 or not (delay_ms or workload == "semi-sync put")
             for in_flight in self.in_flight
@@ -96,6 +124,10 @@ class Settings:
     @property
     def topologies(self) -> list[Topology]:
         return list(dict.fromkeys(step.topology for step in self.steps))
+
+    @property
+    def headings(self) -> list[str]:
+        return list(dict.fromkeys(step.heading for step in self.steps))
 
     def schedule(self, round_index: int) -> dict[Topology, list[int]]:
         """Return the clusters of a round in their order, each with the indices of its `steps` in theirs.
@@ -114,18 +146,3 @@ class Settings:
             topology: [index for index in order if steps[index].topology == topology]
             for topology in self.topologies[::direction]
         }
-
-
-def default_duration_s(rounds: int, delay_ms: int, bytes_in_flight: int) -> float:
-    """Return a duration whose rounds are short, but much longer than a request."""
-    round_s = _LONG_ROUND_S if bytes_in_flight > _LONG_ROUND_BYTES else _ROUND_S
-    return max(rounds * round_s, shortest_duration_s(rounds, delay_ms))
-
-
-def shortest_duration_s(rounds: int, delay_ms: int) -> float:
-    """Return the duration below which a distant replica makes the throughput inaccurate."""
-    return round(rounds * _ROUND_TRIPS_MIN * _round_trip_s(delay_ms), 3)
-
-
-def _round_trip_s(delay_ms: int) -> float:
-    return 2 * delay_ms / 1000

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from quorumlog_cli.bench.comparison import ROUNDS_MIN, Change, compare
 from quorumlog_cli.bench.conditions import MEMORY_FILE_SYSTEMS
-from quorumlog_cli.bench.plan import Settings, Step, shortest_duration_s
+from quorumlog_cli.bench.plan import Settings, Step
 from quorumlog_cli.bench.results import Result, Row
 
 SCHEMA: Final = "quorumlog-bench-suite/1"
@@ -24,8 +24,9 @@ _DIFFERENCE: Final = "{:<13}  {:>9}  {:<34}  {}"
 def introduction(settings: Settings, conditions: dict[str, Any]) -> list[str]:
     """Return the lines above the table: what is measured, and on which machine."""
     disk = conditions["disk"]
+    links = f", every link delayed by {settings.link_delay_ms} ms each way" if settings.link_delay_ms else ""
     return [
-        f"cluster: {', '.join(map(str, settings.topologies))}; temporary, on loopback",
+        f"cluster: {', '.join(map(str, settings.topologies))}; temporary, on loopback{links}",
         f"load:    {settings.value_bytes:,}-byte values, {_plural(settings.rounds, 'round')} of "
         f"{round(settings.round_s, 3):g} s per row",
         f"machine: {_plural(conditions['cores'], 'core')} ({conditions['cpu']}), load average "
@@ -35,10 +36,10 @@ def introduction(settings: Settings, conditions: dict[str, Any]) -> list[str]:
 
 
 def table(settings: Settings, rows: Sequence[Row]) -> Iterator[str]:
-    """Yield the lines below HEADER. If there are several clusters, each gets a heading."""
-    for topology, group in groupby(rows, lambda row: row.step.topology):
-        if len(settings.topologies) > 1:
-            yield from ("", f"{topology}:")
+    """Yield the lines below HEADER. If there are several clusters or targets, each gets a heading."""
+    for heading, group in groupby(rows, lambda row: row.step.heading):
+        if len(settings.headings) > 1:
+            yield from ("", f"{heading}:")
         yield from map(_line, group)
 
 
@@ -96,6 +97,8 @@ def notes(settings: Settings) -> Iterator[str]:
         yield "A saga has two steps, which call a service that does no work."
     if delay_ms := settings.delay_ms:
         yield f"The node that is {delay_ms} ms away is a follower. A round trip takes {2 * delay_ms} ms."
+    if link_ms := settings.link_delay_ms:
+        yield f"A round trip between any two nodes takes {2 * link_ms} ms. Clients have no delay."
 
 
 def caveats(rows: Sequence[Row], warned: Sequence[str]) -> Iterator[str]:
@@ -120,7 +123,7 @@ def warnings(
         )
     if why_grpcio:
         yield f"gRPC runs on grpcio, which is several times slower than the built-in ngrpc: {why_grpcio}"
-    if settings.duration_s < (needed_s := shortest_duration_s(settings.rounds, settings.delay_ms)):
+    if settings.duration_s < (needed_s := settings.shortest_duration_s):
         yield f"with this delay, such short rounds make throughput inaccurate. Use --duration {needed_s:g}s"
     elif any(row.total.p50_ms / 1000 > settings.round_s / 2 for row in rows):
         yield "some requests take over half a round, which makes throughput inaccurate. Raise --duration"
@@ -151,7 +154,7 @@ def as_json(
     return {
         "schema": SCHEMA,
         "conditions": conditions,
-        "settings": {"nodes": settings.sizes[0], **asdict(settings)},
+        "settings": {"nodes": settings.sizes[0], **_without_none(asdict(settings))},
         "runs": runs,
         "comparisons": comparisons,
         "warnings": list(warned),
@@ -159,7 +162,12 @@ def as_json(
 
 
 def _step_json(step: Step) -> dict[str, Any]:
-    return {"workload": step.workload, "in_flight": step.in_flight, **step.topology._asdict()}
+    fields = {"workload": step.workload, "in_flight": step.in_flight, **step.topology._asdict()}
+    return _without_none({**fields, "target": step.target})
+
+
+def _without_none(fields: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 def _result_json(result: Result) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """The measurements of `quorumlog bench` on one cluster.
 
-All of them are closed loops from this one process. Puts and gets go to the leader. Sagas go to all nodes
-except a distant replica, since each node executes the transactions that it accepts.
+All of them are closed loops from this one process. Unless a step has a target, puts and gets go to the
+leader, and sagas to all nodes except a distant replica, since each node executes those that it accepts.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import asyncio
 import itertools
 import time
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -34,6 +35,7 @@ _Counts: TypeAlias = tuple[float, int, Histogram, Counter[str]]
 
 SETUP_TIMEOUT_S: Final = 60.0
 _DRIVER: Final = "ngrpc"
+_CONNECTIONS_PER_NODE: Final = 4
 
 
 class Suite:
@@ -46,7 +48,7 @@ class Suite:
         self._distant: Node | None = None
 
     async def start(self, topology: Topology) -> None:
-        """Start the nodes, write every key once, and delay a follower if the topology says so.
+        """Start the nodes, write every key once, and then delay the links that are to be slow.
 
         Raises ClusterError, DriverError.
         """
@@ -54,25 +56,32 @@ class Suite:
             self._nodes.start(index)
         await self._wait_caught_up()
         leader = await self._leader()
-        options = self._options(Step(topology, "put", 1), leader.endpoint)
+        options = self._options(Step(topology, "put", 1), [leader])
         await driver.preload(replace(options, timeout_s=SETUP_TIMEOUT_S), _DRIVER)
         if topology.delay_ms:
             self._distant = next(node for node in self._nodes.members if node != leader)
-            await self._delay(self._distant, topology.delay_ms)
+            await _delay(faults.slow(self._nodes.record, self._distant, str(topology.delay_ms)))
+        if self._settings.link_delay_ms:
+            await _delay(faults.slow_links(self._nodes.record, self._settings.link_delay_ms))
 
     async def measure(self, step: Step) -> Result:
         """Run one round of a step. Raises ClusterError, ClientError, DriverError, MemberDied."""
-        leader = (await self._leader()).endpoint
-        async with Client(leader, timeout_s=SETUP_TIMEOUT_S) as client:
+        leader = await self._leader()
+        async with Client(leader.endpoint, timeout_s=SETUP_TIMEOUT_S) as client:
             await client.ack_set(step.ack_policy)
         await self._wait_caught_up()  # otherwise this step would pay for the backlog of the previous one
-        options = self._options(step, leader)
+        targets = self._targets(step, leader)
+        options = self._options(step, targets)
         begun_s, before = time.monotonic(), self._cpu_times()
-        counts = await (self._sagas(step) if step.workload == "saga" else _puts_or_gets(options))
+        counts = await (self._sagas(step, targets) if step.workload == "saga" else _puts_or_gets(options))
         elapsed_s = time.monotonic() - begun_s
         cores = [(end - start) / elapsed_s for end, start in zip(self._cpu_times(), before, strict=True)]
         if self._distant:
             await self._leader()  # fails if the distant replica was elected meanwhile
+        if step.target and await self._leader() != leader:
+            raise ClusterError(
+                "the leader changed during a measurement. Try again when the machine is less busy"
+            )
         return Result(*counts, driver_cores=cores[0], server_cores=cores[1:])
 
     async def _wait_caught_up(self) -> None:
@@ -89,16 +98,19 @@ class Suite:
             )
         return leader
 
-    async def _delay(self, node: Node, delay_ms: int) -> None:
-        requests = faults.slow(self._nodes.record, node, str(delay_ms))
-        answer = (await asyncio.to_thread(faults.ask, requests, SETUP_TIMEOUT_S)).get(node, "it has exited")
-        if not isinstance(answer, dict) or not answer.get("ok"):
-            raise ClusterError(f"the messages of {node.name} could not be delayed: {answer}")
+    def _targets(self, step: Step, leader: Node) -> list[Node]:
+        """Return the nodes that get the requests of a step."""
+        if step.target == "followers":
+            return [node for node in self._nodes.members if node != leader]
+        if step.target is None and step.workload == "saga":
+            return [node for node in self._nodes.members if node != self._distant]
+        return [leader]
 
-    def _options(self, step: Step, leader: str) -> Options:
+    def _options(self, step: Step, targets: Sequence[Node]) -> Options:
         settings = self._settings
         return Options(
-            endpoints=(leader,),
+            endpoints=tuple(node.endpoint for node in targets),
+            connections=_CONNECTIONS_PER_NODE * len(targets),
             mix=Mix.parse("get" if step.workload == "get" else "put"),
             value_size=ValueSize(settings.value_bytes, settings.value_bytes),
             in_flight=step.in_flight,
@@ -117,10 +129,10 @@ class Suite:
             times.append(cpu_s(pid))
         return times
 
-    async def _sagas(self, step: Step) -> _Counts:
+    async def _sagas(self, step: Step, targets: Sequence[Node]) -> _Counts:
         participant = await asyncio.get_running_loop().create_server(IdleParticipant, "127.0.0.1", 0)
         port = participant.sockets[0].getsockname()[1]
-        coordinators = [node.coordinator_port for node in self._nodes.members if node != self._distant]
+        coordinators = [node.coordinator_port for node in targets]
         client = transactions.Client(transactions.saga(f"http://127.0.0.1:{port}"))
         run_for = partial(transactions.keep_in_flight, step.in_flight, client.run, self._saga_numbers)
         with closing(participant), closing(client):
@@ -128,6 +140,15 @@ class Suite:
             warmup = await run_for(self._settings.warmup_s)
             outcome = await run_for(self._settings.round_s)
         return outcome.seconds, outcome.latencies.count, outcome.latencies, warmup.errors + outcome.errors
+
+
+async def _delay(requests: faults.Requests) -> None:
+    """Tell nodes to delay their messages. Raises ClusterError."""
+    answers = await asyncio.to_thread(faults.ask, requests, SETUP_TIMEOUT_S)
+    for node in requests:
+        answer = answers.get(node, "it has exited")
+        if not isinstance(answer, dict) or not answer.get("ok"):
+            raise ClusterError(f"the messages of {node.name} could not be delayed: {answer}")
 
 
 async def _puts_or_gets(options: Options) -> _Counts:

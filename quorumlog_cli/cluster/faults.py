@@ -100,6 +100,11 @@ def slow(_: Cluster, own: Node, delay: str) -> Requests:
         raise UsageError(str(error)) from None
 
 
+def slow_links(cluster: Cluster, one_way_ms: int) -> Requests:
+    """Delay every message between the nodes once, at its sender."""
+    return dict.fromkeys(cluster.nodes, set_of({"peers": "all", "direction": "out", "delay_ms": one_way_ms}))
+
+
 def flaky(_: Cluster, own: Node, share: str) -> Requests:
     """Raises UsageError."""
     try:

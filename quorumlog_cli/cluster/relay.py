@@ -116,8 +116,8 @@ class Relay:
         self.splices.add(splice)
         try:
             await asyncio.gather(
-                self._carry(near_reader, far, splice, is_outward=True),
-                self._carry(far_reader, near, splice, is_outward=False),
+                self.carry(near_reader, far, splice, is_outward=True),
+                self.carry(far_reader, near, splice, is_outward=False),
             )
         except asyncio.CancelledError:
             splice.tear()
@@ -125,9 +125,10 @@ class Relay:
         finally:
             self.splices.discard(splice)
 
-    async def _carry(
+    async def carry(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, splice: Splice, *, is_outward: bool
     ) -> None:
+        """Forward one direction of a connection until it ends. Subclasses may override this."""
         with contextlib.suppress(ConnectionError):
             while data := await reader.read(65536):
                 await self.hold(splice, data, is_outward=is_outward)

@@ -27,8 +27,8 @@ DELAY_MS_MAX: Final = 200
 _WORKLOADS: Final = {"put": "put", "get": "get", "semi-sync": "semi-sync put", "saga": "saga"}
 
 _HELP: Final = """\
-Measure throughput and latency on this machine, and show what more nodes, a distant replica and semi-sync
-cost. Without options, this takes less than a minute. Comparing clusters takes a few minutes.
+Measure throughput and latency on this machine, and show what more nodes, distance and semi-sync cost.
+Without options, this takes less than a minute. Comparing clusters takes a few minutes.
 
 The command starts temporary clusters on free loopback ports, and removes them afterwards, also after Ctrl-C.
 It never connects to a cluster of yours, which can keep running meanwhile.
@@ -53,6 +53,7 @@ examples:
   quorumlog bench
   quorumlog bench --nodes 3,5 --chart nodes.svg           # what do five nodes cost?
   quorumlog bench --delay 10ms --workload put,semi-sync   # what does semi-sync cost with a distant replica?
+  quorumlog bench --link-delay 15ms --in-flight 1,32      # what if each node is in another region?
   quorumlog bench --nodes 5 --in-flight 64 --duration 10s
   quorumlog bench --value-bytes 4096 --directory /mnt/ssd -o json
 
@@ -69,7 +70,8 @@ def add_arguments(subparsers: Any) -> None:
         type=duration_s,
         metavar="TIME",
         help="how long each row is measured in all rounds together, e.g. 10, 10s, 500ms (default: 0.5 s per "
-        "round, or 2 s with over 1 MiB in flight, and at least 20 round trips of --delay)",
+        "round, or 2 s with over 1 MiB in flight, and at least 20 round trips of --delay or 40 of "
+        "--link-delay)",
     )
     parser.add_argument(
         "--rounds",
@@ -121,6 +123,13 @@ def _add_cluster_arguments(parser: argparse.ArgumentParser) -> None:
         f"each direction, e.g. 10 or 10ms, up to {DELAY_MS_MAX}",
     )
     parser.add_argument(
+        "--link-delay",
+        type=_delay_ms,
+        metavar="MS",
+        help=f"delay every link between the nodes by this much in each direction, from 0 to {DELAY_MS_MAX}, "
+        "and measure at the leader and at the followers separately; not with --delay",
+    )
+    parser.add_argument(
         "--directory",
         type=_writable_directory,
         metavar="DIR",
@@ -136,21 +145,29 @@ def run_bench(args: argparse.Namespace) -> int:
         raise UsageError(
             f"{'--delay' if args.delay else 'semi-sync'} needs a follower: use --nodes 2 or more"
         )
-    from quorumlog_cli.bench.plan import Settings, default_duration_s
+    if args.link_delay is not None and 1 in args.nodes:
+        raise UsageError("--link-delay needs a follower in every cluster: use --nodes 2 or more")
+    if args.link_delay is not None and args.delay:
+        raise UsageError("use either --delay, for one distant replica, or --link-delay, for all links")
+    from dataclasses import replace
+
+    from quorumlog_cli.bench.plan import Settings
     from quorumlog_cli.bench.run import run
 
     rounds = args.rounds or (8 if args.delay or len(args.nodes) > 1 else 4)
-    bytes_in_flight = max(args.in_flight) * args.value_bytes
     settings = Settings(
         sizes=args.nodes,
         in_flight=args.in_flight,
         rounds=rounds,
-        duration_s=args.duration or default_duration_s(rounds, args.delay, bytes_in_flight),
+        duration_s=args.duration or 0.0,
         value_bytes=args.value_bytes,
         timeout_s=args.timeout,
         delay_ms=args.delay,
         workloads=args.workload,
+        link_delay_ms=args.link_delay,
     )
+    if not args.duration:
+        settings = replace(settings, duration_s=settings.default_duration_s)
     return run(settings, args.directory, args.chart, Output(args.output or "table", is_hex=False))
 
 

@@ -104,6 +104,18 @@ async def test_the_command_compares_sizes_and_a_distant_replica(tmp_path: Path) 
 
 
 @pytest.mark.ours
+@pytest.mark.slow
+async def test_the_command_delays_every_link(tmp_path: Path) -> None:
+    words = ("--link-delay", "25ms", "--in-flight", "2", "--rounds", "1", "--timeout", "60", "-o", "json")
+    async with bench(tmp_path, *words) as process:
+        out, err = await process.communicate()
+    assert (process.returncode, err) == (0, b""), out
+    runs = json.loads(out)["runs"]
+    assert [one["target"] for one in runs] == ["leader"] * 4 + ["followers"] * 4
+    assert min(one["latency_us"]["min"] for one in runs) > 45_000, "each waits for a round trip"
+
+
+@pytest.mark.ours
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])
 async def test_an_interrupted_command_leaves_nothing_behind(number: int, tmp_path: Path) -> None:
     async with bench(tmp_path, "--duration", "600", "--nodes", "1") as process:
@@ -287,6 +299,36 @@ async def test_a_comparison_with_pysyncobj_or_a_hint_how_to_install_it(tmp_path:
     assert status == 0, err
     (point,) = json.loads(out)["points"]
     assert point["ratios"]["pysyncobj-journal-unbatched"]["throughput"]["median"] > 0
+
+
+# bench.distance
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("delay_ms", "auth"), [(0, "off"), (20, "on")])
+async def test_a_comparison_with_etcd_at_a_distance(delay_ms: int, auth: str, tmp_path: Path) -> None:
+    words = (
+        "--link-delay",
+        str(delay_ms),
+        "--auth",
+        auth,
+        "--rate",
+        "12",
+        "--duration",
+        "1",
+        "--rounds",
+        "1",
+    )
+    words += ("--directory", str(tmp_path), "--json")
+    status, out, err = await run(sys.executable, "-m", "bench.distance", *words)
+    assert status == 0, err
+    points = json.loads(out)["points"]
+    for point, count in zip(points, (6, 6, 12), strict=True):
+        for system in ("quorumlog", "etcd"):
+            latency_us = point["rounds"][0]["figures"][system]["latency_us"]
+            assert latency_us["count"] == count
+            assert latency_us["min"] > (1000 if point["workload"] == "watch" else 2000) * delay_ms
+    assert not list(tmp_path.iterdir())
 
 
 # failover.py

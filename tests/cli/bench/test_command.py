@@ -65,6 +65,9 @@ def result(ok: int = 100, errors: int = 0, driver: float = 0.1, nodes=(0.5, 0.2)
         (["--rounds", "0"], "'0' is not a whole number from 1 to 100"),
         (["--delay", "1s"], "'1s' is not a whole number of milliseconds from 0 to 200"),
         (["--delay", "5", "--nodes", "1"], "--delay needs a follower"),
+        (["--link-delay", "201"], "'201' is not a whole number of milliseconds from 0 to 200"),
+        (["--link-delay", "0", "--nodes", "3,1"], "--link-delay needs a follower"),
+        (["--link-delay", "5", "--delay", "5"], "use either --delay"),
         (["--workload", "semi-sync", "--nodes", "1"], "semi-sync needs a follower"),
         (["--workload", "put,scan"], "'scan' is not one of put, get, semi-sync, saga"),
         (["--chart", "chart.png"], "does not end in .svg"),
@@ -97,7 +100,13 @@ def test_cluster_sh_passes_its_options_on_and_needs_no_cluster(
 
 @pytest.mark.parametrize(
     ("words", "rounds", "round_s"),
-    [("--nodes 3,5", 8, 0.5), ("--delay 50ms", 8, 2), ("--value-bytes 65536", 4, 2), ("--duration 12", 4, 3)],
+    [
+        ("--nodes 3,5", 8, 0.5),
+        ("--delay 50ms", 8, 2),
+        ("--value-bytes 65536", 4, 2),
+        ("--duration 12", 4, 3),
+        ("--link-delay 25", 4, 2),
+    ],
 )
 def test_the_rounds_suit_the_options(
     words: str, rounds: int, round_s: float, monkeypatch: pytest.MonkeyPatch
@@ -141,6 +150,27 @@ def test_rows_are_compared_if_they_differ_in_one_respect() -> None:
     ]
     (one,) = compare(rows_of(settings(in_flight=[1])))
     assert (one.row.step.workload, one.baseline.step.workload) == ("semi-sync put", "put")
+
+
+@pytest.mark.parametrize("delay_ms", [0, 15])
+def test_a_link_delay_reports_the_leader_and_the_followers_separately(delay_ms: int) -> None:
+    plan = settings(link_delay_ms=delay_ms, in_flight=[1], workloads=["put"])
+    rows = rows_of(plan)
+    assert list(report.table(plan, rows))[1::3] == ["3 nodes at the leader:", "3 nodes at the followers:"]
+    assert "3 nodes at the followers" in chart.as_svg(plan, rows, [])
+    assert [plan.schedule(number)[Topology(3)] for number in range(2)] == [[0, 1], [1, 0]]
+    found = report.as_json(plan, {}, rows, [])
+    assert found["settings"]["link_delay_ms"] == delay_ms
+    assert [one["target"] for one in found["runs"]] == ["leader", "followers"]
+    (one,) = found["comparisons"]
+    assert (one["run"]["target"], one["baseline"]["target"]) == ("followers", "leader")
+    assert not undocumented(found)
+
+
+def test_without_a_link_delay_the_json_has_none_of_its_fields() -> None:
+    text = json.dumps(report.as_json(settings(), {}, rows_of(settings()), []))
+    assert "target" not in text
+    assert "link_delay_ms" not in text
 
 
 @pytest.mark.parametrize("rounds", [3, 4, 8, 20])

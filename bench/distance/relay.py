@@ -1,0 +1,76 @@
+"""Delays TCP connections on loopback, as a long link does: relay.py DELAY_MS PORT:TARGET_PORT ...
+
+It runs as a process of its own, so that a busy load generator does not lengthen the delay. It prints one line
+when it listens.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+import sys
+from collections.abc import Coroutine
+from contextlib import AsyncExitStack, closing, suppress
+from typing import Any, Final, TypeVar
+
+from quorumlog_cli.cluster.relay import Relay, Splice
+
+T = TypeVar("T")
+
+CHUNK_BYTES_MAX: Final = 64 * 1024
+IN_FLIGHT_CHUNKS_MAX: Final = 4096
+"""For each direction of a connection: more than the relay can read during a delay. Then the sender waits."""
+
+
+class DelayingRelay(Relay):
+    """Forwards data `delay_s` after its arrival. Sleeping in `hold` would not do that: the relay reads
+    nothing meanwhile, so the next data would wait up to twice as long."""
+
+    def __init__(self, port: int, target_port: int, delay_s: float) -> None:
+        super().__init__(target_port)
+        self.port = port
+        self._delay_s = delay_s
+
+    async def carry(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, splice: Splice, *, is_outward: bool
+    ) -> None:
+        now_s = asyncio.get_running_loop().time
+        in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(IN_FLIGHT_CHUNKS_MAX)
+
+        async def receive() -> None:
+            with suppress(ConnectionError):
+                while data := await reader.read(CHUNK_BYTES_MAX):
+                    await in_flight.put((now_s() + self._delay_s, data))
+            await in_flight.put((now_s() + self._delay_s, b""))
+
+        async with asyncio.TaskGroup() as group:
+            receiving = group.create_task(receive())
+            with closing(writer), suppress(ConnectionError):
+                while True:
+                    due_s, data = await in_flight.get()
+                    await asyncio.sleep(due_s - now_s())
+                    if not data:
+                        break
+                    writer.write(data)
+                    await writer.drain()
+            receiving.cancel()
+
+
+def run_with_precise_timers(work: Coroutine[Any, Any, T]) -> T:
+    """Like `asyncio.run`, but with select(). epoll and uvloop round timers to whole milliseconds, which is
+    as much as the delay between zones."""
+    with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selectors.SelectSelector())) as runner:
+        return runner.run(work)
+
+
+async def _serve(delay_ms: str, *routes: str) -> None:
+    async with AsyncExitStack() as stack:
+        for route in routes:
+            port, target_port = map(int, route.split(":"))
+            await stack.enter_async_context(DelayingRelay(port, target_port, float(delay_ms) / 1000))
+        print("listening", flush=True)
+        await asyncio.Event().wait()
+
+
+if __name__ == "__main__":
+    run_with_precise_timers(_serve(*sys.argv[1:]))
