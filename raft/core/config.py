@@ -80,7 +80,7 @@ class Config:
 
     asks_quorum_first: bool = False
     """A round of reads goes only to the quorum that confirmed the previous one. The others get it with the
-    next heartbeat, or when the driver calls `Raft.widen_round`."""
+    next heartbeat, or when the driver calls `Raft.round_overdue`."""
 
     def __post_init__(self) -> None:
         self.validate()

@@ -408,7 +408,8 @@ class Leadership:
 
     def send_heartbeats(self) -> None:
         """Send the periodic heartbeat. The next round of reads finds out again who is quickest."""
-        self.reads.quickest, self.reads.unasked = [], []
+        self.reads.quickest = []
+        self.reads.allow_next()
         for progress in self.progress.values():
             progress.is_checked = False
         self._send_heartbeats(self._others)
@@ -478,10 +479,11 @@ class Leadership:
             reads.unasked = [member for member in self._others if member not in reads.quickest]
         self._send_heartbeats([member for member in self._others if member not in reads.unasked])
 
-    def widen_round(self) -> None:
-        """Send the round of reads to the members that have not been asked."""
+    def round_overdue(self) -> None:
+        """Send the newest round of reads to the members that have not been asked, and allow the next."""
         self._send_heartbeats([member for member in self._others if member in self.reads.unasked])
-        self.reads.unasked = []
+        self.reads.allow_next()
+        self.has_changed = True
 
     # --- The members ----------------------------------------------------------------------------------------
 

@@ -892,24 +892,12 @@ class Raft:
 
     def _finish_reads(self, leadership: Leadership) -> None:
         """Answer all reads that a quorum has confirmed. At the leader."""
-        confirmed = leadership.reads.finish(self._membership)
-        if confirmed is None:
-            return
-        for member, waiter in confirmed.waiters.items():
-            if member == self.node_id:
-                if self._reads.confirm(waiter.position):
-                    self.next_ready.reads.append(ReadState(waiter.position, confirmed.index))
-            else:
-                self.send(
-                    ReadIndexReply(
-                        sender=self.node_id,
-                        to=member,
-                        term=self.term,
-                        position=waiter.position,
-                        run_id=waiter.run_id,
-                        index=confirmed.index,
-                    )
-                )
+        for _, index, waiters in leadership.reads.finish(self._membership):
+            for member, (position, run_id) in waiters:
+                if member != self.node_id:
+                    self.send(ReadIndexReply(self.node_id, member, self.term, position, run_id, index))
+                elif self._reads.confirm(position):
+                    self.next_ready.reads.append(ReadState(position, index))
 
     def _step_read_reply(self, reply: ReadIndexReply) -> None:
         if reply.run_id == self.run_id and self._reads.confirm(reply.position):
@@ -1049,11 +1037,11 @@ class Raft:
         if leadership is not None:
             leadership.replicate()
             check_progress(leadership, self.log.last_index)
-            if leadership.reads.under_way:
+            if leadership.reads.in_flight:
                 self._finish_reads(leadership)  # a group of one confirms its reads in the same turn
             ready.snapshots_wanted, leadership.snapshots_wanted = leadership.snapshots_wanted, []
             ready.commit_broadcast_pending = leadership.commit_broadcast_pending
-            ready.has_partial_round = bool(leadership.reads.unasked)
+            ready.has_timed_round = leadership.reads.timed > 0
         if self.configurations.newest is not self.configurations.committed:
             self._update_committed_membership()
         if self._view_changed:
@@ -1123,16 +1111,15 @@ class Raft:
             self.leadership.broadcast_commit()
 
     @property
-    def partial_round(self) -> int:
-        """The number of the round of reads under way if some members were not asked, or else 0."""
-        leadership = self.leadership
-        return leadership.reads.current if leadership is not None and leadership.reads.unasked else 0
+    def timed_round(self) -> int:
+        """The number of the newest round of reads, or 0 if that is confirmed or overdue."""
+        return 0 if self.leadership is None else self.leadership.reads.timed
 
-    def widen_round(self) -> None:
-        """Send the round of reads to the remaining members, because the others are late
-        (Config.asks_quorum_first)."""
+    def round_overdue(self) -> None:
+        """Send the newest round of reads to the remaining members (Config.asks_quorum_first), and let the
+        next one begin."""
         if self.leadership is not None:
-            self.leadership.widen_round()
+            self.leadership.round_overdue()
 
     def _leading(self) -> Leadership:
         if self.leadership is None:

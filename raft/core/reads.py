@@ -13,9 +13,12 @@ state machines:
 
 `ReadRounds`, at the leader, while it leads: it collects the nodes that wait, and sends one round of
 heartbeats with a number. When a quorum has echoed that number in this term, all who waited before the round
-began get the commit index *at its beginning*. One round is under way at a time; reads that arrive meanwhile
-wait for the next. No round begins before an entry of the leader's own term is committed: until then its
-commit index may be old (known bug 36; paper section 8).
+began get the commit index *at its beginning*. No round begins before an entry of the leader's own term is
+committed: until then its commit index may be old (known bug 36; paper section 8).
+
+A read never joins a round that has been sent. The next round begins when that one is confirmed or *overdue*,
+which it is after a few milliseconds. So among close members one round is in flight, and its batches are
+large. Among distant ones several are, and a read takes one round trip. An echo also confirms earlier rounds.
 
 A round proves that each member of a quorum was still in the leader's term at some moment after the reads
 began, so that no later leader had been elected by then. A follower's question proves the same of that
@@ -28,10 +31,12 @@ an earlier run from one to this run.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raft.core.types import LogIndex, Membership, NodeId
+
+ROUNDS_IN_FLIGHT_MAX: Final = 64
+"""Enough for a round trip of about 200 ms. Beyond that, reads wait until a round is confirmed."""
 
 
 class ReadRequests:
@@ -65,34 +70,35 @@ class Waiter(NamedTuple):
     run_id: int
 
 
-class ConfirmedRound(NamedTuple):
-    """A round that a quorum has confirmed: the `waiters` may read at `index`."""
+class Round(NamedTuple):
+    """Once a quorum has echoed `number`, the `waiters` may read at `index`."""
 
+    number: int
     index: LogIndex  # type: ignore[assignment]  # hides tuple.index, which nobody wants
-    waiters: Mapping[NodeId, Waiter]
+    waiters: tuple[tuple[NodeId, Waiter], ...]
 
 
 class ReadRounds:
     """The leader's rounds. Heartbeats carry `current`, which rises with each round.
 
-    The memory is bounded by the number of members: each has at most one waiter in a round, since its newest
-    position covers the older ones.
+    A member has at most one waiter in a round, since its newest position covers the older ones.
     """
 
-    __slots__ = ("_acked", "_index", "current", "quickest", "unasked", "under_way", "waiting")
+    __slots__ = ("_acked", "current", "in_flight", "quickest", "timed", "unasked", "waiting")
 
     def __init__(self) -> None:
         self.current = 0
         self._acked: dict[NodeId, int] = {}
-        self._index: LogIndex = 0
-        self.under_way: dict[NodeId, Waiter] = {}
-        """The nodes that get an answer when the current round is confirmed."""
+        self.in_flight: list[Round] = []
+        """The oldest first."""
+        self.timed = 0
+        """The number of the newest round until that is confirmed or overdue, and then 0."""
         self.waiting: dict[NodeId, Waiter] = {}
         """The nodes that wait for the next round."""
         self.quickest: list[NodeId] = []
         """The quorum that confirmed the last round; empty if all members are to be asked next time."""
         self.unasked: list[NodeId] = []
-        """The members to which the round under way has not been sent."""
+        """The members to which the newest round has not been sent."""
 
     def add(self, node_id: NodeId, waiter: Waiter) -> None:
         """Let `node_id` wait for the next round."""
@@ -101,25 +107,30 @@ class ReadRounds:
             self.waiting[node_id] = waiter
 
     def begin(self, commit_index: LogIndex) -> bool:
-        """Begin a round if a node waits and none is under way; return whether one began. The caller then
-        sends heartbeats."""
-        if self.under_way or not self.waiting:
+        """Begin a round if one is due; return whether one began. The caller then sends heartbeats."""
+        if self.timed or not self.waiting or len(self.in_flight) >= ROUNDS_IN_FLIGHT_MAX:
             return False
-        self.current += 1
-        self._index = commit_index
-        self.under_way, self.waiting = self.waiting, {}
+        self.timed = self.current = self.current + 1
+        self.in_flight.append(Round(self.current, commit_index, tuple(self.waiting.items())))
+        self.waiting = {}
         return True
+
+    def allow_next(self) -> None:
+        """Let the next round begin, since the newest is confirmed, or overdue and sent to all members."""
+        self.timed, self.unasked = 0, []
 
     def acked(self, node_id: NodeId, round_number: int) -> None:
         """Record that a member echoed `round_number`: it took this member for its leader then."""
         if self._acked.get(node_id, 0) < round_number <= self.current:
             self._acked[node_id] = round_number
 
-    def finish(self, membership: Membership) -> ConfirmedRound | None:
-        """End the round under way and return it, if a quorum has echoed it."""
-        if not self.under_way or membership.quorum_index(self._acked) < self.current:
-            return None
-        confirmed = ConfirmedRound(self._index, self.under_way)
-        self.under_way, self.unasked = {}, []
-        self.quickest = [member for member, number in self._acked.items() if number == self.current]
+    def finish(self, membership: Membership) -> list[Round]:
+        """Remove and return the rounds that a quorum has echoed, the oldest first."""
+        if not self.in_flight or (echoed := membership.quorum_index(self._acked)) < self.in_flight[0].number:
+            return []
+        count = echoed - self.in_flight[0].number + 1
+        confirmed, self.in_flight = self.in_flight[:count], self.in_flight[count:]
+        self.quickest = [member for member, number in self._acked.items() if number >= echoed]
+        if not self.in_flight:
+            self.allow_next()
         return confirmed

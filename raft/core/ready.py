@@ -174,9 +174,9 @@ class Ready:
     commit_broadcast_pending: bool = False
     """This leader has not told others of a commit, because its next append will. If none follows soon, call
     core.broadcast_commit() (Config.delays_commits)."""
-    has_partial_round: bool = False
-    """This leader has sent a round of reads to only some members. If core.partial_round is still the same a
-    little later, call core.widen_round() (Config.asks_quorum_first)."""
+    has_timed_round: bool = False
+    """This leader has sent a round of reads. If core.timed_round is still the same a little later, call
+    core.round_overdue()."""
     is_rolled_back: bool = False
     """The leader says that this member has less than it acknowledged, so it is recovering. Make that durable
     before anything of this Ready is sent."""

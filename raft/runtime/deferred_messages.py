@@ -2,8 +2,9 @@
 
     a new commit index      the next append carries it (Config.delays_commits)
     a round of reads        the quorum that was quickest last time confirms it (Config.asks_quorum_first)
+    the next round          it collects reads until the previous one is confirmed (raft/core/reads.py)
 
-The next heartbeat would make up for both. These timers do so sooner, and only affect latency.
+The next heartbeat would make up for all three. These timers do so sooner, and only affect latency.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ COMMIT_DELAY_S = 0.004
 another commit follows. A client that writes in a loop usually sends its next write sooner."""
 
 ROUND_DELAY_S = 0.003
-"""How long a round of reads waits for the quickest quorum before the other members are asked too; up to twice
-as long if it closely follows another round."""
+"""When a round of reads is overdue: the other members are then asked too, and the next round may begin. It
+takes up to twice as long if the round closely follows another."""
 
 
 class DeferredMessages:
@@ -51,7 +52,7 @@ class DeferredMessages:
         """Start the timers for what a leader's Ready has deferred."""
         if ready.commit_broadcast_pending:
             self._defer_commit()
-        if ready.has_partial_round and self._round_timer is None:
+        if ready.has_timed_round and self._round_timer is None:
             self._check_round(0)
 
     def _defer_commit(self) -> None:
@@ -73,11 +74,11 @@ class DeferredMessages:
             self._wake()
 
     def _check_round(self, overdue_round: int) -> None:
-        current, self._round_timer = self._core.partial_round, None
+        current, self._round_timer = self._core.timed_round, None
         if not current:
             return
         if current != overdue_round:
             self._round_timer = self._loop.call_later(ROUND_DELAY_S, self._check_round, current)
         else:
-            self._core.widen_round()
+            self._core.round_overdue()
             self._wake()

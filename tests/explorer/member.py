@@ -225,9 +225,9 @@ class Member(Node):
             self.on_tick()
 
     def on_send_deferred(self) -> None:
-        _require(self.core.commit_broadcast_pending or self.core.partial_round)
+        _require(self.core.commit_broadcast_pending or self.core.timed_round)
         self.core.broadcast_commit()
-        self.core.widen_round()
+        self.core.round_overdue()
 
     def on_suspect(self) -> None:
         """The leader's port refuses a connection, whether or not the leader is down."""

@@ -127,8 +127,10 @@ class _JoinableRounds(ReadRounds):
 
     def add(self, node_id: NodeId, waiter: Waiter) -> None:
         super().add(node_id, waiter)
-        if self.under_way:
-            self.under_way[node_id] = self.waiting.pop(node_id)
+        if self.in_flight:
+            newest = self.in_flight.pop()
+            waiters = dict(newest.waiters) | {node_id: self.waiting.pop(node_id)}
+            self.in_flight.append(newest._replace(waiters=tuple(waiters.items())))
 
 
 class ReadJoinsRunningRound(Raft):

@@ -144,7 +144,7 @@ def test_a_flood_of_messages_uses_no_memory() -> None:
         node.settle()
     leadership = node.core._leading()
     assert len(leadership.reads.waiting) <= 3
-    assert len(leadership.reads.under_way) <= 3
+    assert all(len(each.waiters) <= 3 for each in leadership.reads.in_flight)
     assert len(leadership.reads._acked) <= 3
     assert all(progress.inflights.count <= 64 for progress in leadership.progress.values())
 

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from raft.core.reads import ReadRequests, ReadRounds, Waiter
+from raft.core.reads import ROUNDS_IN_FLIGHT_MAX, ReadRequests, ReadRounds, Waiter
 from tests.raft.core.helpers.node import voters
 
 
@@ -67,20 +67,21 @@ class RoundsModel(RuleBasedStateMachine):
 
     @rule()
     def finish(self) -> None:
-        confirmed = self.rounds.finish(voters(1, 2, 3, 4, 5))
-        if confirmed is None:
-            return
-        current = self.rounds.current
-        assert sum(max(rounds, default=0) >= current for rounds in self.echoed.values()) >= 3
-        began, commit = self.began[current]
-        assert confirmed.index == commit
-        for node, waiter in confirmed.waiters.items():
-            assert self.came[node, waiter.position] < began
+        for number, index, waiters in self.rounds.finish(voters(1, 2, 3, 4, 5)):
+            assert sum(max(rounds, default=0) >= number for rounds in self.echoed.values()) >= 3
+            began, commit = self.began.pop(number)
+            assert index == commit
+            for node, waiter in waiters:
+                assert self.came[node, waiter.position] < began
+
+    @rule()
+    def overdue(self) -> None:
+        self.rounds.allow_next()
 
     @invariant()
     def bounded(self) -> None:
         assert len(self.rounds.waiting) <= 5
-        assert len(self.rounds.under_way) <= 5
+        assert all(len(each.waiters) <= 5 for each in self.rounds.in_flight)
 
 
 RoundsModel.TestCase.settings = settings(stateful_step_count=40)
@@ -94,9 +95,21 @@ def test_an_older_question_does_not_replace_a_newer_one() -> None:
     rounds.begin(0)
     rounds.acked(1, 1)
     rounds.acked(2, 1)
-    confirmed = rounds.finish(voters(1, 2, 3))
-    assert confirmed is not None
-    assert confirmed.waiters[2] == Waiter(5, 7)
+    [confirmed] = rounds.finish(voters(1, 2, 3))
+    assert confirmed.waiters == ((2, Waiter(5, 7)),)
+
+
+def test_rounds_in_flight_are_limited_and_an_echo_confirms_no_later_one() -> None:
+    rounds = ReadRounds()
+    for number in range(1, ROUNDS_IN_FLIGHT_MAX + 2):
+        rounds.add(2, Waiter(1, run_id=number))  # a member that restarts each time
+        assert number == 1 or not rounds.begin(10 * number), "the previous round is not overdue yet"
+        rounds.allow_next()
+        assert rounds.begin(10 * number) is (number <= ROUNDS_IN_FLIGHT_MAX)
+    rounds.acked(1, rounds.current)
+    rounds.acked(3, 2)
+    assert rounds.finish(voters(1, 2, 3)) == [(1, 10, ((2, Waiter(1, 1)),)), (2, 20, ((2, Waiter(1, 2)),))]
+    assert rounds.begin(0)
 
 
 def test_an_echo_of_a_round_that_never_began_does_not_count() -> None:
@@ -105,4 +118,4 @@ def test_an_echo_of_a_round_that_never_began_does_not_count() -> None:
         rounds.acked(node, 1_000_000)
     rounds.add(1, Waiter(1, 1))
     assert rounds.begin(4)
-    assert rounds.finish(voters(1, 2, 3)) is None
+    assert not rounds.finish(voters(1, 2, 3))

@@ -35,7 +35,7 @@ class Leader:
     def read(self, confirmed_by=None):
         position = self.node.core.read_index()
         self.settle()
-        self.deferred.on_ready(Ready(has_partial_round=True))
+        self.deferred.on_ready(Ready(has_timed_round=True))
         if confirmed_by:
             self.node.step(HeartbeatReply(confirmed_by, 1, 1, read_position=position))
 
@@ -82,5 +82,40 @@ def test_the_other_follower_is_asked_only_when_the_quickest_is_late():
         assert leader.rounds_sent_to(2) == [1]
         await asyncio.sleep(2.1 * ROUND_DELAY_S)
         assert leader.rounds_sent_to(2) == [1, 11]
+
+    run_virtually(main())
+
+
+class DistantLeader(Leader):
+    """Its followers answer after a round trip. Member 3 is the quicker one, and dies at round 10."""
+
+    def __init__(self, round_trip_s):
+        super().__init__()
+        self.round_trip_s = round_trip_s
+        self.confirmed_s = []
+
+    def settle(self, *replies):
+        loop = asyncio.get_running_loop()
+        for one in of_kind(Heartbeat, self.node.step(*replies) if replies else self.node.settle()):
+            if one.to == 2 or one.read_position < 10:
+                reply = HeartbeatReply(one.to, 1, 1, read_position=one.read_position)
+                loop.call_later(self.round_trip_s - one.to * 1e-5, self.settle, reply)
+        if self.node.reads:
+            self.confirmed_s += [loop.time()] * (self.node.reads[-1].position - len(self.confirmed_s))
+        self.deferred.on_ready(Ready(has_timed_round=bool(self.node.core.timed_round)))
+
+
+@pytest.mark.parametrize("round_trip_s", [0.03, 0.15])
+def test_under_load_a_read_takes_one_round_trip(round_trip_s):
+    async def main():
+        leader, began_s = DistantLeader(round_trip_s), []
+        for _ in range(400):
+            began_s.append(asyncio.get_running_loop().time())
+            leader.node.core.read_index()
+            leader.settle()
+            await asyncio.sleep(0.001)
+        await asyncio.sleep(1)
+        waits_s = [end - start for start, end in zip(began_s, leader.confirmed_s, strict=True)]
+        assert 0.99 * round_trip_s < min(waits_s) <= max(waits_s) < round_trip_s + 3 * ROUND_DELAY_S
 
     run_virtually(main())
