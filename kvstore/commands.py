@@ -55,6 +55,8 @@ class CommandKind(IntEnum):
     """quorumlogpb.WritesRequest: a batch of any puts, deletes and txns that change only single keys."""
     FORMAT = 14
     """quorumlogpb.StorageUpgradeRequest: raises the storage format to 5. A later one needs another kind."""
+    CHECKED = 15
+    """quorumlogpb.CheckedCommand: a command that is skipped if users or roles have changed."""
 
 
 KIND_BYTES = 1

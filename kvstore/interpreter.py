@@ -17,10 +17,18 @@ from google.protobuf.message import DecodeError, Message
 
 from kvstore import accelerated
 from kvstore.auth import commands as auth_commands
+from kvstore.auth.checked import split_checked
 from kvstore.auth.state import Auth
 from kvstore.batches import encode_batch, split_batch
 from kvstore.commands import FIRST_KINDS_MAX, KIND_BYTES, KINDS_MAX, CommandKind
-from kvstore.errors import COMPACTED, FUTURE_REVISION, INVALID_COMMAND, KEY_NOT_PROVIDED, ApiError
+from kvstore.errors import (
+    AUTH_OLD_REVISION,
+    COMPACTED,
+    FUTURE_REVISION,
+    INVALID_COMMAND,
+    KEY_NOT_PROVIDED,
+    ApiError,
+)
 from kvstore.mvcc import alarms, leases, txn
 from kvstore.mvcc.alarms import Alarm
 from kvstore.mvcc.deletes import delete
@@ -106,6 +114,7 @@ class Interpreter:
             CommandKind.TXNS: self._txns,
             CommandKind.WRITES: self._writes,
             CommandKind.SESSION: self._session,
+            CommandKind.CHECKED: self._checked,
             CommandKind.LEASE: self._lease,
             CommandKind.COMPACT: self._compact,
             CommandKind.AUTH: self._auth,
@@ -257,6 +266,16 @@ class Interpreter:
             else:
                 results.append(sessions.stored_response(tag))
         return results
+
+    # -- permissions: a write whose check is outdated is skipped (kvstore.auth.checked) ---------------------
+
+    def _checked(self, overlay: Overlay, command: Command) -> Result | SlicedCommand:
+        auth_revision, inner = split_checked(command.data)
+        if _kind(inner) == CommandKind.CHECKED:  # malformed, or nested
+            raise INVALID_COMMAND.error()
+        if auth_revision != self._store.auth.revision:
+            raise AUTH_OLD_REVISION.error()
+        return self.apply(overlay, command._replace(data=inner))
 
     # -- leases and administration --------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@
     TXNS               a list with a `PlainOutcome` for each txn
     WRITES             a list with the result of each write
     SESSION            the result of the write that it wraps; for a batch, always a list
+    CHECKED            the result of the command that it wraps
     LEASE              `Renewed` for a renewal, otherwise the store's `Revision`
     ALARM              `AlarmResponse`
     any other          the store's `Revision`

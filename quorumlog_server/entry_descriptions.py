@@ -61,6 +61,8 @@ def _configuration(membership: Membership) -> Description:
 
 def _command(command: bytes) -> Description:
     """Raises what `describe` catches, if the command is malformed."""
+    if command[0] == CommandKind.CHECKED:
+        command = command_pb2.CheckedCommand.FromString(command[KIND_BYTES:]).command
     if command[0] == CommandKind.SESSION:
         command = command_pb2.SessionCommand.FromString(command[KIND_BYTES:]).command
     body = command[KIND_BYTES:]

@@ -2,6 +2,7 @@
 
     state.py        the users and roles at one point in the log
     commands.py     how a command of the log changes them
+    checked.py      commands that are skipped if users or roles have changed
     permissions.py  which keys a user may read and write
     passwords.py    hashes and verifies passwords, off the event loop
     logins.py       queues the logins of each user, and caches their results

@@ -1,4 +1,7 @@
-"""Applies the commands that change users and roles. The result depends only on the record and the command."""
+"""Applies the commands that change users and roles. The result depends only on the record and the command.
+
+A change that can take a permission away must raise the revision: tokens.py and checked.py rely on that.
+"""
 
 from __future__ import annotations
 

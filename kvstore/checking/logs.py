@@ -47,6 +47,9 @@ class LogEntry(NamedTuple):
     """Requests that share the entry, and were applied after `request`."""
     tags: tuple[tuple[bytes, int], ...] = ()
     """The session and the sequence number of each request, if they have any."""
+    is_skipped: bool | None = False
+    """Whether it has no effect, because users or roles changed after its check. None if this log cannot
+    tell."""
 
     @property
     def requests(self) -> tuple[Request, ...]:
@@ -97,8 +100,8 @@ class Resolution:
 
 
 def without_retries(entries: Iterable[LogEntry]) -> list[LogEntry]:
-    """Return the entries without the requests that have no effect, because their session has reached their
-    sequence number before."""
+    """Return the entries without the requests that have no effect, because they are skipped, or their
+    session has reached their sequence number before."""
     latest: dict[bytes, int] = {}
 
     def is_new(session: bytes, sequence: int) -> bool:
@@ -107,6 +110,10 @@ def without_retries(entries: Iterable[LogEntry]) -> list[LogEntry]:
         return sequence > before
 
     def executed(entry: LogEntry) -> LogEntry:
+        if entry.is_skipped is None:
+            return entry
+        if entry.is_skipped:
+            return LogEntry(entry.index, entry.term, None, False)
         are_new = [is_new(*tag) for tag in entry.tags]
         if all(are_new):
             return entry
@@ -160,6 +167,10 @@ def resolve(
             for request in entry.requests
         )
         pending |= own
+    uncertain = Counter(
+        request for entry in resolution.committed if entry.is_skipped is None for request in entry.requests
+    )
+    logged, pending = logged - uncertain, pending + uncertain
     groups: dict[Request, list[Operation]] = defaultdict(list)
     for operation in operations:
         if not isinstance(operation.request, Range):
@@ -232,7 +243,7 @@ def _merge(logs: Sequence[NodeLog], agreed: int) -> tuple[dict[int, LogEntry], l
             other = committed.setdefault(entry.index, entry)
             if other is entry:
                 witness[entry.index] = log.name
-            elif other != entry:
+            elif other._replace(is_skipped=entry.is_skipped) != entry:
                 text = (
                     f"entry {entry.index} is committed on {witness[entry.index]} and {log.name}, and differs"
                 )
@@ -255,7 +266,7 @@ def records_of(
     records: dict[int, dict[bytes, bytes | None]] = {}
     revision = first_revision
     for entry in resolution.committed:
-        if entry.request is None and entry.is_write:
+        if entry.is_skipped is None or (entry.request is None and entry.is_write):
             return None
         for request in entry.requests:
             _, effects = apply(state, request, revision + 1)

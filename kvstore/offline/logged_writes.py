@@ -1,21 +1,27 @@
 """Converts a member's log into the requests that the history checkers work with.
 
-This is the checkers' only link to the code that they check: the format of commands and the log on disk. It
-reads stopped members, or copies of their directories, and modifies nothing.
+This is the checkers' only link to the code that they check: the format of commands, the auth revision, and
+the log on disk. It reads stopped members, or copies of their directories, and modifies nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from kvstore.auth import commands as auth_commands
+from kvstore.auth.checked import ANY_REVISION, split_checked
+from kvstore.auth.state import Auth
 from kvstore.checking.history import Compare, Delete, Put, Range, Request, Target, Txn
 from kvstore.checking.logs import LogEntry, NodeLog
 from kvstore.commands import KIND_BYTES, CommandKind
+from kvstore.errors import ApiError
 from kvstore.mvcc.sessions import ID_BYTES, split_tags
 from kvstore.pb import rpc_pb2
+from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand, PutsRequest, SessionCommand, TxnsRequest, WritesRequest
 from raft import Inspection, LoggedCommand, logged_commands
 
@@ -44,19 +50,35 @@ class MemberLog(NamedTuple):
     """As in the last configuration of the log."""
 
 
-def read_log(found: Inspection, name: str) -> MemberLog:
+def read_log(found: Inspection, name: str, *, is_restored: bool = False) -> MemberLog:
     """Return the log that was found in a data directory. Raises OSError, and ValueError if the log cannot be
-    read as a whole."""
+    read as a whole. `is_restored`: the cluster began with a backup, whose users are not in the log."""
     commit_index = found.hard_state.commit_index if found.hard_state is not None else 0
-    entries = [_entry(entry) for entry in logged_commands(found)]
+    entries = list(_entries(logged_commands(found), is_restored))
     memberships = found.memberships()
     voters = frozenset(memberships[-1][1].voters) if memberships else frozenset()
     member_id = found.directory.identity.node_id if found.directory is not None else 0
     return MemberLog(NodeLog(name, commit_index, entries), member_id, voters)
 
 
-def _entry(logged: LoggedCommand) -> LogEntry:
-    command, tags = logged.command, []
+def _entries(log: Iterable[LoggedCommand], is_restored: bool) -> Iterator[LogEntry]:
+    """If the log has all changes of users and roles, replay them to tell which commands were skipped."""
+    auth = None
+    for logged in log:
+        if logged.index == 1 and not is_restored:
+            auth = Auth()
+        auth_revision, command = split_checked(logged.command or b"")
+        entry = _entry(logged, command)
+        if auth_revision != ANY_REVISION:
+            entry = entry._replace(is_skipped=None if auth is None else auth_revision != auth.revision)
+        elif auth is not None and command and command[0] == CommandKind.AUTH:
+            with suppress(ApiError, DecodeError):  # the store has refused it too
+                auth = Auth(auth_commands.apply(auth.record, AuthCommand.FromString(command[KIND_BYTES:])))
+        yield entry
+
+
+def _entry(logged: LoggedCommand, command: bytes) -> LogEntry:
+    tags = []
     if command and command[0] == CommandKind.SESSION:
         try:
             wrapped = SessionCommand.FromString(command[KIND_BYTES:])

@@ -45,8 +45,16 @@ class SessionCommand(_message.Message):
     command: bytes
     def __init__(self, tags: _Optional[bytes] = ..., command: _Optional[bytes] = ...) -> None: ...
 
+class CheckedCommand(_message.Message):
+    __slots__ = ("auth_revision", "command")
+    AUTH_REVISION_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    auth_revision: int
+    command: bytes
+    def __init__(self, auth_revision: _Optional[int] = ..., command: _Optional[bytes] = ...) -> None: ...
+
 class PublishRequest(_message.Message):
-    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "may_go_back", "shortage", "room_bytes", "knows_journals", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "predates_sessions", "predates_value_files", "room_until_aside_bytes", "supports_stepping_aside", "is_collecting", "packing")
+    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "may_go_back", "shortage", "room_bytes", "knows_journals", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "predates_sessions", "predates_value_files", "room_until_aside_bytes", "supports_stepping_aside", "is_collecting", "packing", "predates_checked_commands")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CLIENT_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -70,6 +78,7 @@ class PublishRequest(_message.Message):
     SUPPORTS_STEPPING_ASIDE_FIELD_NUMBER: _ClassVar[int]
     IS_COLLECTING_FIELD_NUMBER: _ClassVar[int]
     PACKING_FIELD_NUMBER: _ClassVar[int]
+    PREDATES_CHECKED_COMMANDS_FIELD_NUMBER: _ClassVar[int]
     member_id: int
     name: str
     client_urls: _containers.RepeatedScalarFieldContainer[str]
@@ -93,7 +102,8 @@ class PublishRequest(_message.Message):
     supports_stepping_aside: bool
     is_collecting: bool
     packing: Packing
-    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., may_go_back: _Optional[bool] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., knows_journals: _Optional[bool] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., journal_format: _Optional[int] = ..., predates_sessions: _Optional[bool] = ..., predates_value_files: _Optional[bool] = ..., room_until_aside_bytes: _Optional[int] = ..., supports_stepping_aside: _Optional[bool] = ..., is_collecting: _Optional[bool] = ..., packing: _Optional[_Union[Packing, str]] = ...) -> None: ...
+    predates_checked_commands: bool
+    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., may_go_back: _Optional[bool] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., knows_journals: _Optional[bool] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., journal_format: _Optional[int] = ..., predates_sessions: _Optional[bool] = ..., predates_value_files: _Optional[bool] = ..., room_until_aside_bytes: _Optional[int] = ..., supports_stepping_aside: _Optional[bool] = ..., is_collecting: _Optional[bool] = ..., packing: _Optional[_Union[Packing, str]] = ..., predates_checked_commands: _Optional[bool] = ...) -> None: ...
 
 class LeaseCommand(_message.Message):
     __slots__ = ("grant", "revoke", "renew", "time", "expire")

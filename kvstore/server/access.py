@@ -3,15 +3,16 @@
 The member that receives a call checks it against its own state, which may lag behind the log. Still, a change
 of users or roles that has been acknowledged applies to every later request, on every member:
 
-    a write     waits at the read barrier, and is checked then
+    a write     is checked optimistically: its command is skipped if users or roles have changed by the time
+                it is applied. Then, or if `allows_optimistically` says no, it waits at the read barrier
+                and is checked after that
     a read      is checked before it runs, and again before each response if users or roles have changed. So
                 it is checked against a state at least as new as the data that it returns
     a refusal   is reconsidered after a read barrier, since the permission may just have been granted
 
 Renewals of leases are the exception: they are checked against this member's state alone.
 
-Applying a write does not depend on its user, and the log has the same commands as without authentication.
-ADR 0035 has the reasons, and the one case in which a member does not know yet that it must check.
+ADR 0035 has the safety argument, and the one case in which a member does not know yet that it must check.
 """
 
 from __future__ import annotations
@@ -19,16 +20,18 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from kvstore.auth.permissions import ROOT_PERMISSIONS, KeySet, Permissions
 from kvstore.auth.tokens import Tokens
+from kvstore.commands import CommandKind
 from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, ApiError, Code
 from kvstore.mvcc import leases
 from kvstore.mvcc.keys import Span
 from kvstore.mvcc.view import View
 from kvstore.replica import Replica
 from kvstore.server.access_rules import Required
+from kvstore.server.ack_metadata import ACK_KEY
 from kvstore.server.calls import Call, DirectCall
 from kvstore.server.reserved import REPAIR_KEY, ReservedKeys
 from kvstore.slices import Sliced
@@ -40,6 +43,18 @@ TOKEN_KEY: Final = "token"  # noqa: S105 # the name of the metadata
 CATCH_UP_S: Final = 1.0
 """How long a member tries to catch up before it judges by its own state. Without a majority, an operator must
 still be able to log in and ask for the status."""
+
+
+class OptimisticCall:
+    """A `Call` that was allowed by users and roles that may be outdated."""
+
+    def __init__(self, call: Call, auth_revision: int) -> None:
+        self._call = call
+        self.auth_revision = auth_revision
+        """The revision of those users and roles, until a write of the call has confirmed it."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._call, name)
 
 
 class Access:
@@ -66,6 +81,29 @@ class Access:
         """Whether writes need no check. It is not enough that this member's state has authentication
         disabled: after a start, that state may be from before it was enabled."""
         return self.has_caught_up and not self._store.auth.is_enabled
+
+    @property
+    def is_optimistic(self) -> bool:
+        """Whether writes may be checked without a read barrier, and proposed as CHECKED commands."""
+        return (
+            self.has_caught_up
+            and self._store.auth.is_enabled
+            and CommandKind.CHECKED in self._replica.command_kinds
+        )
+
+    def allows_optimistically(self, call: Call, required: Required) -> bool:
+        """Return whether this member's state allows a write, and a CHECKED command can confirm that. The
+        caller must have been authenticated. Raises ApiError."""
+        if not (required.is_write and self.is_optimistic) or required.root:
+            return False
+        if call.metadata(ACK_KEY) is not None:  # it is acknowledged before it could be skipped
+            return False
+        permissions = self.permissions(call, may_have_expired=True)
+        return permissions.is_root or (
+            not required.written_leases  # their keys change without a new auth revision
+            and call.metadata(REPAIR_KEY) is None
+            and self.allows(permissions, required)
+        )
 
     def user(self, call: Call | DirectCall, *, may_have_expired: bool = False) -> str:
         """Return the name of the caller, from its token or else its client certificate. Raises ApiError.

@@ -19,7 +19,9 @@ class Required(NamedTuple):
     """What a request requires besides a valid user. The root role meets every requirement."""
 
     is_write: bool = False
-    """Whether the request changes anything. Then it cannot be checked again afterwards."""
+    """Whether the request changes anything. Then it cannot be checked again afterwards. Unless it requires
+    `root`, its handler must neither change nor reveal anything before `ApiContext.propose` has confirmed the
+    check, and is run again if that fails."""
     root: bool = False
     reads: Sequence[Span] = ()
     """Keys that the user must be allowed to read. They may not include reserved keys."""
@@ -87,7 +89,7 @@ def _revoke(request: pb.LeaseRevokeRequest) -> Required:
 
 
 def _keep_alive(request: pb.LeaseKeepAliveRequest) -> Required:
-    """A renewal changes no key, so it does not wait for a read barrier as writes do."""
+    """A renewal changes no key, so this member's own users and roles decide."""
     return Required(written_leases=[request.ID])
 
 

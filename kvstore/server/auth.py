@@ -38,6 +38,7 @@ from kvstore.server.access_rules import ROOT_WRITE
 from kvstore.server.calls import Call, Method
 from kvstore.server.command_kinds import started_members
 from kvstore.server.context import ApiContext, logged_if_applied
+from kvstore.server.storage_format import began_with_checked_commands
 from raft import RaftError
 
 logger = logging.getLogger(__name__)
@@ -152,6 +153,9 @@ class AuthService:
                 f"{UNHEALTHY.message}: every member must learn that authentication is enabled. Start or "
                 f"remove {', '.join(names)} first",
             )
+        await context.read_barrier(call)
+        if began_with_checked_commands(context):
+            await context.allow(CommandKind.CHECKED, call)
         command = AuthCommand(enable=Enable(token_key=secrets.token_bytes(KEY_BYTES)))
         return await self._change(command, pb.AuthEnableResponse(), call)
 

@@ -14,7 +14,8 @@ those of the first release, 0.1.0:
 Batches of plain puts use such a kind, and batches of plain txns another (write_batches.py). These are allowed
 without a request that needs them, unless a member was upgraded and may be downgraded. So are sessions, unless
 a member has ever run a release without them (sessions.py). Batches of other writes came with the same release
-as sessions, and are allowed after them.
+as sessions, and are allowed after them. CHECKED commands are allowed when a new cluster enables
+authentication, and in any other by `storage upgrade`.
 
 So a member that is added or downgraded in the moment in which a kind is allowed may fall behind or stop, but
 its state never differs. Until then every member can be downgraded without harm.
@@ -70,6 +71,11 @@ def can_allow(member: Member, kind: CommandKind) -> bool:
         and not published[member_id].shortage
         for member_id in started_members(member)
     )
+
+
+def predates_checked_commands(record: PublishRequest) -> bool:
+    """Return whether a member runs a release without CHECKED commands, or has ever run one."""
+    return record.predates_checked_commands or CommandKind.CHECKED not in record.command_kinds
 
 
 async def allow(member: Member, kind: CommandKind, timeout_s: Callable[[], float]) -> None:

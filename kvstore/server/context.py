@@ -15,6 +15,7 @@ from typing import Protocol, TypeVar, cast
 
 from google.protobuf.message import Message
 
+from kvstore.auth.checked import ANY_REVISION, checked_at
 from kvstore.auth.tokens import Tokens
 from kvstore.commands import FIRST_KINDS_MAX, PREFIXES, CommandKind
 from kvstore.errors import (
@@ -35,7 +36,7 @@ from kvstore.pb.rpc_pb2 import PutResponse, ResponseHeader
 from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_barrier, ack_wait_s, is_slow
 from kvstore.results import Result, revision_of
 from kvstore.server import alarms, command_kinds
-from kvstore.server.access import Access
+from kvstore.server.access import Access, OptimisticCall
 from kvstore.server.ack_metadata import (
     ACK_KEY,
     LEADER_ACKED,
@@ -244,6 +245,8 @@ class ApiContext:
             result, trailers = await self._propose_if_it_fits(
                 kind, call, request, request, data, tag, timeout_s
             )
+        if isinstance(call, OptimisticCall):  # its handler has had an effect now, and must not run again
+            call.auth_revision = ANY_REVISION
         if trailers := trailers + self.hints():
             call.set_trailers(trailers)
         return result
@@ -319,16 +322,20 @@ class ApiContext:
         options = parse_ack_options(asked) if asked else None
         replica = self.replica
         timeout_s = timeout_s or self.write_timeout_s(call, options.request.timeout_ms if options else None)
+        auth_revision = call.auth_revision if isinstance(call, OptimisticCall) else ANY_REVISION
 
         def command() -> bytes:
-            return in_sessions([tag], PREFIXES[kind] + data) if tag else PREFIXES[kind] + data
+            write = PREFIXES[kind] + data
+            return checked_at(auth_revision, in_sessions([tag], write) if tag else write)
 
         withdraw = None
         try:
             if options is None:
                 if batch_kind := self.write_batches.kind_for(kind, data):
                     proposed: asyncio.Future[AckedResult] = asyncio.get_running_loop().create_future()
-                    withdraw = self.write_batches.propose(batch_kind, kind, data, tag, timeout_s, proposed)
+                    withdraw = self.write_batches.propose(
+                        batch_kind, kind, data, tag, auth_revision, timeout_s, proposed
+                    )
                 else:
                     proposed = replica.propose_acked_nowait(command(), timeout_s=timeout_s)
             elif options.is_leader:

@@ -184,6 +184,7 @@ class GrpcDirectCall:
     def fall_back(self, waited_s: float) -> None:
         if not self._call.is_over:
             self._calls.started -= 1
+            self._cancelled = None  # as in `_over`
             self._call.fall_back(waited_s)
 
     def when_cancelled(self, callback: Callable[[], None]) -> None:

@@ -19,10 +19,11 @@ from collections.abc import AsyncGenerator, AsyncIterator, Collection
 from contextlib import aclosing, suppress
 from typing import Any, Final
 
+from kvstore.auth.checked import was_skipped
 from kvstore.auth.state import Account
 from kvstore.errors import PERMISSION_DENIED, ApiError
 from kvstore.pb.rpc_pb2 import LeaseKeepAliveResponse, TxnRequest
-from kvstore.server.access import Access, reconnect_error, token_of
+from kvstore.server.access import Access, OptimisticCall, reconnect_error, token_of
 from kvstore.server.access_rules import ANONYMOUS, LEASE_RENEWAL, RULES, USER_READ, Required, Rule
 from kvstore.server.calls import AnyMethod, BidiMethod, Call, Method, Reply, StreamMethod
 from kvstore.store import Store
@@ -66,7 +67,14 @@ class Guards:
                 await self._authenticate(method, call)
                 if isinstance(request, TxnRequest):  # its rule takes time for each operation
                     check_txn(request, self._max_txn_ops)
-                await access.authorize_unary(call, rule(request), may_have_expired=True)
+                required = rule(request)
+                if access.allows_optimistically(call, required):
+                    try:
+                        return await method.handler(request, OptimisticCall(call, self._store.auth.revision))
+                    except ApiError as error:
+                        if not was_skipped(error):
+                            raise
+                await access.authorize_unary(call, required, may_have_expired=True)
             reply = await method.handler(request, call)
             if self._store.auth is not auth and not (required := rule(request)).is_write:
                 await access.check(call, required, may_have_expired=True)

@@ -3,7 +3,7 @@
 A new cluster does so by itself (kvstore.tasks.publication). ADR 0040 has the stages.
 
 The same step lets the coordinator pack its transactions (ADR 0049). The store only keeps that permission, in
-the published attributes of the member that was asked.
+the published attributes of the member that was asked. It also allows CHECKED commands (ADR 0035).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvstore.pb.storage_pb2 import (
     StorageUpgradeResponse,
 )
 from kvstore.server.calls import Call, Method
-from kvstore.server.command_kinds import Member, check_published, started_members
+from kvstore.server.command_kinds import Member, check_published, predates_checked_commands, started_members
 from kvstore.server.context import ApiContext, logged_if_applied
 from kvstore.server.published import change_published
 from kvstore.storage.footprint import upgraded_bytes
@@ -68,6 +68,9 @@ class StorageService:
             await check_published(
                 context, lambda each: each.packing != PACKING_UNKNOWN, context.timeout_s(call)
             )
+        if CommandKind.CHECKED not in context.replica.command_kinds:
+            await context.allow(CommandKind.CHECKED, call)
+            logger.info("permission checks without a read barrier were allowed by %s", caller)
         if not is_upgraded(context):
             with logged_if_applied(partial(logger.info, "the storage format was upgraded by %s", caller)):
                 await context.propose(CommandKind.FORMAT, call, data=b"")
@@ -96,6 +99,15 @@ def may_pack(member: Member, has_records: bool = True) -> bool:
         return False
     said = {each.packing for each in published.values()}
     return PACKING_ALLOWED in said or (said == {PACKING_NEW} and not (member.store.base and has_records))
+
+
+def began_with_checked_commands(member: Member) -> bool:
+    """Return whether the cluster has no release without CHECKED commands to return to. A backup does not
+    tell that. Call it after a read barrier."""
+    published = member.store.published_members().values()
+    return is_new_cluster(member) and not (
+        member.store.base or any(map(predates_checked_commands, published))
+    )
 
 
 def is_new_cluster(member: Member) -> bool:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from math import floor, log
 from typing import Final, Protocol, TypeAlias, cast
 
+from kvstore.auth.checked import checked_at
 from kvstore.batches import check_small_write, encode_batch
 from kvstore.commands import PREFIXES, CommandKind
 from kvstore.mvcc.sessions import in_sessions
@@ -41,8 +42,9 @@ _WRITE_KINDS: Final = frozenset({CommandKind.PUT, CommandKind.DELETE_RANGE, Comm
 _PLAIN_BATCHES: Final = {CommandKind.PUT: CommandKind.PUTS, CommandKind.TXN: CommandKind.TXNS}
 _PLAIN_PREFIXES: Final = {batch: PREFIXES[kind] for kind, batch in _PLAIN_BATCHES.items()}
 
-BatchKey: TypeAlias = tuple[CommandKind, bool, int]
-"""What the writes of a batch share: its kind, whether they have tags, and their `timeout_bucket`."""
+BatchKey: TypeAlias = tuple[CommandKind, bool, int, int]
+"""What the writes of a batch share: its kind, whether they have tags, their auth revision, and their
+`timeout_bucket`."""
 
 
 def timeout_bucket(timeout_s: float) -> int:
@@ -63,8 +65,9 @@ class Waiter(Protocol):
 
 
 class _Batch:
-    def __init__(self, kind: CommandKind, timeout_s: float, free_bytes: int) -> None:
+    def __init__(self, kind: CommandKind, auth_revision: int, timeout_s: float, free_bytes: int) -> None:
         self.kind = kind
+        self.auth_revision = auth_revision
         self.requests: list[bytes] = []
         """In a batch of the kind WRITES, each with its first byte."""
         self.tags: list[bytes] = []
@@ -94,7 +97,7 @@ class _Batch:
             command = encode_batch(self.kind, self.requests)
         else:
             command = _PLAIN_PREFIXES.get(self.kind, b"") + self.requests[0]
-        return in_sessions(self.tags, command) if self.tags else command
+        return checked_at(self.auth_revision, in_sessions(self.tags, command) if self.tags else command)
 
     def propose(self, replica: Replica) -> None:
         if not self.is_awaited:
@@ -177,38 +180,40 @@ class WriteBatches:
         kind: CommandKind,
         data: bytes,
         tag: bytes,
+        auth_revision: int,
         timeout_s: float,
         waiter: Waiter,
     ) -> Callable[[], None]:
         """Propose a serialized request, in the batch of this loop iteration if it can join that. Return the
         function to call after `waiter` was cancelled.
 
-        `batch_kind` comes from `kind_for`. `tag`: that of its session, if it has one. `waiter` gets what
-        `propose_acked` returns or raises.
+        `batch_kind` comes from `kind_for`. `tag`: that of its session, if it has one. `auth_revision`: as for
+        `checked_at`. `waiter` gets what `propose_acked` returns or raises.
         """
         is_mixed = batch_kind == CommandKind.WRITES
         if is_mixed:
             data = PREFIXES[kind] + data
-        batch = None if tag and is_mixed else self._batch_for(batch_kind, len(data), timeout_s, tag)
+        key = batch_kind, bool(tag), auth_revision, timeout_bucket(timeout_s)
+        batch = None if tag and is_mixed else self._batch_for(key, len(data) + len(tag), timeout_s)
         if batch is not None:
             batch.add(data, waiter, tag)
         else:
-            batch = _Batch(batch_kind, timeout_s, 0)
+            batch = _Batch(batch_kind, auth_revision, timeout_s, 0)
             batch.add(data, waiter, tag)
             batch.propose(self._replica)
         return batch.withdraw_if_abandoned
 
-    def _batch_for(self, kind: CommandKind, size_bytes: int, timeout_s: float, tag: bytes) -> _Batch | None:
-        needed_bytes = size_bytes + len(tag) + OVERHEAD_BYTES_MAX
+    def _batch_for(self, key: BatchKey, size_bytes: int, timeout_s: float) -> _Batch | None:
+        needed_bytes = size_bytes + OVERHEAD_BYTES_MAX
         if needed_bytes > self._bytes_max:
             return None
-        key = kind, bool(tag), timeout_bucket(timeout_s)
+        kind, _, auth_revision, _ = key
         batch = self._open.get(key)
         # Without a leader, a request waits here and must be dropped if cancelled: that is easier unbatched.
         if batch is None and (kind not in self._replica.command_kinds or not self._replica.leader):
             return None
         if batch is None or not batch.has_room(needed_bytes):
-            batch = self._open[key] = _Batch(kind, timeout_s, self._bytes_max)
+            batch = self._open[key] = _Batch(kind, auth_revision, timeout_s, self._bytes_max)
             asyncio.get_running_loop().call_soon(self._close, key, batch)
         batch.free_bytes -= needed_bytes
         return batch

@@ -17,7 +17,7 @@ from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import PACKING_NEW, PACKING_UPGRADED, PublishRequest
 from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.replica import propose_own
-from kvstore.server.command_kinds import can_allow
+from kvstore.server.command_kinds import can_allow, predates_checked_commands
 from kvstore.server.context import ApiContext
 from kvstore.server.published import publish
 from kvstore.server.storage_format import is_new_cluster, is_upgraded
@@ -64,12 +64,14 @@ async def publish_member(
         client_urls=client_urls,
         coordinator_urls=coordinator_urls,
         command_kinds=kinds,
+        # Lacking only CHECKED holds back no other kind.
         may_go_back=not is_upgrade_finished
         and before is not None
-        and (before.may_go_back or not set(kinds) <= set(before.command_kinds)),
+        and (before.may_go_back or not set(kinds) <= {*before.command_kinds, CommandKind.CHECKED}),
         predates_sessions=before is not None
         and (before.predates_sessions or CommandKind.SESSION not in before.command_kinds),
         predates_value_files=before is not None and _predates_value_files(before),
+        predates_checked_commands=before is not None and predates_checked_commands(before),
         supports_stepping_aside=True,
         packing=PACKING_NEW if before is None else before.packing or PACKING_UPGRADED,
         knows_journals=True,
@@ -138,6 +140,7 @@ async def _carry_over(context: ApiContext, request: PublishRequest) -> bool:
     latest = context.store.published_members().get(request.member_id, request)
     request.has_dismissed_recovery = latest.has_dismissed_recovery
     request.predates_value_files = _predates_value_files(latest)
+    request.predates_checked_commands = predates_checked_commands(latest)
     request.packing = latest.packing or PACKING_UPGRADED
     _copy_space(latest, request)
     return True

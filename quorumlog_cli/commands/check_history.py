@@ -189,7 +189,8 @@ def _evidence(args: argparse.Namespace, progress: Progress) -> Evidence:
         return evidence
     from kvstore.checking.logs import is_quorum
     from kvstore.offline.logged_writes import read_log
-    from raft import inspect_directory
+    from quorumlog_server.files.restored_note import read_base
+    from raft import StorageError, inspect_directory
 
     members = []
     configurations: set[frozenset[int]] = set()
@@ -203,10 +204,11 @@ def _evidence(args: argparse.Namespace, progress: Progress) -> Evidence:
         if found.directory is None:
             raise UsageError(f"{path} is not a readable data directory (`quorumlog wal verify` says more)")
         try:
-            members.append(read_log(found, os.path.basename(os.path.normpath(path))))
+            name = os.path.basename(os.path.normpath(path))
+            members.append(read_log(found, name, is_restored=bool(read_base(path))))
             for _, one in found.memberships():
                 configurations.update(voters for voters in (one.voters, one.voters_outgoing) if voters)
-        except (OSError, ValueError) as error:
+        except (OSError, StorageError, ValueError) as error:
             raise UsageError(f"{path}: {error} (`quorumlog wal verify` says more)") from None
     evidence.logs = [member.log for member in members]
     voters = frozenset[int]().union(*(member.voters for member in members))

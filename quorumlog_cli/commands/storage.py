@@ -18,11 +18,12 @@ Switch the cluster to the newest storage format, which has each large value once
 members, and in backups. Large values are no longer compressed, so those that compress very well take more
 space than before. So each member first computes the new size, and the command is refused if that exceeds a
 quota or a disk. The coordinator also begins to pack finished transactions, which then take far less space.
+And authentication no longer costs each write a round trip among the members.
 
-A new cluster does both from the start. One that was upgraded from release 0.6.0 or earlier, or restored from
-a backup of such a cluster, needs this command, even if it was run under 0.6.0.
+A new cluster has all this from the start. One that was upgraded from release 0.7.0 or earlier, or restored
+from a backup, needs this command, even if it was run before.
 
-This cannot be undone: release 0.6.0 and earlier ones must not run as members afterwards. It is refused while
+This cannot be undone: release 0.7.0 and earlier ones must not run as members afterwards. It is refused while
 a member runs such a release. It takes effect at once, without a restart, and is safe to repeat. With
 authentication, it needs the role root.
 """

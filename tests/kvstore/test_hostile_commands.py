@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from kvstore import store as store_module
-from kvstore.errors import RESPONSE_TOO_LARGE, TOO_MANY_OPS, ApiError
+from kvstore.auth.checked import checked_at
+from kvstore.errors import INVALID_COMMAND, RESPONSE_TOO_LARGE, TOO_MANY_OPS, ApiError
 from kvstore.mvcc import ranges
 from kvstore.mvcc.ranges import SORT_RUN
 from kvstore.mvcc.txn import PUTS_AT_ONCE
@@ -52,6 +53,13 @@ def test_the_largest_limit_with_an_order_of_its_own(store: Store) -> None:
     (result,) = fill(store, TxnRequest(success=[RequestOp(request_range=newest), a_put()]))
     assert isinstance(result, TxnResponse)
     assert len(result.responses[0].response_range.kvs) > SORT_RUN
+
+
+def test_a_malformed_or_nested_checked_command_is_refused(store: Store) -> None:
+    valid = checked_at(store.auth.revision, command_of(PutRequest(key=b"k")))
+    for index, data in enumerate((valid[:1], valid[:-1], checked_at(store.auth.revision, valid)), 1):
+        (result,) = store.apply([Command(index, 1, data)], index)
+        assert result.message == INVALID_COMMAND.message
 
 
 def nested(*widths: int, above: bytes = b"") -> TxnRequest:

@@ -155,6 +155,7 @@ class Sites:
             await self.start(member.name, cluster_id=7, node_id=number, members=members)
         await self.ready()
         if self._has_users:
+            await self.leader.context.allow(CommandKind.CHECKED, LocalCall())
             for command in (*user("root"), AuthCommand(enable={"token_key": bytes(32)})):
                 call = LocalCall(command.SerializeToString())
                 await self.leader.context.propose(CommandKind.AUTH, call, command)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import queue
 from contextlib import closing, contextmanager
+from dataclasses import replace
 
 import grpc
 import pytest
@@ -236,7 +238,9 @@ def test_a_watch_skips_reserved_keys(server: Server) -> None:
 @pytest.mark.parametrize(
     "call", [("KV/Put", put(b"a/1")), ("KV/Range", pb.RangeRequest(key=b"a/1"))], ids=["put", "get"]
 )
-def test_a_member_that_lags_judges_by_the_latest_permissions(server: Server, call, path) -> None:
+@pytest.mark.parametrize("lacking", [None, CommandKind.CHECKED], ids=["new", "upgraded"])
+def test_a_member_that_lags_judges_by_the_latest_permissions(server: Server, call, path, lacking) -> None:
+    server.replica.command_kinds = tuple(kind for kind in CommandKind if kind != lacking)
     assert is_allowed(server.call("ada", *call, *path))
     revision = server.store.revision
     server.unapplied = [revoke("ada", b"a/")]
@@ -260,6 +264,49 @@ def test_a_member_that_has_just_started_finds_out_that_it_must_check(disabled: S
     assert disabled.call(None, *call, *path) == ANONYMOUS and disabled.store.revision == 1
 
 
+def test_a_member_that_lags_knows_all_keys_of_a_lease(server: Server) -> None:
+    server.token("ada")
+    calls = {7: ("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=7)), 8: ("KV/Put", put(b"a/1", lease=8))}
+    for lease_id, call in calls.items():
+        server.apply(LeaseCommand(grant={"id": lease_id, "ttl_s": 1000}))
+        server.unapplied = [put(b"foreign", lease=lease_id)]
+        assert server.call("ada", *call) == DENIED
+
+
+def test_a_write_that_only_the_leader_acknowledges_is_never_skipped(server: Server) -> None:
+    server.context.settings = replace(server.context.settings, allows_leader_ack=True)
+    server.token("ada")
+    for change, expected in (revoke("ada", b"r/"), True), (revoke("ada", b"a/"), False):
+        server.unapplied = [change]
+        assert is_allowed(server.call("ada", "KV/Put", put(b"a/1"), ("x-ack", "leader"))) == expected
+    assert [command[0] for command in server.replica.leader_acked] == [CommandKind.PUT]
+
+
+@BOTH_PATHS
+def test_constant_changes_do_not_starve_a_write(server: Server, path) -> None:
+    change_users_before_writes(server, spared=0)
+    assert server.call("ada", "KV/Put", put(b"a/1"), *path).header.revision == 2
+
+
+def test_a_change_between_the_writes_of_a_call_repeats_none(server: Server) -> None:
+    change_users_before_writes(server, spared=1)
+    assert is_allowed(server.call("ada", "/v3lockpb.Lock/Lock", LockRequest(name=b"a")))
+    assert len(server.store.leases) == 1
+
+
+def change_users_before_writes(server: Server, spared: int) -> None:
+    """Let a change overtake each write, except for the first `spared`."""
+    server.token("ada")
+    propose, writes = server.replica.propose, itertools.count()
+
+    def overtaken(command: bytes, **options):
+        if next(writes) >= spared:
+            server.unapplied = [new_password("nobody")]
+        return propose(command, **options)
+
+    server.replica.propose = overtaken
+
+
 def test_a_member_that_lags_makes_no_user_and_sends_no_backup(disabled: Server) -> None:
     assert is_allowed(disabled.call(None, "KV/Put", put(b"k")))
     disabled.unapplied = [ENABLE]
@@ -273,10 +320,9 @@ def test_a_member_that_lags_makes_no_user_and_sends_no_backup(disabled: Server) 
 def test_writes_wait_for_no_barrier_while_authentication_is_disabled(disabled: Server) -> None:
     disabled.context.access.has_caught_up = False
     disabled.call(None, "KV/Put", put(b"k"))
-    disabled.unapplied = [put(b"later")]
+    disabled.replica.read_barrier = None
     for path in ((), GENERAL_PATH):
         assert is_allowed(disabled.call(None, "KV/Put", put(b"k"), *path))
-    assert disabled.unapplied
 
 
 def test_a_watch_ends_with_its_permission(server: Server) -> None:

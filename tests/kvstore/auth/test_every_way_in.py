@@ -13,7 +13,7 @@ from kvstore.server.access_rules import RULES
 from kvstore.server.calls import Method
 from kvstore.server.gateway import ROUTES
 from tests.kvstore.gateway import post, requested
-from tests.support.kvstore.auth import PASSWORD, Server
+from tests.support.kvstore.auth import PASSWORD, Server, new_password
 
 OPEN = {"Auth/Authenticate", "Auth/AuthStatus"}
 FOR_ANY_USER = {
@@ -92,6 +92,19 @@ def test_every_rpc(server: Server, callers) -> None:
     for path, method in methods.items():
         assert [refusal(by_grpc(server, method, token)) for token in callers] == expected(path), path
     assert (server.store.revision, server.store.auth) == before and not server.replica.changes
+
+
+def test_every_write_at_a_member_that_lags(server: Server, callers) -> None:
+    before = server.store.revision, server.store.leases.ids()
+    for path, method in build_methods(server.context).items():
+        rule = RULES[path]
+        required = rule(request_for(method)) if callable(rule) else rule
+        if required and required.is_write and not method.counted_as:  # those need a session
+            login = pb.AuthenticateRequest(name="root", password=PASSWORD)
+            token = server.call(None, "Auth/Authenticate", login).token
+            server.unapplied = [new_password("root")]
+            assert refusal(by_grpc(server, method, token)) == "invalid auth token", path
+    assert (server.store.revision, server.store.leases.ids()) == before and not server.replica.changes
 
 
 def test_every_json_route(server: Server, callers) -> None:

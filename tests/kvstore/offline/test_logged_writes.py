@@ -6,10 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.auth.checked import checked_at
 from kvstore.checking.history import Compare, Delete, Put, Range, Request, Txn
+from kvstore.checking.logs import records_of, resolve
 from kvstore.commands import CommandKind, encode_command
+from kvstore.mvcc.sessions import in_sessions
 from kvstore.offline.logged_writes import read_log
 from kvstore.pb import rpc_pb2
+from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import PutsRequest, TxnsRequest
 from raft import DataDirectory, InitialMember, inspect_directory, logged_commands
 from raft.core.types import Entry, EntryKind, HardState
@@ -124,6 +128,25 @@ def test_writes_that_share_an_entry_come_back_one_by_one(tmp_path: Path) -> None
     of_puts, of_txns = read_log(inspect_directory(str(path)), "n1").log.entries
     assert of_puts.requests == tuple(Put(key, b"1") for key in (b"a", b"b", b"c"))
     assert of_txns.requests == tuple(Txn((), (Put(key, b""),), ()) for key in (b"d", b"e"))
+
+
+def test_a_skipped_write_does_not_count(tmp_path: Path) -> None:
+    role_add = encode_command(CommandKind.AUTH, AuthCommand(role_add={"name": "r"}).SerializeToString())
+    put = in_sessions([bytes(32)], encoded(PUT))
+    commands = [role_add, role_add, checked_at(1, put), checked_at(2, put)]  # the second one fails
+    directory = DataDirectory.open(str(tmp_path / "n1"), cluster_id=0xC1, node_id=0xA1, members=MEMBERS)
+    log = open_log(directory.disk, directory.log_path, directory.identity, SMALL)
+    write(log, make_append([command(*each) for each in enumerate(commands, 1)], HardState(1, 0xA1, 4)))
+    log.close()
+    directory.close()
+    found = inspect_directory(directory.path)
+    whole, partial = read_log(found, "n1").log, read_log(found, "n2", is_restored=True).log
+
+    known = resolve([], [whole, partial], has_all_voters=True)
+    assert [entry.index for entry in known.committed if entry.requests] == [4] and not known.violations
+    assert records_of(known, 1, {}) == {2: {b"a": b"1"}}
+    unknown = resolve([], [partial], has_all_voters=True)
+    assert (known.others, unknown.others) == (1, 0) and records_of(unknown, 1, {}) is None
 
 
 def test_an_unreadable_log_is_refused(log_dir: Path) -> None:

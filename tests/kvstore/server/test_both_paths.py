@@ -12,6 +12,7 @@ import pytest
 
 import ngrpc
 from kvstore import ApiContext, ApiSettings, CommandKind, Store, accelerated, build_methods
+from kvstore.auth.checked import ANY_REVISION, split_checked, was_skipped
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.calls import SESSION_KEY
 from raft import AckState, NoQuorum, Overloaded, PolicyUnmet
@@ -64,7 +65,8 @@ class Member:
         """Make calls at once. Return their answers, and how many log entries of each kind they took."""
         with mock.patch.object(self.replica, "propose", wraps=self.replica.propose) as propose:
             answers = await asyncio.gather(*calls)
-        return answers, Counter(CommandKind(each.args[0][0]).name for each in propose.call_args_list)
+        commands = (split_checked(each.args[0])[1] for each in propose.call_args_list)
+        return answers, Counter(CommandKind(command[0]).name for command in commands)
 
     @property
     def fast_calls(self):
@@ -236,6 +238,21 @@ def test_plain_writes_share_entries_without_the_extension(tmp_path, monkeypatch,
 def test_the_log_gets_only_batches_that_all_members_know(tmp_path, metadata, user):
     entries = entries_of_burst(tmp_path, metadata, user, (CommandKind.PUTS,))
     assert entries == {"PUTS": 1, "PUT": 64, "TXN": 128, "DELETE_RANGE": 64}
+
+
+def test_a_batch_has_only_writes_that_were_checked_at_one_revision(tmp_path):
+    async def run():
+        with closing(Member(tmp_path)) as member:
+            current, data = member.store.auth.revision, REQUESTS["put"].SerializeToString()
+            waiters = {revision: asyncio.Future() for revision in (ANY_REVISION, current - 1, current)}
+            for revision, waiter in waiters.items():
+                member.context.write_batches.propose(
+                    CommandKind.PUTS, CommandKind.PUT, data, b"", revision, 1, waiter
+                )
+            results = await asyncio.gather(*waiters.values(), return_exceptions=True)
+            assert list(map(was_skipped, results)) == [False, True, False]
+
+    run_virtually(run())
 
 
 def test_users_share_an_entry_but_not_their_permissions(tmp_path):

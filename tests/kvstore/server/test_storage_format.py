@@ -7,8 +7,11 @@ import pytest
 from kvstore import ApiContext, ApiError, Store, adopt_newest_format, publish_member
 from kvstore.commands import CommandKind, later_kinds
 from kvstore.pb.command_pb2 import PACKING_NEW, PublishRequest
+from kvstore.pb.rpc_pb2 import AuthEnableRequest
 from kvstore.pb.storage_pb2 import StorageUpgradeRequest
+from kvstore.server.auth import AuthService
 from kvstore.server.storage_format import StorageService, may_pack
+from tests.support.kvstore.auth import DISABLE, user
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica
 
@@ -115,3 +118,31 @@ async def test_packing_is_refused_while_a_member_runs_0_6(context: ApiContext) -
         await upgrade(context)
     fill(context.store, NEW_PEER)
     assert context.store.published_members()[OWN].packing == PACKING_NEW
+
+
+def of_0_7(member_id: int) -> PublishRequest:
+    kinds = bytes(range(6, CommandKind.CHECKED))
+    return PublishRequest(member_id=member_id, name="old", command_kinds=kinds, packing=PACKING_NEW)
+
+
+@pytest.mark.parametrize("past", ["new", "upgraded", "replaced", "restored"])
+async def test_only_a_new_cluster_allows_checked_commands_by_itself(context: ApiContext, past: str) -> None:
+    records = {"upgraded": [of_0_7(OWN)], "replaced": [of_0_7(REMOVED)]}.get(past, [])
+    fill(context.store, NEW_PEER, *records, *user("root"))
+    await publish_member(context, "n1", ())
+    assert not context.store.published_members()[OWN].may_go_back
+    await start(context, "restarted")
+    context.store.base = b"backup" if past == "restored" else b""
+    await AuthService(context).enable(AuthEnableRequest(), LocalCall())
+    assert (CommandKind.CHECKED in context.replica.command_kinds) == (past == "new")
+    fill(context.store, DISABLE)
+    await upgrade(context)
+    assert CommandKind.CHECKED in context.replica.command_kinds
+
+
+async def test_the_upgrade_is_refused_while_a_member_runs_0_7(context: ApiContext) -> None:
+    fill(context.store, of_0_7(PEER), older(OWN))
+    await start(context)
+    with pytest.raises(ApiError, match="old must be upgraded first"):
+        await upgrade(context)
+    assert not context.replica.command_kinds and not may_pack(context)

@@ -56,12 +56,13 @@ USERS = [
 
 
 class Server(LocalServer):
-    """Has USERS. `unapplied` are commands that it learns of only at its next read barrier."""
+    """Has USERS. `unapplied` are commands that it learns of only at its next read barrier or write."""
 
     def __init__(self, path: str, **settings) -> None:
         super().__init__(path, ApiSettings(reserved_prefix=RESERVED, **settings))
         self.replica.command_kinds = tuple(CommandKind)
         self.replica.read_barrier = self._read_barrier
+        self._propose_now, self.replica.propose = self.replica.propose, self._propose
         self.client = Client(self.port)
         self.unapplied: list[object] = []
         self._tokens: dict[str, str] = {}
@@ -73,6 +74,10 @@ class Server(LocalServer):
         if self.unapplied:
             fill(self.store, *self.unapplied)
             self.unapplied.clear()
+
+    async def _propose(self, command: bytes, *, timeout_s: float) -> object:
+        await self._read_barrier(timeout_s=timeout_s)
+        return await self._propose_now(command, timeout_s=timeout_s)
 
     def apply(self, *requests: object) -> None:
         async def apply() -> None:

@@ -1,0 +1,88 @@
+"""Real members of 0.7.0 beside today's, with authentication, before and after `storage upgrade`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import Client, RequestRefused, Unavailable
+from tests.compatibility.upgrades.two_releases import TwoReleases
+from tests.support.cluster.cluster import wait_until
+from tests.support.releases import python_arguments, since
+
+pytestmark = pytest.mark.slow
+
+PASSWORD = "open sesame"
+
+
+class Cluster(TwoReleases):
+    writes = 0
+
+    def client(self, index: int, user: str = "root") -> Client:
+        return Client([self.endpoints[index]], timeout_s=60, user=user, password=PASSWORD)
+
+    async def wait_healthy(self) -> None:
+        """Wait until all members answer. The usual check is an anonymous read, which would be refused."""
+
+        async def all_answer() -> bool:
+            with suppress(Unavailable):
+                for endpoint in self.endpoints:
+                    async with Client([endpoint], timeout_s=60) as client:
+                        await client.auth.status()
+                return True
+            return False
+
+        await wait_until(all_answer, "all members answer", poll_s=0.2)
+
+    async def verify(self) -> None:
+        """Each member obeys a grant and a revocation that another has acknowledged, and has every write."""
+        for index in range(3):
+            async with self.client(index - 1) as root, self.client(index, "app") as app:
+                await root.auth.user_grant_role("app", "root")
+                await app.put("counter")
+                self.writes += 1
+                await root.auth.user_revoke_role("app", "root")
+                with pytest.raises(RequestRefused, match="permission denied"):
+                    await app.put("counter")
+                assert (await root.get("counter")).version == self.writes
+
+
+async def test_an_upgrade_may_be_undone_until_the_operator_ends_it(tmp_path: Path) -> None:
+    since("0.7.0")[0].unpack(tmp_path / "old")
+    with Cluster(tmp_path / "cluster", python_arguments(tmp_path / "old", "quorumlog")) as cluster:
+        cluster.start()
+        await cluster.wait_ready(0, 1, 2)
+        async with Client(cluster.endpoints, timeout_s=60) as client:
+            await client.auth.user_add("root", PASSWORD)
+            await client.auth.user_add("app", PASSWORD)
+            await client.auth.user_grant_role("root", "root")
+            await client.auth.enable()
+
+        await cluster.roll(0, 1, is_new=True)
+        async with cluster.client(0) as root:
+            with pytest.raises(RequestRefused, match="n3 must be upgraded"):
+                await root.storage_upgrade()
+        await cluster.verify()
+        await cluster.roll(2, is_new=True)
+        async with cluster.client(0) as root:
+            await root.auth.enable()  # this ends no upgrade
+        await cluster.verify()
+        await cluster.roll(0, 1, 2, is_new=False)
+        await cluster.verify()
+
+        await cluster.roll(0, 1, 2, is_new=True)
+        async with cluster.client(0) as root:
+            await root.storage_upgrade()
+            await cluster.verify()
+            await cluster.stop(2)
+            await root.put("later")
+        cluster.is_new[2] = False
+        cluster.start(2)
+        assert await cluster.wait_exit(2) != 0
+        assert "a command of kind 15" in cluster.members[2].log_tail()
+        cluster.is_new[2] = True
+        cluster.start(2)
+        await cluster.wait_ready(2)
+        await cluster.verify()
