@@ -23,13 +23,14 @@ from kvstore.client.endpoints import TLS_PREFIX, check_endpoints
 from kvstore.client.errors import AppliedWithFault, ClientError
 from kvstore.client.failover import Failover
 from kvstore.client.history import HistoryEvent, history
-from kvstore.client.lease import Lease, lease_for_put
+from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Lock, follow_leader
 from kvstore.client.login import Login
 from kvstore.client.operations import Delete, Put, Range, SortOrder, SortTarget, Txn, prefix_range
 from kvstore.client.prefix_cache import follow_prefix
 from kvstore.client.ranges import read_page, read_pages, read_up_to_limit
 from kvstore.client.service import SERVICE_TTL_S, Registration, follow
+from kvstore.client.ttl import TtlLeases, has_ttl
 from kvstore.client.undo import Undo, UndoProgress, UndoResult
 from kvstore.client.watch import WatchEvent, watch
 from kvstore.lock_leases import new_lease
@@ -165,20 +166,20 @@ class Client:
         """Set `key` to `value`. See Put for the options.
 
         With `ttl_s`, the key is deleted after that many seconds, unless it is put again. It gets a lease of
-        its own, so this excludes `lease` and `ignore_lease`, and takes two requests. The server may raise a
-        very short TTL.
+        its own, so this excludes `lease` and `ignore_lease`. A later put with the same TTL renews and reuses
+        that lease. The timeout applies to each of up to five requests. The server may raise a very short TTL.
 
         `ack` asks for semi-sync acknowledgements beyond a majority (see AckWish). `repair` allows the write
         to change the coordinator's records, which are otherwise reserved. `delete` and `txn` take both too.
         """
-        operation = Put(key, value, lease, prev_kv, ignore_value, ignore_lease)
-        request = operation.to_request()
+        operation = Put(key, value, lease, prev_kv, ignore_value, ignore_lease, ttl_s)
         if ttl_s is None:
+            request = operation.to_request()
             response, report, _ = await self._write_keys(wire.PUT, request, ack, repair, timeout_s)
-        elif lease or ignore_lease:
-            raise ValueError("ttl_s excludes lease and ignore_lease")
         else:
-            async with lease_for_put(self._calls, ttl_s, timeout_s) as request.lease:
+            leases = TtlLeases(self, self._calls, Txn().then(operation), repair=repair, timeout_s=timeout_s)
+            async with leases.acquired():
+                request = leases.leased_put(operation).to_request()
                 response, report, _ = await self._write_keys(wire.PUT, request, ack, repair, timeout_s)
         return results.put_from(response, report)
 
@@ -355,6 +356,12 @@ class Client:
         """Execute a transaction. If neither branch writes, it is treated as a read."""
         if not isinstance(txn, Txn):
             raise TypeError(f"a transaction is a Txn, not {type(txn).__name__}")
+        if has_ttl(txn):
+            leases = TtlLeases(self, self._calls, txn, repair=repair, timeout_s=timeout_s)
+            async with leases.acquired():
+                result = await self.txn(leases.leased_txn(txn), ack=ack, repair=repair, timeout_s=timeout_s)
+            await leases.revoke_unused(result)
+            return result
         request = txn.to_request()
         if txn.is_write:
             return results.txn_from(*await self._write_keys(wire.TXN_WRITE, request, ack, repair, timeout_s))

@@ -10,15 +10,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 from functools import partial
 from types import TracebackType
 from typing import ClassVar, Final
 
 from kvstore.client import connection as wire
 from kvstore.client.arguments import build, check_seconds
-from kvstore.client.errors import ClientError, Fault, PolicyUnmet, RequestRefused, Unavailable
+from kvstore.client.errors import ClientError, Fault, RequestRefused
 from kvstore.client.failover import Failover
 from kvstore.client.renewal_streams import RenewalStreams
 from kvstore.lock_leases import new_lease
@@ -199,28 +199,3 @@ class Lease:
         except ClientError as error:
             logger.info("the lease %x is not revoked yet: %s", self.id, error)
             self._calls.write_soon(wire.LEASE_REVOKE, request)
-
-
-@asynccontextmanager
-async def lease_for_put(calls: Failover, ttl_s: int, timeout_s: float | None) -> AsyncGenerator[int, None]:
-    """Grant a lease for the put in the block, and revoke it if the put is refused. Nobody renews it."""
-    check_seconds("ttl_s", ttl_s)
-    if not isinstance(ttl_s, int):
-        raise TypeError(f"ttl_s must be a whole number of seconds, not {type(ttl_s).__name__}")
-    lease_id = new_lease()
-    try:
-        with suppress(PolicyUnmet):  # granted all the same. The put reports on the policy
-            await calls.write(
-                wire.LEASE_GRANT, build(rpc_pb2.LeaseGrantRequest, TTL=ttl_s, ID=lease_id), timeout_s
-            )
-    except ClientError as error:
-        if error.applied == "no":
-            raise
-        # The caller asks about the put, which was not sent. A lease without keys does no harm.
-        raise Unavailable(error.message, code=error.code, endpoint=error.endpoint, is_write=True) from error
-    try:
-        yield lease_id
-    except RequestRefused:
-        with suppress(ClientError):  # then it expires
-            await calls.write(wire.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=lease_id), timeout_s)
-        raise

@@ -42,8 +42,12 @@ class Put:
     ignore_value: bool = False
     """Keep the value and change only the lease. `value` must be empty."""
     ignore_lease: bool = False
+    ttl_s: int | None = None
+    """Delete the key after this many seconds, as with `Client.put`. Excludes `lease` and `ignore_lease`."""
 
     def to_request(self) -> rpc_pb2.PutRequest:
+        if self.ttl_s is not None:
+            raise ValueError("a request has no field for ttl_s: pass this put to Client.txn")
         return build(
             rpc_pb2.PutRequest,
             key=to_bytes("key", self.key),

@@ -7,12 +7,12 @@ from contextlib import suppress
 
 from kvstore.client.errors import OutcomeUnknown, PolicyUnmet, Unavailable
 from kvstore.client.interface import BasicClient
-from kvstore.client.operations import Delete, Put, Txn
+from kvstore.client.operations import Operation, Txn
 
 
 async def probe(
     client: BasicClient,
-    writes: Iterable[Put | Delete],
+    writes: Iterable[Operation],
     *,
     repair: bool = False,
     timeout_s: float | None = None,

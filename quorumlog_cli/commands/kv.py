@@ -80,12 +80,6 @@ def add_arguments(subparsers: Any) -> None:
     put = add_command(subparsers, "put", run_put, "set a key", _PUT_HELP, _PUT_EXAMPLES)
     define_put(put)
     put.add_argument("--from-file", metavar="FILE", help="read the value from FILE")
-    put.add_argument(
-        "--ttl",
-        metavar="TIME",
-        type=whole_seconds,
-        help="delete KEY after this time, e.g. 30, 30s or 10m, unless it is put again",
-    )
     add_repair_option(put)
     add_ack_options(put)
     put.add_argument(
@@ -146,6 +140,12 @@ def define_put(parser: argparse.ArgumentParser) -> None:
         default=0,
         help="attach KEY to this lease (an id in hexadecimal)",
     )
+    parser.add_argument(
+        "--ttl",
+        metavar="TIME",
+        type=whole_seconds,
+        help="delete KEY after this time, e.g. 30, 30s or 10m, unless it is put again",
+    )
     parser.add_argument("--prev-kv", action="store_true", help="also print the previous key and value")
     parser.add_argument(
         "--ignore-value", action="store_true", help="change only the lease, and keep the value"
@@ -202,7 +202,11 @@ def put_operation(args: argparse.Namespace, value: bytes, *, is_hex: bool) -> Pu
         raise UsageError("--ignore-value and a value exclude each other")
     if args.lease and args.ignore_lease:
         raise UsageError("--ignore-lease and --lease exclude each other")
-    return Put(key, value, args.lease, args.prev_kv, args.ignore_value, args.ignore_lease)
+    if args.ttl == 0:
+        raise UsageError("--ttl must be at least 1 s")
+    if args.ttl and (args.lease or args.ignore_lease):
+        raise UsageError("--ttl excludes --lease and --ignore-lease")
+    return Put(key, value, args.lease, args.prev_kv, args.ignore_value, args.ignore_lease, args.ttl)
 
 
 def get_operation(args: argparse.Namespace, *, is_hex: bool, serializable: bool = False) -> Range:
@@ -258,10 +262,6 @@ def bounds(args: argparse.Namespace, *, is_hex: bool) -> tuple[bytes, bytes]:
 def run_put(args: argparse.Namespace) -> Exit:
     operation = put_operation(args, _value(args), is_hex=args.hex)
     wish = ack_wish(args)
-    if args.ttl == 0:
-        raise UsageError("--ttl must be at least 1 s")
-    if args.ttl and (args.lease or args.ignore_lease):
-        raise UsageError("--ttl excludes --lease and --ignore-lease")
     if args.ack is not None:
         return _put_leader_acked(args, operation)
 
@@ -270,7 +270,7 @@ def run_put(args: argparse.Namespace) -> Exit:
             operation.key,
             operation.value,
             lease=operation.lease,
-            ttl_s=args.ttl,
+            ttl_s=operation.ttl_s,
             prev_kv=operation.prev_kv,
             ignore_value=operation.ignore_value,
             ignore_lease=operation.ignore_lease,
@@ -290,7 +290,7 @@ def run_put(args: argparse.Namespace) -> Exit:
 
 def _put_leader_acked(args: argparse.Namespace, operation: Put) -> Exit:
     """Print the term and index that `ack confirm` takes."""
-    if operation != type(operation)(operation.key, operation.value) or args.repair or args.ttl:
+    if operation != type(operation)(operation.key, operation.value) or args.repair:
         raise UsageError("with --ack leader, a put takes only KEY and VALUE")
     if args.ack_replicas is not None or args.ack_stage or args.ack_timeout:
         raise UsageError("--ack leader asks for less than a majority; the other --ack options ask for more")

@@ -38,7 +38,7 @@ Or as text on standard input or in --file. As in etcdctl, it has three blocks, e
 A comparison is TARGET(KEY) OPERATOR OPERAND. TARGET: version (ver), create (c), mod (m), value (val),
 lease (hexadecimal). OPERATOR: `=`, `!=`, `<` or `>`. A missing key has version, create, mod and lease 0.
 
-An operation is put, get or del with that command's key, value, range and revision options.
+An operation is put, get or del with that command's key, value, TTL, range and revision options.
 Double quotes keep spaces and allow the escapes `\\" \\\\ \\n \\r \\t \\xHH`; single quotes keep everything.
 """
 
@@ -46,6 +46,8 @@ _EXAMPLES = """\
 examples:
   create only if absent:
     quorumlog txn --compare 'version(lock) = 0' --then 'put lock me' --else 'get lock' --fail-if-false
+  the same, for a key that expires:
+    quorumlog txn --compare 'version(seen/7) = 0' --then 'put seen/7 yes --ttl 10m'
   compare and swap:
     quorumlog txn --compare 'value(k) = "old"' --then 'put k "new"'
   from a file:
