@@ -12,6 +12,7 @@ import argparse
 import re
 import tomllib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from kvstore.text import files
@@ -30,6 +31,14 @@ SWITCH_VALUES: Final = {
     "0": "false",
 }
 """What Go accepts for a switch, in lower case."""
+
+_FILE_BYTES_MAX: Final = 1024 * 1024
+"""A file with every setting has a few kilobytes. A wrong path may name a backup, or an endless device."""
+
+_DEEP_KEY: Final = re.compile(
+    r"""(?m)(?:^|[\[{,])(?:[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.){128}"""
+)
+"""A dotted key with more parts than even a host name can have. For tomllib, its cost is quadratic."""
 
 _TOML_PLACE: Final = re.compile(r"\(at line ([0-9]+), column ([0-9]+)\)")
 
@@ -72,9 +81,16 @@ class ConfigFile(NamedTuple):
     """What messages call the file."""
     text: str
 
+    def toml(self) -> dict[str, Any]:
+        """Return the content. Raises ValueError."""
+        if not _DEEP_KEY.search(self.text):
+            with suppress(RecursionError):
+                return files.parse(tomllib.loads, self.text)
+        raise ValueError("it is nested too deeply")
+
     def is_toml(self) -> bool:
         try:
-            files.parse(tomllib.loads, self.text)
+            self.toml()
         except ValueError:
             return False
         return True
@@ -122,7 +138,10 @@ def read_file(path: str, setting: str, faults: list[str]) -> ConfigFile | None:
     source = f"{setting} {path}"
     try:
         with open(path, "rb") as file:
-            return ConfigFile(path, source, files.decoded(file.read()))
+            data = file.read(_FILE_BYTES_MAX + 1)
+        if len(data) <= _FILE_BYTES_MAX:
+            return ConfigFile(path, source, files.decoded(data))
+        faults.append(f"{source}: too large for a settings file, whose limit is {_FILE_BYTES_MAX >> 20} MiB")
     except OSError as error:
         faults.append(f"{source}: {error.strerror or error}")
     except ValueError as error:
@@ -164,7 +183,7 @@ def with_defaults(
 
 def _read_toml(file: ConfigFile, options: Sequence[Option], faults: list[str]) -> dict[str, str]:
     try:
-        content = files.parse(tomllib.loads, file.text)
+        content = file.toml()
     except ValueError as error:
         faults.append(f"{file.source}: not TOML: {error}{_quotes_hint(file.text, str(error))}")
         return {}

@@ -224,6 +224,24 @@ def test_a_file_is_the_same_however_it_was_saved(tmp_path: Path, save: Callable[
     assert clean == saved and saved.data_dir == "n1 é"
 
 
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("a = " + "[" * 5000, "nested too deeply"),
+        ("a = " + "{a = " * 5000, "nested too deeply"),
+        ("a" + '.a."b"' * 500 + " = 1", "nested too deeply"),
+        ("name:\n" + "- " * 5000, "not YAML"),
+        ("#" * (2**20 + 1), "too large"),
+    ],
+    ids=["arrays", "tables", "dotted key", "YAML", "size"],
+)
+def test_an_oversized_or_deeply_nested_file_is_a_fault(tmp_path: Path, text: str, reason: str) -> None:
+    file = tmp_path / "settings"
+    file.write_text(text)
+    (fault,) = faults("--config-file", str(file))
+    assert reason in fault
+
+
 def test_a_mistyped_key_in_a_file_gets_a_suggestion(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('data_dir = "d"\n')
