@@ -270,10 +270,13 @@ class Interpreter:
     # -- permissions: a write whose check is outdated is skipped (kvstore.auth.checked) ---------------------
 
     def _checked(self, overlay: Overlay, command: Command) -> Result | SlicedCommand:
-        auth_revision, inner = split_checked(command.data)
-        if _kind(inner) == CommandKind.CHECKED:  # malformed, or nested
+        precondition, inner = split_checked(command.data)
+        if precondition is None or _kind(inner) == CommandKind.CHECKED:
             raise INVALID_COMMAND.error()
-        if auth_revision != self._store.auth.revision:
+        auth_revision, lease_id, start, end = precondition
+        if auth_revision != self._store.auth.revision or (
+            lease_id and leases.has_keys_outside(overlay, lease_id, start, end)
+        ):
             raise AUTH_OLD_REVISION.error()
         return self.apply(overlay, command._replace(data=inner))
 

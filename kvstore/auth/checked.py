@@ -1,4 +1,4 @@
-"""The format of CHECKED commands, which are skipped if users or roles have changed since their check.
+"""The format of CHECKED commands, which are skipped if the check of their permissions is outdated.
 
 So a member may check a write against its own state, however far that lags behind the log (ADR 0035).
 """
@@ -6,7 +6,7 @@ So a member may check a write against its own state, however far that lags behin
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -14,29 +14,38 @@ from kvstore.commands import KIND_BYTES, PREFIXES, CommandKind
 from kvstore.errors import AUTH_OLD_REVISION, ApiError
 from kvstore.pb.command_pb2 import CheckedCommand
 
-ANY_REVISION: Final = 0
-"""In place of an auth revision: the command is applied whatever the users and roles are by then."""
-
 _PREFIX: Final = PREFIXES[CommandKind.CHECKED]
 
 
-def checked_at(auth_revision: int, command: bytes) -> bytes:
-    """Return the command that applies `command` only if users and roles still have this revision."""
-    if auth_revision == ANY_REVISION:
+class Precondition(NamedTuple):
+    """What the check of a write has relied on. It must still hold when the write is applied."""
+
+    auth_revision: int
+    lease_id: int = 0
+    """If not 0, all keys of this lease are in [range_start, range_end), which the user may write."""
+    range_start: bytes = b""
+    range_end: bytes = b""
+    """Empty if the range has no upper bound."""
+
+
+def only_if(precondition: Precondition | None, command: bytes) -> bytes:
+    """Return the command that applies `command` only if `precondition` holds."""
+    if precondition is None:
         return command
-    return _PREFIX + CheckedCommand(auth_revision=auth_revision, command=command).SerializeToString()
+    return _PREFIX + CheckedCommand(command=command, **precondition._asdict()).SerializeToString()
 
 
-def split_checked(command: bytes) -> tuple[int, bytes]:
-    """The inverse of `checked_at`. A malformed command is returned as it is."""
+def split_checked(command: bytes) -> tuple[Precondition | None, bytes]:
+    """The inverse of `only_if`. A malformed command is returned as it is."""
     if command.startswith(_PREFIX):
         with suppress(DecodeError):
-            wrapper = CheckedCommand.FromString(command[KIND_BYTES:])
-            if wrapper.auth_revision != ANY_REVISION:
-                return wrapper.auth_revision, wrapper.command
-    return ANY_REVISION, command
+            outer = CheckedCommand.FromString(command[KIND_BYTES:])
+            if outer.auth_revision:
+                found = Precondition(outer.auth_revision, outer.lease_id, outer.range_start, outer.range_end)
+                return found, outer.command
+    return None, command
 
 
 def was_skipped(error: Exception) -> bool:
-    """Return whether `error` is the result of a CHECKED command whose revision was outdated."""
+    """Return whether `error` is the result of a CHECKED command whose precondition did not hold."""
     return isinstance(error, ApiError) and error.message == AUTH_OLD_REVISION.message

@@ -41,6 +41,11 @@ class KeySet:
             return False
         return self.ends[at] == _UNBOUNDED if end == _UNBOUNDED else _reaches(self.ends[at], end)
 
+    def range_around(self, span: Span) -> tuple[bytes, bytes] | None:
+        """Return the start and the end of the range that covers `span`; None if there is none."""
+        at = bisect_right(self.starts, span.key) - 1
+        return (self.starts[at], self.ends[at]) if self.covers(span) else None
+
 
 @dataclass(frozen=True, slots=True)
 class Permissions:

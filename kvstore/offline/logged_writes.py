@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvstore.auth import commands as auth_commands
-from kvstore.auth.checked import ANY_REVISION, split_checked
+from kvstore.auth.checked import split_checked
 from kvstore.auth.state import Auth
 from kvstore.checking.history import Compare, Delete, Put, Range, Request, Target, Txn
 from kvstore.checking.logs import LogEntry, NodeLog
@@ -67,10 +67,13 @@ def _entries(log: Iterable[LoggedCommand], is_restored: bool) -> Iterator[LogEnt
     for logged in log:
         if logged.index == 1 and not is_restored:
             auth = Auth()
-        auth_revision, command = split_checked(logged.command or b"")
+        precondition, command = split_checked(logged.command or b"")
         entry = _entry(logged, command)
-        if auth_revision != ANY_REVISION:
-            entry = entry._replace(is_skipped=None if auth is None else auth_revision != auth.revision)
+        if precondition is not None:
+            if auth is not None and precondition.auth_revision != auth.revision:
+                entry = entry._replace(is_skipped=True)
+            elif auth is None or precondition.lease_id:  # only the state knows the keys of a lease
+                entry = entry._replace(is_skipped=None)
         elif auth is not None and command and command[0] == CommandKind.AUTH:
             with suppress(ApiError, DecodeError):  # the store has refused it too
                 auth = Auth(auth_commands.apply(auth.record, AuthCommand.FromString(command[KIND_BYTES:])))

@@ -46,12 +46,18 @@ class SessionCommand(_message.Message):
     def __init__(self, tags: _Optional[bytes] = ..., command: _Optional[bytes] = ...) -> None: ...
 
 class CheckedCommand(_message.Message):
-    __slots__ = ("auth_revision", "command")
+    __slots__ = ("auth_revision", "command", "lease_id", "range_start", "range_end")
     AUTH_REVISION_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
+    LEASE_ID_FIELD_NUMBER: _ClassVar[int]
+    RANGE_START_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
     auth_revision: int
     command: bytes
-    def __init__(self, auth_revision: _Optional[int] = ..., command: _Optional[bytes] = ...) -> None: ...
+    lease_id: int
+    range_start: bytes
+    range_end: bytes
+    def __init__(self, auth_revision: _Optional[int] = ..., command: _Optional[bytes] = ..., lease_id: _Optional[int] = ..., range_start: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
     __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "may_go_back", "shortage", "room_bytes", "knows_journals", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "predates_sessions", "predates_value_files", "room_until_aside_bytes", "supports_stepping_aside", "is_collecting", "packing", "predates_checked_commands")

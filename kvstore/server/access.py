@@ -4,7 +4,7 @@ The member that receives a call checks it against its own state, which may lag b
 of users or roles that has been acknowledged applies to every later request, on every member:
 
     a write     is checked optimistically: its command is skipped if users or roles have changed by the time
-                it is applied. Then, or if `allows_optimistically` says no, it waits at the read barrier
+                it is applied. Then, or if `check_optimistically` declines, it waits at the read barrier
                 and is checked after that
     a read      is checked before it runs, and again before each response if users or roles have changed. So
                 it is checked against a state at least as new as the data that it returns
@@ -22,6 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from kvstore.auth.checked import Precondition
 from kvstore.auth.permissions import ROOT_PERMISSIONS, KeySet, Permissions
 from kvstore.auth.tokens import Tokens
 from kvstore.commands import CommandKind
@@ -44,14 +45,16 @@ CATCH_UP_S: Final = 1.0
 """How long a member tries to catch up before it judges by its own state. Without a majority, an operator must
 still be able to log in and ask for the status."""
 
+_EMPTY_RANGE: Final = b"\0", b"\0"
+
 
 class OptimisticCall:
     """A `Call` that was allowed by users and roles that may be outdated."""
 
-    def __init__(self, call: Call, auth_revision: int) -> None:
+    def __init__(self, call: Call, precondition: Precondition) -> None:
         self._call = call
-        self.auth_revision = auth_revision
-        """The revision of those users and roles, until a write of the call has confirmed it."""
+        self.precondition: Precondition | None = precondition
+        """None once a write of the call has confirmed it."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._call, name)
@@ -91,19 +94,30 @@ class Access:
             and CommandKind.CHECKED in self._replica.command_kinds
         )
 
-    def allows_optimistically(self, call: Call, required: Required) -> bool:
-        """Return whether this member's state allows a write, and a CHECKED command can confirm that. The
-        caller must have been authenticated. Raises ApiError."""
+    async def check_optimistically(self, call: Call, required: Required) -> Precondition | None:
+        """Return the precondition under which this member's state allows a write; None if it does not, or if
+        a CHECKED command cannot confirm that. The caller must have been authenticated. Raises ApiError."""
         if not (required.is_write and self.is_optimistic) or required.root:
-            return False
+            return None
         if call.metadata(ACK_KEY) is not None:  # it is acknowledged before it could be skipped
-            return False
-        permissions = self.permissions(call, may_have_expired=True)
-        return permissions.is_root or (
-            not required.written_leases  # their keys change without a new auth revision
-            and call.metadata(REPAIR_KEY) is None
-            and self.allows(permissions, required)
-        )
+            return None
+        revision, permissions = self._store.auth.revision, self.permissions(call, may_have_expired=True)
+        if permissions.is_root:
+            return Precondition(revision)
+        lease_ids = set(required.written_leases)
+        if (
+            len(lease_ids) > 1
+            or call.metadata(REPAIR_KEY) is not None
+            or not self.allows(permissions, required)
+        ):
+            return None
+        if not lease_ids:
+            return Precondition(revision)
+        [lease_id] = lease_ids
+        # If the lease has no keys yet, concurrent writes are most likely to attach some near this one's.
+        keys = await self._store.read(partial(_bounds_of, lease_id)) or next(iter(required.writes), None)
+        allowed = _EMPTY_RANGE if keys is None else permissions.writable.range_around(keys)
+        return None if allowed is None else Precondition(revision, lease_id, *allowed)
 
     def user(self, call: Call | DirectCall, *, may_have_expired: bool = False) -> str:
         """Return the name of the caller, from its token or else its client certificate. Raises ApiError.
@@ -220,6 +234,11 @@ def reconnect_error(error: ApiError) -> ApiError:
     if error.message in (USER_EMPTY.message, INVALID_AUTH_TOKEN.message):
         return ApiError(Code.UNAVAILABLE, error.message, retryable=True)
     return error
+
+
+def _bounds_of(lease_id: int, view: View) -> Sliced[Span | None]:
+    yield from ()
+    return leases.bounds_of(view, lease_id)
 
 
 def _has_keys_of(allowed: KeySet, lease_ids: set[int], view: View) -> Sliced[bool]:

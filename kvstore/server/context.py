@@ -15,7 +15,7 @@ from typing import Protocol, TypeVar, cast
 
 from google.protobuf.message import Message
 
-from kvstore.auth.checked import ANY_REVISION, checked_at
+from kvstore.auth.checked import only_if
 from kvstore.auth.tokens import Tokens
 from kvstore.commands import FIRST_KINDS_MAX, PREFIXES, CommandKind
 from kvstore.errors import (
@@ -246,7 +246,7 @@ class ApiContext:
                 kind, call, request, request, data, tag, timeout_s
             )
         if isinstance(call, OptimisticCall):  # its handler has had an effect now, and must not run again
-            call.auth_revision = ANY_REVISION
+            call.precondition = None
         if trailers := trailers + self.hints():
             call.set_trailers(trailers)
         return result
@@ -322,11 +322,11 @@ class ApiContext:
         options = parse_ack_options(asked) if asked else None
         replica = self.replica
         timeout_s = timeout_s or self.write_timeout_s(call, options.request.timeout_ms if options else None)
-        auth_revision = call.auth_revision if isinstance(call, OptimisticCall) else ANY_REVISION
+        precondition = call.precondition if isinstance(call, OptimisticCall) else None
 
         def command() -> bytes:
             write = PREFIXES[kind] + data
-            return checked_at(auth_revision, in_sessions([tag], write) if tag else write)
+            return only_if(precondition, in_sessions([tag], write) if tag else write)
 
         withdraw = None
         try:
@@ -334,7 +334,7 @@ class ApiContext:
                 if batch_kind := self.write_batches.kind_for(kind, data):
                     proposed: asyncio.Future[AckedResult] = asyncio.get_running_loop().create_future()
                     withdraw = self.write_batches.propose(
-                        batch_kind, kind, data, tag, auth_revision, timeout_s, proposed
+                        batch_kind, kind, data, tag, precondition, timeout_s, proposed
                     )
                 else:
                     proposed = replica.propose_acked_nowait(command(), timeout_s=timeout_s)

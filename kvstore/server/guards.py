@@ -68,9 +68,9 @@ class Guards:
                 if isinstance(request, TxnRequest):  # its rule takes time for each operation
                     check_txn(request, self._max_txn_ops)
                 required = rule(request)
-                if access.allows_optimistically(call, required):
+                if precondition := await access.check_optimistically(call, required):
                     try:
-                        return await method.handler(request, OptimisticCall(call, self._store.auth.revision))
+                        return await method.handler(request, OptimisticCall(call, precondition))
                     except ApiError as error:
                         if not was_skipped(error):
                             raise

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from math import floor, log
 from typing import Final, Protocol, TypeAlias, cast
 
-from kvstore.auth.checked import checked_at
+from kvstore.auth.checked import Precondition, only_if
 from kvstore.batches import check_small_write, encode_batch
 from kvstore.commands import PREFIXES, CommandKind
 from kvstore.mvcc.sessions import in_sessions
@@ -42,8 +42,8 @@ _WRITE_KINDS: Final = frozenset({CommandKind.PUT, CommandKind.DELETE_RANGE, Comm
 _PLAIN_BATCHES: Final = {CommandKind.PUT: CommandKind.PUTS, CommandKind.TXN: CommandKind.TXNS}
 _PLAIN_PREFIXES: Final = {batch: PREFIXES[kind] for kind, batch in _PLAIN_BATCHES.items()}
 
-BatchKey: TypeAlias = tuple[CommandKind, bool, int, int]
-"""What the writes of a batch share: its kind, whether they have tags, their auth revision, and their
+BatchKey: TypeAlias = tuple[CommandKind, bool, Precondition | None, int]
+"""What the writes of a batch share: its kind, whether they have tags, their precondition, and their
 `timeout_bucket`."""
 
 
@@ -65,9 +65,11 @@ class Waiter(Protocol):
 
 
 class _Batch:
-    def __init__(self, kind: CommandKind, auth_revision: int, timeout_s: float, free_bytes: int) -> None:
+    def __init__(
+        self, kind: CommandKind, precondition: Precondition | None, timeout_s: float, free_bytes: int
+    ) -> None:
         self.kind = kind
-        self.auth_revision = auth_revision
+        self.precondition = precondition
         self.requests: list[bytes] = []
         """In a batch of the kind WRITES, each with its first byte."""
         self.tags: list[bytes] = []
@@ -97,7 +99,7 @@ class _Batch:
             command = encode_batch(self.kind, self.requests)
         else:
             command = _PLAIN_PREFIXES.get(self.kind, b"") + self.requests[0]
-        return checked_at(self.auth_revision, in_sessions(self.tags, command) if self.tags else command)
+        return only_if(self.precondition, in_sessions(self.tags, command) if self.tags else command)
 
     def propose(self, replica: Replica) -> None:
         if not self.is_awaited:
@@ -180,25 +182,25 @@ class WriteBatches:
         kind: CommandKind,
         data: bytes,
         tag: bytes,
-        auth_revision: int,
+        precondition: Precondition | None,
         timeout_s: float,
         waiter: Waiter,
     ) -> Callable[[], None]:
         """Propose a serialized request, in the batch of this loop iteration if it can join that. Return the
         function to call after `waiter` was cancelled.
 
-        `batch_kind` comes from `kind_for`. `tag`: that of its session, if it has one. `auth_revision`: as for
-        `checked_at`. `waiter` gets what `propose_acked` returns or raises.
+        `batch_kind` comes from `kind_for`. `tag`: that of its session, if it has one. `precondition`: as for
+        `only_if`. `waiter` gets what `propose_acked` returns or raises.
         """
         is_mixed = batch_kind == CommandKind.WRITES
         if is_mixed:
             data = PREFIXES[kind] + data
-        key = batch_kind, bool(tag), auth_revision, timeout_bucket(timeout_s)
+        key = batch_kind, bool(tag), precondition, timeout_bucket(timeout_s)
         batch = None if tag and is_mixed else self._batch_for(key, len(data) + len(tag), timeout_s)
         if batch is not None:
             batch.add(data, waiter, tag)
         else:
-            batch = _Batch(batch_kind, auth_revision, timeout_s, 0)
+            batch = _Batch(batch_kind, precondition, timeout_s, 0)
             batch.add(data, waiter, tag)
             batch.propose(self._replica)
         return batch.withdraw_if_abandoned
@@ -207,13 +209,13 @@ class WriteBatches:
         needed_bytes = size_bytes + OVERHEAD_BYTES_MAX
         if needed_bytes > self._bytes_max:
             return None
-        kind, _, auth_revision, _ = key
+        kind, _, precondition, _ = key
         batch = self._open.get(key)
         # Without a leader, a request waits here and must be dropped if cancelled: that is easier unbatched.
         if batch is None and (kind not in self._replica.command_kinds or not self._replica.leader):
             return None
         if batch is None or not batch.has_room(needed_bytes):
-            batch = self._open[key] = _Batch(kind, auth_revision, timeout_s, self._bytes_max)
+            batch = self._open[key] = _Batch(kind, precondition, timeout_s, self._bytes_max)
             asyncio.get_running_loop().call_soon(self._close, key, batch)
         batch.free_bytes -= needed_bytes
         return batch

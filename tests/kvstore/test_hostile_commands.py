@@ -11,11 +11,13 @@ from typing import Any
 import pytest
 
 from kvstore import store as store_module
-from kvstore.auth.checked import checked_at
+from kvstore.auth.checked import Precondition, only_if, was_skipped
 from kvstore.errors import INVALID_COMMAND, RESPONSE_TOO_LARGE, TOO_MANY_OPS, ApiError
 from kvstore.mvcc import ranges
+from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
 from kvstore.mvcc.ranges import SORT_RUN
 from kvstore.mvcc.txn import PUTS_AT_ONCE
+from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.rpc_pb2 import (
     DeleteRangeRequest,
     PutRequest,
@@ -56,10 +58,21 @@ def test_the_largest_limit_with_an_order_of_its_own(store: Store) -> None:
 
 
 def test_a_malformed_or_nested_checked_command_is_refused(store: Store) -> None:
-    valid = checked_at(store.auth.revision, command_of(PutRequest(key=b"k")))
-    for index, data in enumerate((valid[:1], valid[:-1], checked_at(store.auth.revision, valid)), 1):
+    current = Precondition(store.auth.revision)
+    valid = only_if(current, command_of(PutRequest(key=b"k")))
+    for index, data in enumerate((valid[:1], valid[:-1], only_if(current, valid)), 1):
         (result,) = store.apply([Command(index, 1, data)], index)
         assert result.message == INVALID_COMMAND.message
+
+
+def test_a_precondition_sees_exactly_the_live_keys_of_a_lease(store: Store) -> None:
+    """A large delete leaves stale entries in the lease's index, which each member removes at its own pace."""
+    own = only_if(Precondition(store.auth.revision, 7, b"a/", b"a0"), command_of(PutRequest(key=b"a/1")))
+    foreign = [command_of(PutRequest(key=b"b/%d" % i, lease=7)) for i in range(LARGE_DELETE_KEYS + 1)]
+    delete = command_of(DeleteRangeRequest(key=b"b/", range_end=b"b0"))
+    log = [command_of(LeaseCommand(grant={"id": 7, "ttl_s": 60})), *foreign, own, delete, own]
+    *_, before, _, after = store.apply([Command(i, 1, data) for i, data in enumerate(log, 1)], len(log))
+    assert was_skipped(before) and after == store.revision
 
 
 def nested(*widths: int, above: bytes = b"") -> TxnRequest:

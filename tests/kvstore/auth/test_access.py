@@ -266,11 +266,22 @@ def test_a_member_that_has_just_started_finds_out_that_it_must_check(disabled: S
 
 def test_a_member_that_lags_knows_all_keys_of_a_lease(server: Server) -> None:
     server.token("ada")
-    calls = {7: ("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=7)), 8: ("KV/Put", put(b"a/1", lease=8))}
-    for lease_id, call in calls.items():
-        server.apply(LeaseCommand(grant={"id": lease_id, "ttl_s": 1000}))
-        server.unapplied = [put(b"foreign", lease=lease_id)]
-        assert server.call("ada", *call) == DENIED
+    is_writable = {b"a": False, b"a/": True, b"a0": False, b"w/1": True}
+    cases = itertools.product(is_writable, ([], [b"a/2"], [b"a/2", b"w/2"]), range(3))
+    server.apply(LeaseCommand(grant={"id": 1, "ttl_s": 1000}))
+    for lease_id, (unknown_key, known_keys, number) in enumerate(cases, 2):
+        own = put(b"a/1", lease=lease_id)
+        calls = [
+            ("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=lease_id)),
+            ("KV/Put", own),
+            ("KV/Txn", pb.TxnRequest(success=[{"request_put": put(b"a/3", lease=1)}, {"request_put": own}])),
+        ]
+        known = (put(key, lease=lease_id) for key in known_keys)
+        server.apply(LeaseCommand(grant={"id": lease_id, "ttl_s": 1000}), *known)
+        server.unapplied, revision = [put(unknown_key, lease=lease_id)], server.store.revision + 1
+        answer = server.call("ada", *calls[number])
+        assert is_allowed(answer) if is_writable[unknown_key] else answer == DENIED
+        assert server.store.revision == revision + is_writable[unknown_key]
 
 
 def test_a_write_that_only_the_leader_acknowledges_is_never_skipped(server: Server) -> None:

@@ -12,10 +12,11 @@ import pytest
 import ngrpc
 from kvstore.mvcc.keys import unpack_header
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.lock_pb2 import UnlockRequest
 from kvstore.server.calls import SESSION_KEY
 from raft import AckPolicy
-from tests.sites.cluster import ONE_WAY_S, Sites, now_s, run_sites
+from tests.sites.cluster import ONE_WAY_S, Sites, now_s, run_sites, until
 from tests.support.kvstore.auth import PASSWORD, READWRITE, grant, new_password, revoke, user
 from tests.support.kvstore.channel import Channel
 from tests.support.kvstore.replicas import GENERAL_PATH, command_of
@@ -23,10 +24,13 @@ from tests.support.kvstore.replicas import GENERAL_PATH, command_of
 KEY = b"a/1"
 PUT = pb.PutRequest(key=KEY)
 TXN = pb.TxnRequest(success=[{"request_put": PUT}, {"request_range": {"key": KEY}}])
+LEASE = LeaseCommand(grant={"id": 7, "ttl_s": 1000})
 WRITES = {
     "fast path": ("/etcdserverpb.KV/Put", PUT, ()),
     "general path": ("/etcdserverpb.KV/Put", PUT, GENERAL_PATH),
     "large": ("/etcdserverpb.KV/Put", pb.PutRequest(key=KEY, value=bytes(20_000)), ()),
+    "first key of a lease": ("/etcdserverpb.KV/Put", pb.PutRequest(key=KEY, lease=7), ()),
+    "lease and session": ("/quorumlogpb.Sessions/Put", pb.PutRequest(key=KEY, lease=7), ()),
     "ack options": ("/etcdserverpb.KV/Put", PUT, (("x-ack-replicas", "1"),)),
     "range delete": ("/etcdserverpb.KV/DeleteRange", pb.DeleteRangeRequest(key=b"a/", range_end=b"a0"), ()),
     "txn": ("/etcdserverpb.KV/Txn", TXN, ()),
@@ -66,6 +70,7 @@ async def commit(sites: Sites, *requests) -> None:
 def test_an_acknowledged_change_applies_to_every_later_write(tmp_path) -> None:
     async def script(sites: Sites) -> None:
         ada = Ada(sites)
+        await commit(sites, LEASE)
         await ada.enable_authentication()
 
         async def outcome_after(change, write) -> tuple[str, int]:
@@ -95,6 +100,7 @@ def test_authentication_costs_no_round_trip(tmp_path, leader: str) -> None:
     async def script(sites: Sites) -> None:
         await sites.lead(leader)
         ada = Ada(sites)
+        await commit(sites, LEASE)
 
         async def round_trips(write) -> int:
             began_s = now_s()
@@ -106,5 +112,20 @@ def test_authentication_costs_no_round_trip(tmp_path, leader: str) -> None:
         await ada.enable_authentication()
         assert {name: await round_trips(write) for name, write in WRITES.items()} == anonymous
         assert anonymous["fast path"] == 1
+        assert await round_trips(("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=7))) == 1
+
+    run_sites(tmp_path, AckPolicy(), script)
+
+
+def test_a_member_without_a_leader_reports_that_nothing_was_applied(tmp_path) -> None:
+    async def script(sites: Sites) -> None:
+        ada = Ada(sites)
+        await ada.enable_authentication()
+        sites.is_cut = True
+        await until(lambda: not ada.member.node.leader, "it notices the cut")
+        for name in ("fast path", "lease and session"):
+            with pytest.raises(ngrpc.AioRpcError, match="no leader") as caught:
+                await ada.call(*WRITES[name])
+            assert ("quorumlog-applied", "no") in tuple(caught.value.trailing_metadata())
 
     run_sites(tmp_path, AckPolicy(), script)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.auth.checked import checked_at
+from kvstore.auth.checked import Precondition, only_if
 from kvstore.checking.history import Compare, Delete, Put, Range, Request, Txn
 from kvstore.checking.logs import records_of, resolve
 from kvstore.commands import CommandKind, encode_command
@@ -133,7 +133,8 @@ def test_writes_that_share_an_entry_come_back_one_by_one(tmp_path: Path) -> None
 def test_a_skipped_write_does_not_count(tmp_path: Path) -> None:
     role_add = encode_command(CommandKind.AUTH, AuthCommand(role_add={"name": "r"}).SerializeToString())
     put = in_sessions([bytes(32)], encoded(PUT))
-    commands = [role_add, role_add, checked_at(1, put), checked_at(2, put)]  # the second one fails
+    outdated, current = (only_if(Precondition(revision), put) for revision in (1, 2))
+    commands = [role_add, role_add, outdated, current]  # the second one fails
     directory = DataDirectory.open(str(tmp_path / "n1"), cluster_id=0xC1, node_id=0xA1, members=MEMBERS)
     log = open_log(directory.disk, directory.log_path, directory.identity, SMALL)
     write(log, make_append([command(*each) for each in enumerate(commands, 1)], HardState(1, 0xA1, 4)))

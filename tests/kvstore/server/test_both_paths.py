@@ -12,7 +12,7 @@ import pytest
 
 import ngrpc
 from kvstore import ApiContext, ApiSettings, CommandKind, Store, accelerated, build_methods
-from kvstore.auth.checked import ANY_REVISION, split_checked, was_skipped
+from kvstore.auth.checked import Precondition, split_checked, was_skipped
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.calls import SESSION_KEY
 from raft import AckState, NoQuorum, Overloaded, PolicyUnmet
@@ -244,10 +244,10 @@ def test_a_batch_has_only_writes_that_were_checked_at_one_revision(tmp_path):
     async def run():
         with closing(Member(tmp_path)) as member:
             current, data = member.store.auth.revision, REQUESTS["put"].SerializeToString()
-            waiters = {revision: asyncio.Future() for revision in (ANY_REVISION, current - 1, current)}
-            for revision, waiter in waiters.items():
+            waiters = {each: asyncio.Future() for each in (None, *map(Precondition, (current - 1, current)))}
+            for precondition, waiter in waiters.items():
                 member.context.write_batches.propose(
-                    CommandKind.PUTS, CommandKind.PUT, data, b"", revision, 1, waiter
+                    CommandKind.PUTS, CommandKind.PUT, data, b"", precondition, 1, waiter
                 )
             results = await asyncio.gather(*waiters.values(), return_exceptions=True)
             assert list(map(was_skipped, results)) == [False, True, False]
