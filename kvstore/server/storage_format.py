@@ -13,7 +13,7 @@ import math
 from functools import partial
 
 from kvstore.commands import CommandKind
-from kvstore.errors import TIMEOUT
+from kvstore.errors import TIMEOUT, ApiError, Code
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from kvstore.pb.command_pb2 import PACKING_ALLOWED, PACKING_NEW, PACKING_UNKNOWN
 from kvstore.pb.storage_pb2 import (
@@ -23,7 +23,13 @@ from kvstore.pb.storage_pb2 import (
     StorageUpgradeResponse,
 )
 from kvstore.server.calls import Call, Method
-from kvstore.server.command_kinds import Member, check_published, predates_checked_commands, started_members
+from kvstore.server.command_kinds import (
+    Member,
+    check_known,
+    check_published,
+    predates_checked_commands,
+    started_members,
+)
 from kvstore.server.context import ApiContext, logged_if_applied
 from kvstore.server.published import change_published
 from kvstore.storage.footprint import upgraded_bytes
@@ -69,8 +75,7 @@ class StorageService:
                 context, lambda each: each.packing != PACKING_UNKNOWN, context.timeout_s(call)
             )
         if CommandKind.CHECKED not in context.replica.command_kinds:
-            await context.allow(CommandKind.CHECKED, call)
-            logger.info("permission checks without a read barrier were allowed by %s", caller)
+            await self._allow_checked_commands(call, caller)
         if not is_upgraded(context):
             with logged_if_applied(partial(logger.info, "the storage format was upgraded by %s", caller)):
                 await context.propose(CommandKind.FORMAT, call, data=b"")
@@ -79,6 +84,19 @@ class StorageService:
                 raise TIMEOUT.error(applied="unknown")
             logger.info("packed transactions were allowed by %s", caller)
         return context.with_header(StorageUpgradeResponse(format=store.format), store.revision)
+
+    async def _allow_checked_commands(self, call: Call, caller: str) -> None:
+        """A member of 0.7.0 postpones only this step, since it supports the others."""
+        context = self._context
+        try:
+            await check_known(context, CommandKind.CHECKED, context.timeout_s(call))
+        except ApiError as error:
+            if error.code != Code.FAILED_PRECONDITION:
+                raise
+            logger.warning("permission checks still need a read barrier: %s", error.message)
+        else:
+            await context.allow(CommandKind.CHECKED, call)
+            logger.info("permission checks without a read barrier were allowed by %s", caller)
 
 
 def is_upgraded(member: Member) -> bool:

@@ -148,7 +148,7 @@ async def _carry_over(context: ApiContext, request: PublishRequest) -> bool:
 
 async def adopt_newest_format(context: ApiContext) -> None:
     """Switch a new cluster to the newest storage format. The last founder to publish its attributes finds
-    that it is new.
+    that it is new. In any other, remind the operator if authentication is slower than it could be.
 
     Run it after `publish_member`. It returns when done, or raises Stopping.
     """
@@ -164,6 +164,11 @@ async def adopt_newest_format(context: ApiContext) -> None:
         except RaftError as error:
             logger.info("cannot switch to the newest storage format yet: %s", error)
             await asyncio.sleep(PUBLISH_BACKOFF_S)
+    if context.store.auth.is_enabled and CommandKind.CHECKED not in replica.command_kinds:
+        logger.info(
+            "authentication costs each write a round trip, since this cluster was upgraded or restored. Once "
+            "no member will run release 0.7.0 or earlier again, run `quorumlog storage upgrade`"
+        )
 
 
 async def allow_put_batches(context: ApiContext) -> None:

@@ -24,8 +24,9 @@ A new cluster has all this from the start. One that was upgraded from release 0.
 from a backup, needs this command, even if it was run before.
 
 This cannot be undone: release 0.7.0 and earlier ones must not run as members afterwards. It is refused while
-a member runs such a release. It takes effect at once, without a restart, and is safe to repeat. With
-authentication, it needs the role root.
+a member runs 0.6.0 or earlier. While one runs 0.7.0, it makes only the changes that 0.7.0 supports, so run it
+again later. It takes effect at once, without a restart, and is safe to repeat. With authentication, it needs
+the role root.
 """
 
 _UPGRADE_EXAMPLES = """\
@@ -52,7 +53,7 @@ def add_arguments(subparsers: Any) -> None:
 
 def run_upgrade(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
-        from kvstore.client import RequestRefused
+        from kvstore.client import MemberStatus, RequestRefused
 
         if not args.force and not await _has_space(args, client):
             return Exit.REFUSED
@@ -70,6 +71,13 @@ def run_upgrade(args: argparse.Namespace) -> Exit:
                 f"warning: transactions are not packed yet, since {endpoint} runs release 0.6.0. Run this "
                 "again once all members are upgraded",
             )
+        for endpoint, status in (await client.status_all()).items():
+            if isinstance(status, MemberStatus) and status.release.startswith("0.7."):
+                complain(
+                    f"quorumlog {args.command}",
+                    f"warning: authentication still costs each write a round trip, since {endpoint} runs "
+                    f"release {status.release}. Run this again once all members are upgraded",
+                )
         if output.is_json:
             output.json({"format": storage_format})
         else:

@@ -126,7 +126,9 @@ def of_0_7(member_id: int) -> PublishRequest:
 
 
 @pytest.mark.parametrize("past", ["new", "upgraded", "replaced", "restored"])
-async def test_only_a_new_cluster_allows_checked_commands_by_itself(context: ApiContext, past: str) -> None:
+async def test_only_a_new_cluster_allows_checked_commands_by_itself(
+    context: ApiContext, past: str, caplog
+) -> None:
     records = {"upgraded": [of_0_7(OWN)], "replaced": [of_0_7(REMOVED)]}.get(past, [])
     fill(context.store, NEW_PEER, *records, *user("root"))
     await publish_member(context, "n1", ())
@@ -135,14 +137,20 @@ async def test_only_a_new_cluster_allows_checked_commands_by_itself(context: Api
     context.store.base = b"backup" if past == "restored" else b""
     await AuthService(context).enable(AuthEnableRequest(), LocalCall())
     assert (CommandKind.CHECKED in context.replica.command_kinds) == (past == "new")
+    with caplog.at_level("INFO"):
+        await start(context)
+    assert ("run `quorumlog storage upgrade`" in caplog.text) == (past != "new")
     fill(context.store, DISABLE)
     await upgrade(context)
     assert CommandKind.CHECKED in context.replica.command_kinds
 
 
-async def test_the_upgrade_is_refused_while_a_member_runs_0_7(context: ApiContext) -> None:
+async def test_a_member_of_0_7_postpones_only_checked_commands(context: ApiContext) -> None:
     fill(context.store, of_0_7(PEER), older(OWN))
     await start(context)
-    with pytest.raises(ApiError, match="old must be upgraded first"):
-        await upgrade(context)
-    assert not context.replica.command_kinds and not may_pack(context)
+    assert await upgrade(context) == 5 and may_pack(context)
+    fill(context.store, NEW_PEER)
+    await start(context)
+    assert CommandKind.CHECKED not in context.replica.command_kinds
+    await upgrade(context)
+    assert CommandKind.CHECKED in context.replica.command_kinds
