@@ -571,10 +571,12 @@ class State(ABC):
             return read_value(self._db, value)
 
     def answer_query(self, query: bytes) -> bytes:
-        """Reply to another member, whose state is damaged (kvstore.snapshots.queries)."""
+        """Reply to another member (kvstore.snapshots.queries)."""
         with suppress(ApiError, StateError):
             self._check_usable()
-            if (index := queries.queried_index(query)) is not None:
+            if (index := queries.queried_index(query, queries.HAS_APPLIED)) is not None:
+                return queries.YES if self.applied_index >= index else queries.BEHIND
+            if (index := queries.queried_index(query, queries.IS_INTACT)) is not None:
                 if self.applied_index >= index and not (self.damage.values or self.damage.in_tables):
                     return queries.YES
             if (value := queries.queried_value(query)) is not None:

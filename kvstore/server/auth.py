@@ -38,6 +38,7 @@ from kvstore.server.access_rules import ROOT_WRITE
 from kvstore.server.calls import Call, Method
 from kvstore.server.command_kinds import started_members
 from kvstore.server.context import ApiContext, logged_if_applied
+from kvstore.server.propagation import wait_propagated
 from kvstore.server.storage_format import began_with_checked_commands
 from raft import RaftError
 
@@ -157,7 +158,9 @@ class AuthService:
         if began_with_checked_commands(context):
             await context.allow(CommandKind.CHECKED, call)
         command = AuthCommand(enable=Enable(token_key=secrets.token_bytes(KEY_BYTES)))
-        return await self._change(command, pb.AuthEnableResponse(), call)
+        response = await self._change(command, pb.AuthEnableResponse(), call)
+        await wait_propagated(context, call, "authentication is enabled")
+        return response
 
     async def disable(self, request: pb.AuthDisableRequest, call: Call) -> Message:
         context = self._context

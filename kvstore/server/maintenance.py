@@ -39,6 +39,7 @@ from kvstore.server import ack_status, alarms
 from kvstore.server.calls import Call, Method
 from kvstore.server.context import ApiContext, logged_if_applied
 from kvstore.server.differences import differences
+from kvstore.server.propagation import wait_propagated
 from kvstore.server.room import reason
 from kvstore.server.version import etcd_version
 from raft import NotLeader, RaftError
@@ -125,6 +126,8 @@ class MaintenanceService:
             with logged_if_applied(lambda: logger.warning("the alarm %s was %s by %s", name, action, caller)):
                 changed = await context.propose(CommandKind.ALARM, call, change, data=data)
             assert isinstance(changed, AlarmResponse)
+            if request.action == AlarmRequest.ACTIVATE:
+                await wait_propagated(context, call, f"the alarm {name} is active")
             return context.with_header(changed)
         response = AlarmResponse()
         if request.action == AlarmRequest.GET:
@@ -149,6 +152,8 @@ class MaintenanceService:
         """Hash the changes up to a revision (0: up to now), for comparison between members."""
         self._context.admit(call)
         store = self._context.store
+        if request.revision > store.revision:  # another member may have acknowledged it already
+            await self._context.access.catch_up()
         found, revision, compact_revision = await store.hash_revisions(request.revision)
         return self._context.with_header(
             HashKVResponse(hash=found, compact_revision=compact_revision), revision

@@ -1,4 +1,4 @@
-"""The queries with which a damaged member asks another for a value, and their replies (ADR 0045).
+"""The queries with which a member asks another about its state, mostly to repair its own (ADR 0045).
 
     query                              reply
     VALUE | length | CRC-32 | header   YES | header and value
@@ -6,6 +6,8 @@
                                        NO: it is not applied here yet, or is damaged too
     IS_INTACT | index                  YES if the state here has reached that log index, and has no known
                                        damage. Otherwise NO
+    HAS_APPLIED | index                YES if the state here has reached that log index, and BEHIND if not.
+                                       NO from release 0.7.0, and if the state is unusable
 
 The reply to any other query is NO. These bytes are on the wire: never change them.
 """
@@ -20,23 +22,29 @@ from kvstore.storage.damage import ValueId
 
 VALUE: Final = b"v"
 IS_INTACT: Final = b"i"
+HAS_APPLIED: Final = b"a"
 
 YES: Final = b"y"
 NO: Final = b"n"
 COMPACTED: Final = b"c"
+BEHIND: Final = b"b"
 
 _VALUE_QUERY: Final = Struct(f">cII{HEADER_BYTES}s")
-_INTACT_QUERY: Final = Struct(">cQ")
+_INDEX_QUERY: Final = Struct(">cQ")
 
 
 def intact_query(index: int) -> bytes:
-    return _INTACT_QUERY.pack(IS_INTACT, index)
+    return _INDEX_QUERY.pack(IS_INTACT, index)
 
 
-def queried_index(query: bytes) -> int | None:
-    """The inverse of `intact_query`; None for any other query."""
-    is_intact_query = len(query) == _INTACT_QUERY.size and query.startswith(IS_INTACT)
-    return _INTACT_QUERY.unpack(query)[1] if is_intact_query else None
+def applied_query(index: int) -> bytes:
+    return _INDEX_QUERY.pack(HAS_APPLIED, index)
+
+
+def queried_index(query: bytes, kind: bytes) -> int | None:
+    """Return the index of a query of this kind, IS_INTACT or HAS_APPLIED; None for any other query."""
+    is_of_kind = len(query) == _INDEX_QUERY.size and query.startswith(kind)
+    return _INDEX_QUERY.unpack(query)[1] if is_of_kind else None
 
 
 def value_query(value: ValueId) -> bytes:

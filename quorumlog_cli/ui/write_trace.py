@@ -21,6 +21,8 @@ from quorumlog_server.faults.client import AskError
 INTERVAL_S_MIN: Final = 0.002
 INTERVAL_SHARE: Final = 0.05
 """Of the time since the write was sent. So a write that takes five seconds needs about 120 samples."""
+LEADER_LAG_S_MAX: Final = 2.0
+"""How long to go on after the acknowledgement: a follower may know of a commit before the leader does."""
 
 
 class WriteTrace:
@@ -43,10 +45,19 @@ class WriteTrace:
         polling = asyncio.create_task(self._poll())
         try:
             yield
+            await self._wait_for_majority()
         finally:
             polling.cancel()
             await asyncio.wait([polling])
             await self._sample()
+
+    async def _wait_for_majority(self) -> None:
+        end_s = time.monotonic() + LEADER_LAG_S_MAX
+        await self._sample()
+        while time.monotonic() < end_s:
+            if (found := self.result()) is None or found["majority_ms"] is not None:
+                return
+            await asyncio.sleep(INTERVAL_S_MIN)
 
     async def _poll(self) -> None:
         while True:
