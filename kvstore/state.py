@@ -357,7 +357,8 @@ class State(ABC):
             raise STATE_REPLACED.error()
         except (ApiError, StateError) as error:
             why = error.message if isinstance(error, ApiError) else SERVER_STOPPED.message
-            raise applied_fault(f"the keys are deleted, but their number is unknown: {why}") from error
+            text = f"the keys are deleted, but their number is unknown: {why} (revision {delete.revision})"
+            raise applied_fault(text) from error
 
     def published_members(self) -> Mapping[int, PublishRequest]:
         """Return the attributes that members have published, by member id."""

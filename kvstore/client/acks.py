@@ -6,12 +6,12 @@ Only quorumlog supports them (docs/raft/semi-sync.md). etcd accepts such a write
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
 from kvstore.client.errors import RequestRefused
+from kvstore.client.errors import revision_in as revision_in
 from kvstore.client.results import AckReport, Header, header_from
 from kvstore.pb import ack_pb2
 
@@ -273,13 +273,6 @@ def report_from(trailers: Mapping[str, str]) -> AckReport | None:
         return AckReport(met, acked, needed, trailers["quorumlog-ack-state"])
     except (KeyError, ValueError):
         return None
-
-
-def revision_in(text: str) -> int:
-    """Return the revision of a write whose policy was not met, from the server's message; 0 if it has
-    none."""
-    found = re.search(r"\brevision (\d{1,19})\)", text)
-    return int(found[1]) if found else 0
 
 
 def leader_ack_from(trailers: Mapping[str, str]) -> LeaderAck | None:

@@ -1,8 +1,8 @@
-"""Finds the keys that one revision has changed, in bounded memory.
+"""Finds the keys that have changed between two revisions, in bounded memory.
 
 A watch cannot be relied on for that: a server may refuse to send a revision with a million events. So the
-keys at the revision are compared with those just before it, page by page. A watch only narrows the search, if
-its answer is quick and small.
+keys at the two revisions are compared, page by page. A watch only narrows the search, if its answer is quick
+and small.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from typing import Final
 
-from kvstore.client.changes import Past
+from kvstore.client.changes import Past, span_of
 from kvstore.client.errors import RequestRefused
 from kvstore.client.operations import TXN_OPERATIONS_MAX
 from kvstore.key_ranges import KeyRange
@@ -24,17 +24,15 @@ NARROWING_BYTES_MAX: Final = 4 * 1024 * 1024
 """The limit for its response, to which etcd adds up to a thousand later revisions."""
 
 
-async def narrowed(past: Past, ranges: Sequence[KeyRange], revision: int) -> Sequence[KeyRange]:
-    """Return parts of `ranges` that include all keys which `revision` has changed in them."""
+async def narrowed(past: Past, ranges: Sequence[KeyRange], after: int, through: int) -> Sequence[KeyRange]:
+    """Return parts of `ranges` that include all their keys which have changed between two revisions."""
     found: list[KeyRange] = []
     try:
         async with asyncio.timeout(NARROWING_S_MAX):
             for searched in ranges:
                 keys: set[bytes] = set()
                 is_sparse = True
-                changes = past.changes(
-                    searched, revision - 1, revision, response_bytes_max=NARROWING_BYTES_MAX
-                )
+                changes = past.changes(searched, after, through, response_bytes_max=NARROWING_BYTES_MAX)
                 async with aclosing(changes):
                     async for kv in changes:
                         keys.add(kv.key)
@@ -46,37 +44,34 @@ async def narrowed(past: Past, ranges: Sequence[KeyRange], revision: int) -> Seq
     return found
 
 
-def span_of(keys: Sequence[bytes]) -> KeyRange:
-    """Return the smallest range that has all `keys`, which are in ascending order."""
-    return keys[0], keys[-1] + b"\0"
-
-
 async def changed_keys(
-    past: Past, keys: KeyRange, revision: int, on_compared: Callable[[], None]
+    past: Past, keys: KeyRange, after: int, through: int, on_compared: Callable[[], None] = lambda: None
 ) -> AsyncGenerator[dict[bytes, int], None]:
-    """Yield the keys of a range that `revision` has put or deleted, in ascending order, each with the
-    `mod_revision` that it left: 0 after a delete. They come in runs that fit into a txn, and have no
-    unchanged key in between."""
+    """Yield the keys of a range that have another version at the revision `through` than at `after`, in
+    ascending order, each with its `mod_revision` at `through`: 0 if it is absent. They come in runs that fit
+    into a txn, even with the unchanged keys in between."""
     run: dict[bytes, int] = {}
+    spanned = 0
     async with (
-        aclosing(past.kvs(*keys, revision - 1, keys_only=True)) as before,
-        aclosing(past.kvs(*keys, revision, keys_only=True)) as after,
+        aclosing(past.kvs(*keys, after, keys_only=True)) as olds,
+        aclosing(past.kvs(*keys, through, keys_only=True)) as news,
     ):
-        old, new = await anext(before, None), await anext(after, None)
+        old, new = await anext(olds, None), await anext(news, None)
         while old or new:
             if new is None or (old is not None and old.key < new.key):
                 assert old is not None
                 key, mod_revision = old.key, 0
             else:
                 key, mod_revision = new.key, new.mod_revision
-                new = await anext(after, None)
+                new = await anext(news, None)
             if old is not None and old.key == key:
-                old = await anext(before, None)
+                old = await anext(olds, None)
             on_compared()
-            if is_changed := mod_revision in (0, revision):
+            if not 0 < mod_revision <= after:
                 run[key] = mod_revision
-            if run and (not is_changed or len(run) == TXN_OPERATIONS_MAX):
+            spanned += bool(run)
+            if spanned == TXN_OPERATIONS_MAX:
                 yield run
-                run = {}
+                run, spanned = {}, 0
     if run:
         yield run

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from typing import Final
 
@@ -92,6 +92,14 @@ class Past:
         ):
             for kv in page.kvs:
                 yield kv
+
+    async def read(self, keys: Sequence[bytes], revision: int) -> dict[bytes, KeyValue]:
+        """Return those of `keys` that exist at `revision` (0: now). They must be in ascending order, and
+        should be close together, since all keys between them are read too."""
+        if not keys:
+            return {}
+        wanted = set(keys)
+        return {kv.key: kv async for kv in self.kvs(*span_of(keys), revision) if kv.key in wanted}
 
     async def changes(
         self, keys: KeyRange, after: int, through: int, *, response_bytes_max: int, fragment: bool = False
@@ -224,6 +232,11 @@ class _End:
         while True:
             yield request
             await asyncio.sleep(_PROGRESS_S)
+
+
+def span_of(keys: Sequence[bytes]) -> KeyRange:
+    """Return the smallest range that has all `keys`, which are in ascending order."""
+    return keys[0], keys[-1] + b"\0" if len(keys) > 1 else b""
 
 
 def notifies_in_order(version: str) -> bool | None:

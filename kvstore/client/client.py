@@ -57,6 +57,12 @@ Response = TypeVar("Response", bound=Message)
 Answer = TypeVar("Answer")
 
 
+def _without_acks(response: Message) -> AppliedWithFault:
+    """Return the error for a write whose server has ignored the request for acknowledgements."""
+    assert isinstance(response, rpc_pb2.PutResponse | rpc_pb2.DeleteRangeResponse | rpc_pb2.TxnResponse)
+    return AppliedWithFault(f"{_NO_ACKS_TEXT} (revision {response.header.revision})", code="OK")
+
+
 class Client:
     """An asyncio client for one cluster: `async with Client(["127.0.0.1:2379"]) as client: ...`.
 
@@ -192,10 +198,10 @@ class Client:
         --unsafe-allow-leader-ack.
         """
         request = Put(key, value).to_request()
-        _, trailers = await self._calls.write(wire.PUT, request, timeout_s, acks.LEADER_ACK)
+        response, trailers = await self._calls.write(wire.PUT, request, timeout_s, acks.LEADER_ACK)
         found = acks.leader_ack_from(trailers)
         if found is None:
-            raise AppliedWithFault(_NO_ACKS_TEXT, code="OK")
+            raise _without_acks(response)
         return found
 
     async def confirm_write(self, write: acks.LeaderAck, *, timeout_s: float | None = None) -> acks.Fate:
@@ -465,10 +471,11 @@ class Client:
         client.undo(deleted.header.revision)`. A write that changed nothing has no revision of its own, so
         check `deleted.deleted` first.
 
-        A key that has changed since is never overwritten. If there is one, this raises UndoConflict and
-        writes nothing, unless you pass `skip_changed`. Keys whose former lease has ended, and the
-        coordinator's records, are left alone and reported. Only keys that begin with `prefix`, and that the
-        user may read, are considered. `dry_run` returns or raises the same, but writes nothing.
+        If only a part can be undone, this raises UndoConflict and writes nothing, unless you pass
+        `skip_changed`. For example, a key whose value or lease has changed since is never overwritten. A
+        deleted key whose lease has ended stays deleted, which is no conflict if the undo only brings deleted
+        keys back. Only keys that begin with `prefix` are considered. `dry_run` returns or raises the same,
+        but writes nothing.
 
         Up to 128 keys and 1.5 MiB are undone atomically. More take several txns, and a failure among them
         raises UndoIncomplete. It is always safe to call this again, which finishes the job. `progress` is
@@ -478,11 +485,45 @@ class Client:
         Raises RequestRefused (OUT_OF_RANGE) if the revision does not exist yet, or the state before it is
         compacted. An unmet ack policy does not stop it: UndoPolicyUnmet is raised at the end.
         """
-        undo = Undo(
-            self._past(timeout_s), self._calls, revision, skip_changed=skip_changed, progress=progress
+        undo = self._undo(skip_changed, dry_run, progress, timeout_s)
+        return await undo.reverse(revision, to_bytes("prefix", prefix), self._identity["user"])
+
+    async def undo_to(
+        self,
+        revision: int,
+        key: StrOrBytes | None = None,
+        *,
+        prefix: StrOrBytes | None = None,
+        skip_changed: bool = False,
+        dry_run: bool = False,
+        progress: UndoProgress | None = None,
+        timeout_s: float | None = None,
+    ) -> UndoResult:
+        """Return `key`, or all keys that begin with `prefix`, to how they were at `revision`: `await
+        client.undo_to(42, prefix="users/")`. Keys that were created since are deleted.
+
+        This reverses everybody's writes up to the start of the call, and overwrites no later one. The
+        coordinator's records are spared. Options and errors are those of `undo`.
+        """
+        if key is None and prefix is not None:
+            keys = prefix_range(prefix)
+        elif key and prefix is None:
+            keys = to_bytes("key", key), b""
+        else:
+            raise ValueError("give either a key or a prefix")
+        return await self._undo(skip_changed, dry_run, progress, timeout_s).return_to(revision, keys)
+
+    def _undo(
+        self, skip_changed: bool, dry_run: bool, progress: UndoProgress | None, timeout_s: float | None
+    ) -> Undo:
+        return Undo(
+            self._past(timeout_s),
+            self._calls,
+            has_login=bool(self._identity["user"] or self._identity["cert"]),
+            skip_changed=skip_changed,
+            dry_run=dry_run,
+            progress=progress,
         )
-        user, cert = self._identity["user"], self._identity["cert"]
-        return await undo.run(to_bytes("prefix", prefix), user, has_login=bool(user or cert), dry_run=dry_run)
 
     def _past(self, timeout_s: float | None) -> Past:
         return Past(self, self._limited_calls, self._timeout_s if timeout_s is None else timeout_s)
@@ -832,5 +873,5 @@ class Client:
         report = acks.report_from(trailers)
         if ack is not None and report is None:
             # etcd accepts the write and ignores the metadata. The caller must not assume it was acked.
-            raise AppliedWithFault(_NO_ACKS_TEXT, code="OK")
+            raise _without_acks(response)
         return response, report, trailers.get(wire.SPARED_TRAILER, "").encode()

@@ -24,7 +24,7 @@ import ngrpc
 from kvstore.client.acks import report_from
 from kvstore.client.endpoints import TLS_PREFIX
 from kvstore.client.errors import APPLIED_TRAILER, ClientError, Unavailable, classify
-from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, rpc_pb2, session_pb2, storage_pb2
+from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, history_pb2, rpc_pb2, session_pb2, storage_pb2
 from kvstore.printable import printable
 
 _RECONNECT_BACKOFF_MS_MAX = 500
@@ -105,6 +105,9 @@ STORAGE_UPGRADE: Final = Method(
 )
 STORAGE_ESTIMATE: Final = Method(
     "/quorumlogpb.Storage/Estimate", storage_pb2.StorageEstimateResponse, False, _UNWATCHED
+)
+HISTORY_READABLE: Final = Method(
+    "/quorumlogpb.History/Readable", history_pb2.HistoryReadableResponse, False, _HEDGE
 )
 ACK_SET: Final = Method("/quorumlogpb.Ack/Set", ack_pb2.AckSetResponse, True)
 ACK_SET_LABELS: Final = Method("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsResponse, True)

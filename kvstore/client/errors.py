@@ -19,6 +19,7 @@ found this in jetcd in 2024). This client retries it only in a session, or if it
 
 from __future__ import annotations
 
+import re
 from typing import ClassVar, Literal
 
 from kvstore.client.results import AckReport
@@ -130,6 +131,12 @@ class AppliedWithFault(ClientError):
 
     applied = "yes"
 
+    @property
+    def revision(self) -> int:
+        """The store's revision after the put, delete or txn; 0 if the server did not report it. If the write
+        changed nothing, this is the revision of an earlier write."""
+        return revision_in(self.message)
+
     def _explain(self, reason: str) -> str:
         return f"applied, but: {reason}"
 
@@ -144,6 +151,12 @@ class PolicyUnmet(AppliedWithFault):
 
     def _explain(self, reason: str) -> str:
         return f"{reason}; it is applied, do not retry it"
+
+
+def revision_in(text: str) -> int:
+    """Return the revision of an applied write, from the message of its error; 0 if it has none."""
+    found = re.search(r"\brevision (\d{1,19})\)", text)
+    return int(found[1]) if found else 0
 
 
 def _reason(text: str, code: str, endpoint: str) -> str:

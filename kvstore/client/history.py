@@ -7,14 +7,18 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from kvstore.client.changed_keys import changed_keys
 from kvstore.client.changes import Past
 from kvstore.client.errors import COMPACTED_TEXT, RequestRefused, is_too_large
 from kvstore.client.results import KeyValue
 from kvstore.client.watch import HistoryCompacted
-from kvstore.key_ranges import RESERVED_PREFIX
+from kvstore.key_ranges import RESERVED_PREFIX, KeyRange
 
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit for a response of the watch: room for two million deletes. Beyond it, fragments are requested."""
+
+_CAUGHT_UP_TEXT: Final = "all earlier events were sent"
+"""The end of the reason for cancelling a watch, if the watch lacks only one revision that is too large."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +31,8 @@ class HistoryEvent:
     kv: KeyValue
     """For DELETE, only `key` and `mod_revision` are set. For COMPACTED, only `mod_revision` is."""
     reason: str = ""
-    """For COMPACTED: the server's reason, if it is not a compaction. A server may refuse to list a revision
-    that has changed hundreds of thousands of keys."""
+    """For COMPACTED: the server's reason, if it is not a compaction. The listing then ends with
+    RequestRefused, since it is incomplete."""
 
     @property
     def revision(self) -> int:
@@ -41,17 +45,24 @@ async def history(
 ) -> AsyncGenerator[HistoryEvent, None]:
     """See `Client.history`."""
     shows_reserved = include_reserved or key.startswith(RESERVED_PREFIX)
+    gap = None
     async with aclosing(_events(past, key, range_end)) as events:
         async for event in events:
+            gap = event if event.reason else gap
             if shows_reserved or not event.kv.key.startswith(RESERVED_PREFIX):
                 yield event
+    if gap:
+        raise RequestRefused(
+            f"the list may lack changes up to revision {gap.revision} ({gap.reason}): select fewer keys",
+            code="RESOURCE_EXHAUSTED",
+        )
 
 
 async def _events(past: Past, key: bytes, range_end: bytes) -> AsyncGenerator[HistoryEvent, None]:
     newest = await past.newest_revision(key)
     listed = resume_at = 1  # the revision of an empty store
-    reason, fragment = "", False
-    while True:
+    reason, fragment, retried_at = "", False, 0
+    while listed < newest:
         kept = await _oldest_kept(past, key, min(resume_at, newest), newest)
         if kept > listed:
             yield HistoryEvent("COMPACTED", KeyValue(b"", b"", 0, kept, 0, 0), reason)
@@ -69,7 +80,18 @@ async def _events(past: Past, key: bytes, range_end: bytes) -> AsyncGenerator[Hi
                     yield HistoryEvent("PUT" if kv.version else "DELETE", kv)
             return
         except HistoryCompacted as gap:
-            resume_at, reason = max(listed + 1, gap.compact_revision - 1), gap.reason
+            missed = max(listed + 1, gap.compact_revision - 1)
+            if not gap.reason:
+                resume_at, reason = missed, ""
+            elif missed == listed + 1 or gap.reason.endswith(_CAUGHT_UP_TEXT):
+                if missed <= newest:
+                    async for event in _read_revision(past, (key, range_end), missed):
+                        yield event
+                listed, resume_at, reason = missed, missed, ""
+            elif retried_at != listed:  # the server may have cancelled it along with a watch that was ahead
+                retried_at = listed
+            else:  # release 0.7.0 also drops the events shortly before a revision that is too large
+                resume_at, reason = missed - 1, gap.reason
         except RequestRefused as error:
             if error.message == COMPACTED_TEXT:
                 resume_at, reason = listed + 1, ""
@@ -77,6 +99,18 @@ async def _events(past: Past, key: bytes, range_end: bytes) -> AsyncGenerator[Hi
                 fragment = True
             else:
                 raise
+
+
+async def _read_revision(past: Past, keys: KeyRange, revision: int) -> AsyncGenerator[HistoryEvent, None]:
+    """Yield the changes of one revision without a watch, in the order of their keys."""
+    async with aclosing(changed_keys(past, keys, revision - 1, revision)) as runs:
+        async for run in runs:
+            puts = await past.read([key for key in run if run[key]], revision)
+            for key in run:
+                if key in puts:
+                    yield HistoryEvent("PUT", puts[key])
+                else:
+                    yield HistoryEvent("DELETE", KeyValue(key, b"", 0, revision, 0, 0))
 
 
 async def _oldest_kept(past: Past, key: bytes, low: int, high: int) -> int:

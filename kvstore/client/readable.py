@@ -3,7 +3,23 @@
 from __future__ import annotations
 
 from kvstore.client.auth import Auth
+from kvstore.client.connection import HISTORY_READABLE, REQUIRE_LEADER
+from kvstore.client.errors import RequestRefused
+from kvstore.client.failover import Failover
 from kvstore.key_ranges import EVERY_KEY_FROM, KeyRange
+from kvstore.pb.history_pb2 import HistoryReadableRequest
+
+
+async def is_readable(calls: Failover, revision: int, timeout_s: float) -> bool:
+    """Return whether the server confirms that the user may read every key that `revision` has changed. etcd
+    cannot."""
+    request = HistoryReadableRequest(revision=revision)
+    try:
+        return (await calls.read(HISTORY_READABLE, request, timeout_s, REQUIRE_LEADER)).readable
+    except RequestRefused as error:
+        if error.code != "UNIMPLEMENTED":
+            raise
+        return False
 
 
 async def readable_ranges(auth: Auth, user: str) -> list[KeyRange]:

@@ -212,6 +212,7 @@ class SyncClient:
     history = _iterating(Client.history)
     history_prefix = _iterating(Client.history_prefix)
     undo = _blocking(Client.undo)
+    undo_to = _blocking(Client.undo_to)
     lock = _holding(Client.lock)
     elect = _holding(Client.elect)
     leader = _blocking(Client.leader)

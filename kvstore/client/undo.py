@@ -1,11 +1,14 @@
-"""Undo: reverses what one revision did, by new writes.
+"""Undo: reverses what one revision did, or all revisions since one, by new writes.
 
-Each key that the revision has put or deleted is judged by what it is now. The first row that fits counts:
+Each key that they have put or deleted is judged by its value and lease now. The first row that fits counts:
 
-    as before the revision (value and lease, or absent)    already undone
-    not as the revision left it (that version, or absent)  changed since: never written
-    as the revision left it, but the former lease is gone  not written, since the key would be gone too
-    as the revision left it                                restored, or deleted if the revision created it
+    as before the revisions                                 already undone
+    not as the revisions left it                            changed since: never written
+    as the revisions left it, but its former lease is gone  not written, since that value would be gone too
+    as the revisions left it                                restored, or deleted if they created it
+
+An undo that would be partial is a *conflict*, and is refused unless the caller accepts a part. An ended lease
+is no conflict if all keys in the last two rows are absent: then no value is lost, and no wrong one stays.
 
 A first pass judges all keys, checks that the user may write them, and writes nothing. If the writes fit into
 one txn, that is sent. Otherwise a second pass judges the keys again, and sends a txn for each page. Every txn
@@ -16,15 +19,14 @@ Nothing else is stored. An interruption leaves some keys undone, which the next 
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import ClassVar, Final, Literal, NamedTuple, TypeAlias
 
-from kvstore.client.acks import revision_in
 from kvstore.client.auth import Auth
-from kvstore.client.changed_keys import changed_keys, narrowed, span_of
-from kvstore.client.changes import SCAN_PAGE_KEYS, Past
+from kvstore.client.changed_keys import changed_keys, narrowed
+from kvstore.client.changes import SCAN_PAGE_KEYS, SCAN_TIMEOUT_S, Past
 from kvstore.client.errors import (
     COMPACTED_TEXT,
     FUTURE_REVISION_TEXT,
@@ -35,12 +37,13 @@ from kvstore.client.errors import (
     PermissionDenied,
     PolicyUnmet,
     RequestRefused,
+    Unavailable,
     is_too_large,
 )
 from kvstore.client.failover import Failover
 from kvstore.client.operations import LARGEST_INT64, TXN_OPERATIONS_MAX, Compare, Delete, Put, Txn
 from kvstore.client.probe import probe
-from kvstore.client.readable import readable_ranges
+from kvstore.client.readable import is_readable, readable_ranges
 from kvstore.client.results import AckReport, KeyValue
 from kvstore.key_ranges import RESERVED_PREFIX, KeyRange, prefix_range
 
@@ -51,6 +54,8 @@ _TXN_BYTES_MAX: Final = 1536 * 1024
 """The default of --max-request-bytes."""
 _WRITE_BYTES: Final = 32
 """About what a comparison and a put take in a request, besides key and value."""
+_ATTEMPTS_MAX: Final = 20
+"""How often the same txn may lose a race. Somebody may put a key again and again with the same value."""
 
 UndoProgress: TypeAlias = Callable[[Literal["checking", "writing"], int, int], None]
 """Called with the stage, the number of keys done in it, and their total, which is 0 while it is unknown."""
@@ -82,7 +87,7 @@ class UndoResult:
     already_undone: UndoKeys = field(default_factory=UndoKeys)
     """Keys that were as before the revision, for example because of an earlier undo."""
     changed: UndoKeys = field(default_factory=UndoKeys)
-    """Keys that were left alone because they have changed since the revision."""
+    """Keys that were left alone because their value or lease has changed since the revision."""
     lease_ended: UndoKeys = field(default_factory=UndoKeys)
     """Keys that were left alone because their former lease has expired or was revoked."""
     reserved: UndoKeys = field(default_factory=UndoKeys)
@@ -95,6 +100,8 @@ class UndoResult:
     """True if the user may not read all keys. Whatever the revision did to the others is not undone."""
     ack: AckReport | None = None
     """The acknowledgements of the last txn."""
+    first_revision: int = 0
+    """The revision of the first txn. To take the undo back, pass the one before it to `Client.undo_to`."""
 
     @property
     def undone(self) -> int:
@@ -103,13 +110,29 @@ class UndoResult:
 
 
 class UndoConflict(RequestRefused):
-    """Some keys have changed since the revision, so the undo has written nothing. `result.changed` lists
-    them. Pass `skip_changed=True` to undo the rest."""
+    """Only a part could be undone, so the undo has written nothing. `result` has the reasons: the keys in
+    `changed`, `lease_ended` and `reserved`, or else `is_restricted`. Pass `skip_changed=True` to undo the
+    rest."""
 
     def __init__(self, revision: int, result: UndoResult) -> None:
-        keys = "1 key has" if result.changed.count == 1 else f"{result.changed.count} keys have"
-        super().__init__(f"{keys} changed since revision {revision}", code="FAILED_PRECONDITION")
-        self.result = UndoResult(changed=result.changed, is_restricted=result.is_restricted)
+        phrases = {
+            f"changed since revision {revision}": result.changed.count,
+            "a former lease that has ended": result.lease_ended.count,
+            "the prefix of the coordinator's records": result.reserved.count,
+        }
+        reasons = ", and ".join(
+            f"{'1 key has' if count == 1 else f'{count} keys have'} {phrase}"
+            for phrase, count in phrases.items()
+            if count
+        )
+        unreadable = f"revision {revision} may have changed keys that this user cannot read"
+        super().__init__(reasons or unreadable, code="FAILED_PRECONDITION")
+        self.result = UndoResult(
+            changed=result.changed,
+            lease_ended=result.lease_ended,
+            reserved=result.reserved,
+            is_restricted=result.is_restricted,
+        )
 
 
 class UndoIncomplete(OutcomeUnknown):
@@ -138,6 +161,8 @@ class _Write(NamedTuple):
     key: bytes
     before: KeyValue | None
     """What the key was before the revision."""
+    left_revision: int
+    """The `mod_revision` with which the revision left it; 0 if absent."""
     mod_revision: int
     """What it must still have; 0 if it must be absent."""
 
@@ -151,23 +176,33 @@ class _Write(NamedTuple):
 
 
 class Undo:
-    """One undo of a revision. See `Client.undo`."""
+    """One undo, of the revisions above `_after` and up to `_through`. See `Client.undo` and `undo_to`."""
 
     def __init__(
-        self, past: Past, calls: Failover, revision: int, *, skip_changed: bool, progress: UndoProgress | None
+        self,
+        past: Past,
+        calls: Failover,
+        *,
+        has_login: bool,
+        skip_changed: bool,
+        dry_run: bool,
+        progress: UndoProgress | None,
     ) -> None:
-        if type(revision) is not int:
-            raise TypeError(f"revision must be int, not {type(revision).__name__}")
-        if revision < 1:
-            raise ValueError("revision must be at least 1")
+        """`has_login`: whether the client has a user or a certificate. If not, no permissions apply."""
         self._past = past
         self._client = past.client
         self._timeout_s = past.timeout_s
         self._calls = calls
-        self._revision = revision
+        self._after = self._through = 0
+        self._has_login = has_login
+        self._dry_run = dry_run
         self._skip_changed = skip_changed
         self._progress = progress or (lambda *_: None)
         self._is_restricted = False
+        self._spares_reserved = False
+        """Whether the coordinator's records are outside the job, as for a delete of a range."""
+        self._has_values_to_remove = False
+        """Whether a complete undo would delete or overwrite an existing key."""
         self._compared = 0
         self._total = 0
         """How many keys the first pass has found to write."""
@@ -175,12 +210,22 @@ class Undo:
         self._unmet: PolicyUnmet | None = None
         """The error of the last txn. Members that acknowledge a txn have all earlier ones too."""
 
-    async def run(self, prefix: bytes, user: str, *, has_login: bool, dry_run: bool) -> UndoResult:
-        """`has_login`: whether the client has a user or a certificate. If not, no permissions apply."""
+    async def reverse(self, revision: int, prefix: bytes, user: str) -> UndoResult:
+        _check_revision(revision)
+        self._after, self._through = revision - 1, revision
+        return await self._run(self._ranges_of_revision(prefix, user))
+
+    async def return_to(self, revision: int, keys: KeyRange) -> UndoResult:
+        _check_revision(revision)
+        self._after, self._through = revision, await self._newest_revision(keys[0], at_least=revision)
+        self._spares_reserved = not keys[0].startswith(RESERVED_PREFIX)
+        return await self._run(self._narrowed([keys]))
+
+    async def _run(self, search: Awaitable[Sequence[KeyRange]]) -> UndoResult:
         try:
-            ranges = await self._ranges(prefix, user)
-            writes = await self._check(ranges, has_login=has_login)
-            if not dry_run:
+            ranges = await search
+            writes = await self._check(ranges)
+            if not self._dry_run:
                 await self._write_all(ranges, writes)
         except ClientError as error:
             cause = self._compacted() if error.message == COMPACTED_TEXT else error
@@ -194,7 +239,7 @@ class Undo:
             raise UndoPolicyUnmet(self._unmet, self._result) from self._unmet
         return self._result
 
-    async def _ranges(self, prefix: bytes, user: str) -> Sequence[KeyRange]:
+    async def _ranges_of_revision(self, prefix: bytes, user: str) -> Sequence[KeyRange]:
         """Return where to look for the keys that the revision has changed."""
         ranges = [prefix_range(prefix)]
         try:
@@ -211,23 +256,34 @@ class Undo:
         except RequestRefused as error:
             if error.message != FUTURE_REVISION_TEXT:
                 raise
-        newest = await self._past.newest_revision(ranges[0][0])
-        if self._revision > newest:
-            text = f"there is no revision {self._revision} yet: the newest is {newest}"
-            raise RequestRefused(text, code="OUT_OF_RANGE")
-        if self._revision == 1:  # that of an empty store
+        await self._newest_revision(ranges[0][0], at_least=self._through)
+        if self._through == 1:  # that of an empty store
             return []
-        if not await self._past.is_kept(ranges[0][0], self._revision - 1):
+        found = await self._narrowed(ranges)
+        if self._is_restricted and not self._skip_changed:
+            if not await is_readable(self._calls, self._through, max(self._timeout_s, SCAN_TIMEOUT_S)):
+                raise UndoConflict(self._through, UndoResult(is_restricted=True))
+        return found
+
+    async def _newest_revision(self, key: bytes, *, at_least: int) -> int:
+        newest = await self._past.newest_revision(key)
+        if at_least > newest:
+            text = f"there is no revision {at_least} yet: the newest is {newest}"
+            raise RequestRefused(text, code="OUT_OF_RANGE")
+        return newest
+
+    async def _narrowed(self, ranges: Sequence[KeyRange]) -> Sequence[KeyRange]:
+        if not await self._past.is_kept(ranges[0][0], self._after):
             raise self._compacted()
-        return await narrowed(self._past, ranges, self._revision)
+        return await narrowed(self._past, ranges, self._after, self._through)
 
     def _compacted(self) -> RequestRefused:
         return RequestRefused(
-            f"the state before revision {self._revision} is compacted: only a backup can bring it back",
+            f"the state before revision {self._after + 1} is compacted: only a backup can bring it back",
             code="OUT_OF_RANGE",
         )
 
-    async def _check(self, ranges: Sequence[KeyRange], *, has_login: bool) -> list[_Write] | None:
+    async def _check(self, ranges: Sequence[KeyRange]) -> list[_Write] | None:
         """Judge all keys. Return the writes if they fit into one txn. Raises UndoConflict."""
         self._result = UndoResult(is_restricted=self._is_restricted)
         first: list[_Write] = []
@@ -235,15 +291,18 @@ class Undo:
             async for page in pages:
                 first = first or page
                 self._record(page)
-                if has_login:
+                if self._has_login:
                     await self._check_permission(page)
-        self._refuse_if_changed()
+        self._refuse_conflict()
         self._total = self._result.undone
         return first if len(first) == self._total else None
 
     async def _check_permission(self, writes: Sequence[_Write]) -> None:
         """Raise PermissionDenied unless the user may write all these keys."""
-        without_values = (Put(write.key) if write.before else Delete(write.key) for write in writes)
+        without_values = (
+            Put(write.key, lease=write.before.lease) if write.before else Delete(write.key)
+            for write in writes
+        )
         try:
             await probe(self._client, without_values, timeout_s=self._timeout_s)
         except RequestRefused as error:
@@ -261,14 +320,15 @@ class Undo:
         async with aclosing(self._pages(ranges)) as pages:
             async for page in pages:
                 await self._write(page)
-        self._refuse_if_changed()
+        self._refuse_conflict()
 
     async def _pages(self, ranges: Sequence[KeyRange]) -> AsyncGenerator[list[_Write], None]:
         """Judge the keys, and yield the writes that they need, as many at a time as fit into a txn."""
         page: list[_Write] = []
         size_bytes = 0
         for keys in ranges:
-            async with aclosing(changed_keys(self._past, keys, self._revision, self._on_compared)) as runs:
+            runs = changed_keys(self._past, keys, self._after, self._through, self._on_compared)
+            async with aclosing(runs):
                 async for run in runs:
                     for write in await self._judge(run):
                         size_bytes += write.size_bytes
@@ -291,9 +351,9 @@ class Undo:
         for key in run:
             if key.startswith(RESERVED_PREFIX):
                 result.reserved._add(key)
-        if not keys:
-            return []
-        befores, nows = await self._read(keys, self._revision - 1), await self._read(keys, 0)
+        befores, nows = await self._past.read(keys, self._after), await self._past.read(keys, 0)
+        rewritten = [key for key, now in nows.items() if run[key] not in (0, now.mod_revision)]
+        lefts = nows | await self._past.read(rewritten, self._through)
         has_ended = {
             lease: await self._client.lease_status(lease, timeout_s=self._timeout_s) is None
             for lease in {kv.lease for kv in befores.values() if kv.lease}
@@ -302,22 +362,21 @@ class Undo:
             before, now = befores.get(key), nows.get(key)
             if _content(now) == _content(before):
                 result.already_undone._add(key)
-            elif (now.mod_revision if now else 0) != run[key]:
+            elif bool(now) != bool(run[key]) or _content(now) != _content(lefts.get(key)):
                 result.changed._add(key)
-            elif before and has_ended.get(before.lease):
-                result.lease_ended._add(key)
             else:
-                writes.append(_Write(key, before, run[key]))
+                self._has_values_to_remove |= now is not None
+                if before and has_ended.get(before.lease):
+                    result.lease_ended._add(key)
+                else:
+                    writes.append(_Write(key, before, run[key], now.mod_revision if now else 0))
         return writes
-
-    async def _read(self, keys: Sequence[bytes], revision: int) -> dict[bytes, KeyValue]:
-        wanted = set(keys)
-        return {kv.key: kv async for kv in self._past.kvs(*span_of(keys), revision) if kv.key in wanted}
 
     async def _write(self, writes: Sequence[_Write]) -> None:
         """Write one page. Judge it again after a race, and split it if the server's limits are lower."""
+        attempts = 0
         while writes:
-            self._refuse_if_changed()
+            self._refuse_conflict()
             try:
                 if await self._commit(writes):
                     return
@@ -328,8 +387,12 @@ class Undo:
                     continue
                 if error.message != LEASE_NOT_FOUND_TEXT:
                     raise
-            writes = [each for write in writes for each in await self._judge({write.key: write.mod_revision})]
-        self._refuse_if_changed()
+            rest = [each for write in writes for each in await self._judge({write.key: write.left_revision})]
+            attempts += len(rest) == len(writes)
+            if attempts == _ATTEMPTS_MAX:
+                raise Unavailable("another client keeps writing these keys", code="ABORTED", is_write=True)
+            writes = rest
+        self._refuse_conflict()
 
     async def _commit(self, writes: Sequence[_Write]) -> bool:
         """Send a txn. Return False if one of its keys has changed since it was judged."""
@@ -343,7 +406,7 @@ class Undo:
         except PolicyUnmet as error:
             if not await self._has_succeeded(writes, error):
                 return False
-            revision, ack, self._unmet = revision_in(error.message), error.ack, error
+            revision, ack, self._unmet = error.revision, error.ack, error
         else:
             if not done.succeeded:
                 return False
@@ -351,16 +414,17 @@ class Undo:
         self._record(writes)
         result = self._result
         result.txns, result.revision, result.ack = result.txns + 1, revision, ack
+        result.first_revision = result.first_revision or revision
         self._progress("writing", result.undone, self._total)
         return True
 
     async def _has_succeeded(self, writes: Sequence[_Write], error: PolicyUnmet) -> bool:
         """Return whether the comparisons of a txn held, which `error` does not say. Raise it if the keys
         cannot be read at its revision."""
-        if revision := revision_in(error.message):
+        if revision := error.revision:
             with suppress(ClientError):
                 for write in writes:
-                    left = await self._read([write.key], revision)
+                    left = await self._past.read([write.key], revision)
                     if _content(left.get(write.key)) != _content(write.before):
                         return False
                 return True
@@ -370,9 +434,23 @@ class Undo:
         for write in writes:
             (self._result.restored if write.before else self._result.deleted)._add(write.key)
 
-    def _refuse_if_changed(self) -> None:
-        if self._result.changed.count and not self._skip_changed:
-            raise UndoConflict(self._revision, self._result)
+    def _refuse_conflict(self) -> None:
+        found = UndoResult(changed=self._result.changed, is_restricted=self._is_restricted)
+        if self._has_values_to_remove:
+            found.lease_ended = self._result.lease_ended
+        if not self._spares_reserved:
+            found.reserved = self._result.reserved
+        if not self._skip_changed and (
+            found.changed.count or found.lease_ended.count or found.reserved.count
+        ):
+            raise UndoConflict(self._through, found)
+
+
+def _check_revision(revision: int) -> None:
+    if type(revision) is not int:
+        raise TypeError(f"revision must be int, not {type(revision).__name__}")
+    if revision < 1:
+        raise ValueError("revision must be at least 1")
 
 
 def _content(kv: KeyValue | None) -> tuple[bytes, int] | None:

@@ -243,12 +243,12 @@ def events_after(
     view: View, after: int, is_wanted: Callable[[bytes], object]
 ) -> Sliced[tuple[list[Record], int]]:
     """Return the next `r` records after revision `after` whose keys satisfy `is_wanted`, and the revision up
-    to which the list is complete. A revision is never split, and the list ends before a gap. Raises
-    RevisionSkipped, RevisionTooLarge."""
+    to which the list is complete. A revision is never split, and the list ends before a gap or a revision
+    that is too large. Raises RevisionSkipped or RevisionTooLarge if that comes first."""
     if after < view.revision and (end := gap_end(view, after + 1)):
         raise RevisionSkipped(end)
     found: list[Record] = []
-    read_bytes = worked = found_bytes = through = 0
+    read_bytes = worked = found_bytes = through = found_earlier = 0
     main = b""
     records = event_records(view.without_values(), view.revision, after)
     if after < view.compact_revision:
@@ -262,7 +262,7 @@ def events_after(
             revision = unpack_revision(record, len(EVENT))[0]
             if read_bytes >= EVENTS_BYTES or 0 < through < revision - 1:
                 return found, through
-            main, through = record[: len(EVENT) + 8], revision
+            main, through, found_earlier = record[: len(EVENT) + 8], revision, len(found)
         key = key_of_event(event)
         if (wanted := is_wanted(key)) and len(event) == EVENT_HEAD_BYTES + len(key) + HEADER_BYTES:
             event = view.get(record) or event  # its value is in a file, or empty
@@ -273,6 +273,8 @@ def events_after(
             found.append((record, event))
             found_bytes += cost
             if found_bytes > FOUND_BYTES_MAX:
+                if found_earlier:
+                    return found[:found_earlier], through - 1
                 raise RevisionTooLarge(through, found)
         if worked >= SLICE_BYTES:
             worked = 0

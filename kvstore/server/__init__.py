@@ -16,6 +16,7 @@
     command_kinds.py  commands that not every release knows, while members are upgraded
     storage_format.py quorumlogpb.Storage: the switch to the newest storage format
     watch.py          etcdserverpb.Watch: changes, as they happen
+    history.py        quorumlogpb.History: whether a user may read all of a revision
     leader_monitor.py ends the streams that require a leader when there is none
     cluster.py        the members, and how they change
     maintenance.py    status, hashes, alarms, moving the leader
@@ -50,6 +51,7 @@ from kvstore.server.context import ApiContext, ApiSettings
 from kvstore.server.dispatch import answer, answer_bidi, answer_stream
 from kvstore.server.election import ElectionService
 from kvstore.server.guards import Guards
+from kvstore.server.history import HistoryService
 from kvstore.server.kv import KvService
 from kvstore.server.leader_monitor import LeaderMonitor
 from kvstore.server.lease import LeaseService
@@ -92,6 +94,7 @@ def build_methods(context: ApiContext) -> dict[str, AnyMethod]:
         *AckService(context).methods(),
         *AuthService(context).methods(),
         *StorageService(context).methods(),
+        *HistoryService(context).methods(),
         *BackupService(context).methods(),
     ]
     settings = context.settings

@@ -211,7 +211,7 @@ class KvService:
             deleted = await context.wait_applied(
                 context.store.deleted(result),
                 call,
-                unfinished="the keys are deleted, and still being counted",
+                unfinished=f"the keys are deleted, and still being counted (revision {result.revision})",
             )
             result = context.with_header(DeleteRangeResponse(deleted=deleted), result.revision)
         return write_response(context, kind, result)

@@ -380,7 +380,7 @@ class WatchHub:
             await self._cancel_all(crossing, gap.end, "", budget)
             return
         except RevisionTooLarge as large:
-            await self._cancel_largest(large, budget)
+            await self._cancel_largest(large, after, budget)
             return
         except ValueUnavailable as error:
             matching = [each for group in self._unsynced.matching(error.value.key) for each in group.watchers]
@@ -394,19 +394,22 @@ class WatchHub:
                 self._unpark(watcher.stream)  # there may be no queued reply to trigger this
             await budget.spend(WATCH_COST)
 
-    async def _cancel_largest(self, large: RevisionTooLarge, budget: _Budget) -> None:
+    async def _cancel_largest(self, large: RevisionTooLarge, after: int, budget: _Budget) -> None:
         """Cancel the watches that match the most events of an oversized revision. Their clients do what they
-        do after a compaction: read again, and watch from the next revision on."""
+        do after a compaction: read again, and watch from the next revision on. No watch has an event between
+        the revision `after` and that one."""
         counts: Counter[WatcherGroup] = Counter()
         for _, event in large.records:
             counts.update(self._unsynced.matching(key_of_event(event)))
             await budget.spend(WATCH_COST)
         most = max(counts.values(), default=0)
+        begin, reason = large.revision + 1, _too_many(large.revision)
         for matched, count in counts.items():
             if 2 * count >= most:
-                await self._cancel_all(
-                    matched.watchers, large.revision + 1, _too_many(large.revision), budget
-                )
+                caught_up = [each for each in matched.watchers if after < each.next_revision < begin]
+                # Clients match on this text.
+                await self._cancel_all(caught_up, begin, f"{reason}; all earlier events were sent", budget)
+                await self._cancel_all(matched.watchers, begin, reason, budget)
 
     async def _cancel_all(
         self, watchers: Iterable[Watcher], begin: int, reason: str, budget: _Budget

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
 from quorumlog_cli.commands.kv import bounds, define_range
@@ -21,7 +20,8 @@ List the versions and deletes of KEY, or of the keys from KEY up to but excludin
 Each has the revision that `quorumlog undo` and `quorumlog get --rev` take.
 
 If older changes are compacted, a note on standard error says up to which revision. Of those, only the
-versions that were current at that revision are listed.
+versions that were current at that revision are listed. If any other change may be missing, the command
+fails.
 """
 
 _EXAMPLES = """\
@@ -51,7 +51,8 @@ def run_history(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
         rows: list[tuple[str, ...]] = []
         is_empty = True
-        async with aclosing(client.history(key, range_end, include_reserved=args.include_reserved)) as events:
+        events = client.history(key, range_end, include_reserved=args.include_reserved)
+        try:
             async for event in events:
                 is_empty = False
                 if event.kind == "COMPACTED" or len(rows) == _ROWS_MAX:
@@ -68,9 +69,12 @@ def run_history(args: argparse.Namespace) -> Exit:
                 else:
                     output.line(f"{event.revision} {event.kind}")
                     print_kvs(output, [event.kv])
-        _print_rows(output, rows)
+        finally:  # what was found is of use even if the rest fails
+            await events.aclose()
+            _print_rows(output, rows)
         if is_empty:
-            complain("quorumlog history", "no changes were found")
+            hint = "" if range_end else "; --prefix selects all keys that begin with KEY"
+            complain("quorumlog history", f"no changes were found{hint}")
         return Exit.OK
 
     return run(args, action, is_write=False, default_output="table")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
 from quorumlog_cli.commands.quick_get import quick_get
-from quorumlog_cli.commands.range_delete import preview_delete, report_delete, report_unmet_delete
+from quorumlog_cli.commands.range_delete import preview_delete, report_delete, report_uncounted_delete
 from quorumlog_cli.commands.reserved_keys import add_repair_option, print_spared
 from quorumlog_cli.console import output as out
 from quorumlog_cli.console.ack_options import ack_wish, add_ack_options, or_unmet_json, print_ack
@@ -414,7 +414,7 @@ def run_delete(args: argparse.Namespace) -> Exit:
     wish = ack_wish(args)
 
     async def action(client: Client, output: Output) -> Exit:
-        from kvstore.client import PolicyUnmet
+        from kvstore.client import AppliedWithFault
 
         if args.dry_run:
             result = await preview_delete(client, operation, repair=args.repair)
@@ -424,8 +424,8 @@ def run_delete(args: argparse.Namespace) -> Exit:
             )
             try:
                 result = await or_unmet_json(output, write)
-            except PolicyUnmet as error:
-                report_unmet_delete(args, operation, error)
+            except AppliedWithFault as error:
+                report_uncounted_delete(args, operation, error)
                 raise
         try:
             print_spared(args, result.spared)

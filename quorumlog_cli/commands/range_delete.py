@@ -16,7 +16,7 @@ from quorumlog_cli.console.login import wants_login
 from quorumlog_server.environment import plain_setting
 
 if TYPE_CHECKING:
-    from kvstore.client import Client, Delete, DeleteResult, PolicyUnmet
+    from kvstore.client import AppliedWithFault, Client, Delete, DeleteResult
 
 _KEY_BYTES_MAX = 200
 """A longer key is cut, so that the command at the end of the line stays in sight."""
@@ -37,16 +37,17 @@ def report_delete(args: argparse.Namespace, operation: Delete, result: DeleteRes
         complain("quorumlog del", f"deleted {what}; to undo{but}: {command}")
 
 
-def report_unmet_delete(args: argparse.Namespace, operation: Delete, error: PolicyUnmet) -> None:
-    """Say what a range delete has done that did not meet the ack policy. The error has no count."""
-    from kvstore.client.acks import revision_in
-
-    if operation.range_end and (revision := revision_in(error.message)):
-        complain(
-            "quorumlog del",
-            f"deleted any keys {_selection(args)}. If there were none, revision {revision} is another write, "
-            f"so check before you undo it: {_undo_command(args, revision)} --dry-run",
+def report_uncounted_delete(args: argparse.Namespace, operation: Delete, error: AppliedWithFault) -> None:
+    """Say what a range delete has done that was applied, but ended in an error, which has no count."""
+    if not operation.range_end:
+        return
+    advice = "`quorumlog history` shows the revision to undo"
+    if error.revision:
+        advice = (
+            f"If there were none, revision {error.revision} is another write, so check before you undo it: "
+            f"{_undo_command(args, error.revision)} --dry-run"
         )
+    complain("quorumlog del", f"deleted any keys {_selection(args)}. {advice}")
 
 
 def number_of_keys(count: int) -> str:
@@ -84,7 +85,8 @@ def _undo_command(args: argparse.Namespace, revision: int) -> str:
         "password-file": args.login_password_file,
     }
     given = (f"--{name}={value}" for name, value in options.items() if value is not None)
-    return shlex.join(("quorumlog", "undo", str(revision), *_prefix_options(args), *given))
+    partial = ("--skip-changed",) if args.repair else ()
+    return shlex.join(("quorumlog", "undo", str(revision), *partial, *_prefix_options(args), *given))
 
 
 def _endpoints_of_environment(args: argparse.Namespace) -> str | None:
@@ -94,9 +96,11 @@ def _endpoints_of_environment(args: argparse.Namespace) -> str | None:
 
 
 def _prefix_options(args: argparse.Namespace) -> tuple[str, ...]:
-    """Return where the keys were, if the user is that of a certificate: undo cannot look up its roles."""
+    """Return where the keys were, if the user may be unable to read all keys. Undo cannot look up the roles
+    of a certificate, nor ask etcd whether a revision has changed other keys."""
     _, cert, _ = tls_files(args)
-    if not cert or wants_login(args) or args.from_key:
+    is_needed = args.prefix if wants_login(args) else cert and not args.from_key
+    if not is_needed:
         return ()
     ends = (args.key,) if args.prefix else (args.key, args.range_end)
     prefix = os.path.commonprefix([to_bytes(end, is_hex=args.hex) for end in ends])  # noqa: RUF071 - not paths

@@ -1,9 +1,10 @@
-"""undo: reverses what a revision did."""
+"""undo: reverses what a revision did, or returns keys to an earlier revision."""
 
 from __future__ import annotations
 
 import argparse
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore.key_ranges import RESERVED_PREFIX
 from quorumlog_cli.commands.range_delete import number_of_keys
@@ -20,9 +21,12 @@ if TYPE_CHECKING:
 _HELP = """\
 Reverse the put, delete or txn of REVISION by a new write. `quorumlog history` shows the revisions.
 
-A key that has changed since is never overwritten. If there is one, the command lists it, changes nothing and
-exits with 1, unless you pass --skip-changed. Keys whose lease has ended, keys that you may not read, and the
-coordinator's records are left alone.
+With --to, return KEY or a prefix to how it was at REVISION. That reverses all later writes, whoever made
+them, and deletes the keys that were created since.
+
+If only a part can be undone, the command says why, changes nothing and exits with 1, unless you pass
+--skip-changed. For example, a key whose value or lease has changed since is never overwritten. A deleted key
+whose lease has ended stays deleted, which is a success if the undo only brings deleted keys back.
 
 Up to 128 keys and 1.5 MiB are undone atomically, and more in several txns. After an interruption, run the
 command again: it finishes the job. A compacted revision cannot be undone.
@@ -36,6 +40,8 @@ examples:
   quorumlog undo 42
   quorumlog undo 42 --skip-changed
   quorumlog undo 42 --prefix users/        only a part of what the revision did
+  quorumlog undo --to 41 config/db         one key, as it was at revision 41
+  quorumlog undo --to 41 --prefix users/
 """
 
 _COMMAND: Final = "quorumlog undo"
@@ -55,28 +61,52 @@ _OUTCOMES: Final = {
 def add_arguments(subparsers: Any) -> None:
     """Register undo."""
     parser = add_command(subparsers, "undo", run_undo, "reverse a put, delete or txn", _HELP, _EXAMPLES)
-    parser.add_argument("revision", metavar="REVISION", type=count, help="the revision of the write")
     parser.add_argument(
-        "--skip-changed", action="store_true", help="leave keys that have changed since, and undo the rest"
+        "revision", metavar="REVISION|KEY", nargs="?", help="the revision of the write; with --to, a key"
     )
-    parser.add_argument("--prefix", default="", help="undo only the keys that begin with PREFIX")
+    parser.add_argument(
+        "--to", metavar="REVISION", type=count, help="return KEY or PREFIX to how it was at this revision"
+    )
+    parser.add_argument(
+        "--skip-changed", action="store_true", help="leave the keys that cannot be undone, and undo the rest"
+    )
+    parser.add_argument("--prefix", help="undo only the keys that begin with PREFIX")
     parser.add_argument("--dry-run", action="store_true", help="list what would be done, and write nothing")
     parser.add_argument("--hex", action="store_true", help="keys are hexadecimal")
 
 
-def run_undo(args: argparse.Namespace) -> Exit:
-    if not args.revision:
+class _Target(NamedTuple):
+    revision: int
+    key: bytes | None
+    prefix: bytes | None
+
+
+def _target(args: argparse.Namespace) -> _Target:
+    revision, key, prefix = args.to, args.revision, args.prefix
+    if revision is None:
+        try:
+            revision, key = count(key or ""), None
+        except (argparse.ArgumentTypeError, ValueError):
+            raise UsageError("give REVISION as a number, or --to REVISION with KEY or --prefix") from None
+    elif key == "" or (key is None) == (prefix is None):
+        raise UsageError("--to needs either KEY or --prefix PREFIX; --prefix '' selects all keys")
+    if not revision:
         raise UsageError("REVISION must be at least 1")
-    prefix = to_bytes(args.prefix, is_hex=args.hex)
+    key, prefix = (None if text is None else to_bytes(text, is_hex=args.hex) for text in (key, prefix))
+    return _Target(revision, key, prefix)
+
+
+def run_undo(args: argparse.Namespace) -> Exit:
+    target = _target(args)
 
     async def action(client: Client, output: Output) -> Exit:
         from kvstore.client import PermissionDenied, UndoConflict, UndoIncomplete, UndoPolicyUnmet
 
         try:
-            result = await _undo(args, client, prefix)
+            result = await _undo(args, client, target)
         except UndoConflict as conflict:
-            _print(args, output, conflict.result)
-            complain(_COMMAND, f"{conflict}, so nothing was undone; --skip-changed undoes the rest")
+            _print(args, output, conflict.result, is_refused=True)
+            complain(_COMMAND, f"{conflict}, so nothing was undone; {_advice(conflict.result)}")
             return Exit.REFUSED
         except PermissionDenied as error:
             complain(
@@ -95,6 +125,9 @@ def run_undo(args: argparse.Namespace) -> Exit:
         _print(args, output, result)
         if result.ack is not None and result.ack.met != "yes":
             complain(_COMMAND, describe_unmet(result.ack))
+        if result.txns > 1:
+            way_back = f"undo --to {result.first_revision - 1} --prefix PREFIX"
+            complain(_COMMAND, f"note: to take all these txns back, use `{way_back}`")
         return Exit.OK
 
     status = run(args, action, is_write=not args.dry_run)
@@ -103,37 +136,44 @@ def run_undo(args: argparse.Namespace) -> Exit:
     return status
 
 
-async def _undo(args: argparse.Namespace, client: Client, prefix: bytes) -> UndoResult:
+def _advice(conflict: UndoResult) -> str:
+    if conflict.lease_ended.count:
+        return "--skip-changed undoes the rest, even if that removes the only copy of a value"
+    if conflict.changed.count or conflict.reserved.count:
+        return "--skip-changed undoes the rest"
+    return "--prefix or --skip-changed undoes only the keys that you may read"
+
+
+async def _undo(args: argparse.Namespace, client: Client, target: _Target) -> UndoResult:
+    if args.to is None:
+        undo = partial(client.undo, target.revision, prefix=target.prefix or b"")
+    else:
+        undo = partial(client.undo_to, target.revision, target.key, prefix=target.prefix)
     with Progress() as line:
 
         def progress(stage: str, done: int, total: int) -> None:
             line.tell(f"{stage}: {done}{f' of {total}' if total else ''} keys")
 
-        return await client.undo(
-            args.revision,
-            prefix=prefix,
-            skip_changed=args.skip_changed,
-            dry_run=args.dry_run,
-            progress=progress,
-        )
+        return await undo(skip_changed=args.skip_changed, dry_run=args.dry_run, progress=progress)
 
 
-def _print(args: argparse.Namespace, output: Output, result: UndoResult) -> None:
+def _print(args: argparse.Namespace, output: Output, result: UndoResult, *, is_refused: bool = False) -> None:
     outcomes: dict[str, UndoKeys] = {name: getattr(result, name) for name in _OUTCOMES}
     if output.is_json:
         fields = {"dry_run": args.dry_run, "revision": result.revision, "txns": result.txns}
         lists = {name: _keys_json(keys) for name, keys in outcomes.items()}
-        output.json(fields | {"restricted": result.is_restricted} | lists)
+        output.json(
+            fields | {"first_revision": result.first_revision, "restricted": result.is_restricted} | lists
+        )
     else:
-        is_refused = result.changed.count and not args.skip_changed
-        shows_all = args.dry_run or output.is_table
+        shows_all = is_refused or args.dry_run or output.is_table
         for name, keys in outcomes.items():
             if shows_all or name in ("changed", "lease_ended"):
                 _print_keys(output, _OUTCOMES[name], keys)
         if not is_refused:
             output.line(_summary(args, result))
     output.flush()
-    if result.is_restricted:
+    if result.is_restricted and args.skip_changed:
         complain(_COMMAND, "note: only the keys that this user may read were considered")
 
 
@@ -162,7 +202,10 @@ def _summary(args: argparse.Namespace, result: UndoResult) -> str:
         f"spared {{}} below {RESERVED_PREFIX.decode()}": result.reserved,
     }
     parts = [phrase.format(number_of_keys(keys.count)) for phrase, keys in phrases.items() if keys.count]
-    text = ", ".join(parts) or f"nothing to undo: found no key that revision {args.revision} has changed"
+    changed = f"differs from revision {args.to}" if args.to else f"revision {args.revision} has changed"
+    text = ", ".join(parts) or f"nothing to undo: found no key that {changed}"
+    if args.to and args.prefix is None and not parts:
+        text += "; --prefix PREFIX selects all keys that begin with PREFIX"
     if args.dry_run:
         return f"dry run: {text}"
     if result.txns > 1:

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from kvstore import ApiSettings
-from kvstore.client import Put, SyncClient, Txn
+from kvstore.client import Delete, Put, SyncClient, Txn
 from kvstore.key_ranges import RESERVED_PREFIX
+from kvstore.mvcc import deletes
 from raft import PolicyUnmet
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.kvstore.replicas import LocalServer
@@ -119,10 +120,47 @@ def test_put_with_a_ttl(store: str) -> None:
         (("put", "k", "v", "--ttl", "5", "--lease", "1"), "excludes --lease"),
         (("put", "k", "v", "--ttl", "5", "--ack", "leader"), "only KEY and VALUE"),
         (("undo", "0"), "at least 1"),
+        (("undo",), "give REVISION"),
+        (("undo", "--to", "3"), "either KEY or --prefix"),
+        (("undo", "--to", "3", "a", "--prefix", "b"), "either KEY or --prefix"),
     ],
 )
 def test_bad_arguments(arguments: tuple, text: str) -> None:
     assert_one_line(quorumlog(*arguments), 2, text)
+
+
+def test_undo_to_a_revision(store: str) -> None:
+    with SyncClient(store, timeout_s=60) as client:
+        client.put("a", "wrong")
+        client.txn(Txn().then(Delete("a", "c"), Put("ca")))
+    assert ok(quorumlog("undo", "--to", "4", "--prefix", "", "--dry-run", endpoints=store)) == (
+        "restore: a\nrestore: b\ndelete: ca\ndry run: would restore 2 keys, would delete 1 key\n"
+    )
+    assert ok(quorumlog("undo", "--to", "4", "a", endpoints=store)) == "restored 1 key (revision 7)\n"
+    assert ok(quorumlog("undo", "--to", "1", "--prefix", "c", endpoints=store)).startswith("deleted 2 keys")
+    assert ok(quorumlog("get", "", "--prefix", endpoints=store)) == "a\nA\n"
+
+
+def test_undo_of_a_move_keeps_the_only_copy(store: str) -> None:
+    with SyncClient(store, timeout_s=60) as client:
+        client.put("draft", "text", lease=(lease := client.lease_grant(3600)))
+        client.txn(Txn().then(Delete("draft"), Put("post", "text")))
+        client.lease_revoke(lease)
+        refused = quorumlog("undo", "6", endpoints=store)
+        assert_one_line(refused, 1, "1 key has a former lease that has ended", "nothing was undone")
+        assert refused.text == "lease has ended: draft\n" and client.get("post")
+
+
+def test_a_delete_that_is_still_being_counted_names_its_revision(
+    server: LocalServer, store: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def times_out(_) -> int:
+        raise TimeoutError
+
+    monkeypatch.setattr(deletes, "LARGE_DELETE_KEYS", 2)
+    monkeypatch.setattr(server.store, "deleted", times_out)
+    done = quorumlog("del", "a", "d", endpoints=store)
+    assert done.status == 6 and "quorumlog undo 5 " in done.stderr and "counted (revision 5)" in done.stderr
 
 
 def test_undo_finishes_although_the_ack_policy_is_not_met(server: LocalServer, store: str) -> None:

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, nullcontext
 
 import pytest
 
 from coordinator import RECORDS_PREFIX
-from kvstore.client import Client, Delete, Put, SyncClient, Txn, changes, history, prefix_range
+from kvstore.client import (
+    Client,
+    Delete,
+    Put,
+    RequestRefused,
+    SyncClient,
+    Txn,
+    changes,
+    history,
+    prefix_range,
+)
 from kvstore.key_ranges import RESERVED_PREFIX
 from kvstore.mvcc import history as stored_history
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -104,16 +115,38 @@ async def test_it_ends_at_the_revision_at_which_it_began(client: Client, key: st
     assert values[-1] == b"1"
 
 
-async def test_it_goes_on_after_a_revision_that_the_server_refuses_to_list(
+async def write_large_revisions(client: Client, key: str) -> list[tuple]:
+    """Write two revisions of 100 keys, between small ones. Return their history."""
+    for write in ([Put(f"{key}{number}", "v") for number in range(100)], [Delete(*prefix_range(key))]):
+        await client.put(key + "before", "b")
+        await client.put("elsewhere")
+        await client.txn(Txn().then(*write))
+    await client.put(key + "after", "a")
+    return await listed(client.history_prefix(key))
+
+
+async def test_revisions_that_are_too_large_for_a_watch_are_listed(
     ours: str, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stored_history, "FOUND_BYTES_MAX", 1000)
     async with Client(ours, timeout_s=60) as client:
-        large = (await client.txn(Txn().then(*(Put(f"{key}{n}") for n in range(100))))).header.revision
-        await client.delete(key + "0")
-        *_, notice = notices = [each async for each in client.history_prefix(key) if each.kind == "COMPACTED"]
-        assert notice.revision == large and "too many events" in notice.reason
-        assert len([each async for each in client.history_prefix(key)]) == len(notices) + 101
+        whole = await write_large_revisions(client, key)
+        monkeypatch.setattr(stored_history, "FOUND_BYTES_MAX", 1000)
+        both = await asyncio.gather(*(listed(client.history_prefix(key)) for _ in range(2)))
+        assert len(whole) == 204 and both == [whole, whole]
+
+
+async def test_it_fails_at_the_end_if_the_server_may_have_dropped_events(
+    ours: str, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Client(ours, timeout_s=60) as client:
+        await write_large_revisions(client, key)
+        monkeypatch.setattr(stored_history, "FOUND_BYTES_MAX", 1000)
+        monkeypatch.setattr(history, "_CAUGHT_UP_TEXT", "what release 0.7.0 never says")
+        deletes = 0
+        with pytest.raises(RequestRefused, match=r"may lack changes.*too many events"):
+            async for event in client.history_prefix(key):
+                deletes += event.kind == "DELETE"
+        assert deletes == 101
 
 
 def test_the_coordinators_records_are_hidden_unless_asked_for(history_endpoint: str) -> None:

@@ -1,4 +1,4 @@
-"""Undo, and puts with a TTL, on etcd and on our server."""
+"""Undo, on etcd and on our server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from kvstore.client import (
     AckReport,
     Client,
     Delete,
-    OutcomeUnknown,
     PermissionDenied,
     PolicyUnmet,
     Put,
@@ -115,7 +114,7 @@ async def test_a_key_that_has_changed_since_is_never_overwritten(client: Client,
     await client.txn(Txn().then(*(Put(key + name, "old") for name in "abcd")))
     write = Txn().then(Put(key + "a", "new"), Put(key + "b", "new"), Delete(key + "c"), Delete(key + "d"))
     revision = (await client.txn(write.then(Put(key + "e", "new")))).header.revision
-    await client.txn(Txn().then(Put(key + "a", "new"), Delete(key + "b"), Put(key + "c", "later")))
+    await client.txn(Txn().then(Put(key + "a", "newer"), Delete(key + "b"), Put(key + "c", "later")))
     later = await contents(client, key)
     with pytest.raises(UndoConflict, match="3 keys have changed") as conflict:
         await client.undo(revision)
@@ -125,7 +124,7 @@ async def test_a_key_that_has_changed_since_is_never_overwritten(client: Client,
     assert await contents(client, key) == later
     done = await client.undo(revision, skip_changed=True)
     assert (done.restored, done.deleted, done.changed.count) == (planned.restored, planned.deleted, 3)
-    assert await contents(client, key) == {"a": b"new", "c": b"later", "d": b"old"}
+    assert await contents(client, key) == {"a": b"newer", "c": b"later", "d": b"old"}
 
 
 @pytest.mark.parametrize("skip_changed", [False, True])
@@ -224,7 +223,12 @@ async def test_a_key_whose_lease_has_ended_is_reported(
 async def test_the_coordinators_records_are_spared(client: Client, key: str) -> None:
     record = RESERVED_PREFIX + key.encode()
     revision = (await client.txn(Txn().then(Put(record), Put(key)), repair=True)).header.revision
-    done = await client.undo(revision)
+    with pytest.raises(UndoConflict, match="coordinator's records"):
+        await client.undo(revision)
+    with pytest.raises(UndoConflict, match="coordinator's records"):
+        await client.undo_to(revision - 1, record)
+    assert (await client.undo_to(revision - 1, prefix="", dry_run=True)).reserved.keys == [record]
+    done = await client.undo(revision, skip_changed=True)
     assert (done.reserved.keys, done.deleted.keys) == ([record], [key.encode()])
     assert (await client.delete(record, repair=True)).deleted == 1
 
@@ -236,6 +240,12 @@ async def test_revisions_that_cannot_be_undone(client: Client, key: str) -> None
     await client.compact(revision)
     with pytest.raises(RequestRefused, match="only a backup"):
         await client.undo(revision)
+    for target, text in ((revision - 1, "only a backup"), (revision + 1, "the newest is")):
+        with pytest.raises(RequestRefused, match=text):
+            await client.undo_to(target, key)
+    for selection in ({}, {"key": ""}, {"key": key, "prefix": key}):
+        with pytest.raises(ValueError, match="either a key or a prefix"):
+            await client.undo_to(revision, **selection)
     assert (await client.undo(1)).undone == 0
     with pytest.raises(ValueError, match="at least 1"):
         await client.undo(0)
@@ -267,46 +277,67 @@ def test_a_user_who_may_read_only_some_ranges(tmp_path: Path, kind: str) -> None
                 with pytest.raises(PermissionDenied):
                     denied()
             with pytest.raises(PermissionDenied):
-                app.undo(shown)
+                app.undo(shown, skip_changed=True)
             root.txn(Txn().then(*(Put(f"app/many/{number}") for number in range(128))))
             paged = root.txn(
                 Txn().then(Delete(*prefix_range("app/many/")), Delete("shown/k"))
             ).header.revision
             for dry_run in (True, False):
                 with pytest.raises(PermissionDenied):
-                    app.undo(paged, dry_run=dry_run)
+                    app.undo(paged, skip_changed=True, dry_run=dry_run)
             assert root.get_prefix("app/many/").count == 0
-            assert app.undo(hidden).undone == 0
-            done = app.undo(revision)
+            for partly_hidden in (hidden, revision):
+                with pytest.raises(UndoConflict, match="keys that this user cannot read"):
+                    app.undo(partly_hidden)
+            app.put("app/own", ttl_s=3600)
+            own = app.delete("app/own").header.revision
+            if kind == "etcd":  # it does not say whether that was all
+                with pytest.raises(UndoConflict):
+                    app.undo(own)
+            assert app.undo(own, prefix="app/" if kind == "etcd" else "").undone == 1
+            assert app.undo_to(own, prefix="app/").deleted.keys == [b"app/own"]
+            with pytest.raises(PermissionDenied):
+                app.undo_to(revision - 1, prefix="")
+            done = app.undo(revision, skip_changed=True)
             assert done.is_restricted and done.restored.keys == [b"app/a", b"app/b", b"one"]
             done = root.undo(revision)
             assert not done.is_restricted and done.restored.keys == [b"secret"]
             assert root.get("app/c")
 
 
-async def test_a_put_with_a_ttl_gets_a_lease_of_its_own(client: Client, key: str) -> None:
-    await client.put(key, "v", ttl_s=3600)
-    lease = (await client.get(key)).lease
-    status = await client.lease_status(lease, keys=True)
-    assert (status.ttl_s, status.keys) == (3600, (key.encode(),))
-    await client.lease_revoke(lease)
+async def test_rewrites_with_a_ttl_can_be_undone(client: Client, key: str) -> None:
+    await client.put(key, "first", ttl_s=3600)
+    first = await client.get(key)
+    puts = [await client.put(key, str(ttl_s), ttl_s=ttl_s) for ttl_s in (3600, 7200)]
+    for put in reversed(puts):
+        await client.undo(put.header.revision)
+    now = await client.get(key)
+    assert (now.value, now.lease) == (first.value, first.lease)
 
 
-async def test_a_refused_put_with_a_ttl_leaves_no_lease(client: Client, key: str) -> None:
-    leases = set(await client.lease_list())
-    with pytest.raises(RequestRefused, match="key not found"):
-        await client.put(key, ttl_s=3600, ignore_value=True)
-    for wrong in ({"ttl_s": 0}, {"ttl_s": 1.5}, {"ttl_s": 9, "lease": 1}, {"ttl_s": 9, "ignore_lease": True}):
-        with pytest.raises((ValueError, TypeError), match="ttl_s"):
-            await client.put(key, **wrong)
-    assert set(await client.lease_list()) <= leases
+async def test_a_large_undo_can_be_taken_back(client: Client, key: str) -> None:
+    done = await client.undo(await filled_and_deleted(client, key, 130))
+    back = await client.undo_to(done.first_revision - 1, prefix=key)
+    assert (back.deleted.count, back.txns, await contents(client, key)) == (130, 2, {})
 
 
-async def test_a_put_whose_lease_is_in_doubt_is_not_applied(ours: str, key: str) -> None:
-    async def grant(*_, **__) -> int:
-        raise OutcomeUnknown("timed out", code="UNAVAILABLE", is_write=True)
+async def test_scattered_changes_are_read_in_runs(client: Client, key: str) -> None:
+    async def put_every(step: int) -> int:
+        puts = (Put(f"{key}{number:03}") for number in range(0, 100, step))
+        return (await client.txn(Txn().then(*puts))).header.revision
 
-    async with Client(ours) as client:
-        client._calls.write = grant
-        with pytest.raises(Unavailable, match="nothing was applied"):
-            await client.put(key, ttl_s=9)
+    runs = changed_keys.changed_keys(
+        client._past(None), prefix_range(key), await put_every(1), await put_every(2)
+    )
+    assert [len(run) async for run in runs] == [50]
+
+
+async def test_it_gives_up_on_a_key_that_is_rewritten_without_end(client: Client, key: str) -> None:
+    async def rewrite_first(request: Txn, **options):
+        await client.put(key, "same")
+        return await send(request, **options)
+
+    revision = (await client.put(key, "same")).header.revision
+    send, client.txn = client.txn, rewrite_first
+    with pytest.raises(Unavailable, match="nothing was applied"):
+        await client.undo(revision)

@@ -657,7 +657,9 @@ def test_a_client_that_gives_up_is_told_that_it_was_applied(
     # The answer comes long before the client gives up by itself.
     monkeypatch.setattr("kvstore.server.context.DEADLINE_SHARE", 0.1)
     answer = client.call("KV/DeleteRange", DELETE_ALL, timeout_s=5)
-    unfinished = "etcdserver: the keys are deleted, and still being counted"
+    unfinished = (
+        f"etcdserver: the keys are deleted, and still being counted (revision {server.store.revision})"
+    )
     assert answer[:2] == (grpc.StatusCode.ABORTED, unfinished)  # clients repeat what is UNAVAILABLE
     assert answer.trailers["quorumlog-applied"] == "yes"
     assert client.call("KV/Range", everything(count_only=True)).count == 0

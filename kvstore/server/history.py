@@ -1,0 +1,47 @@
+"""quorumlogpb.History: tells a user whether it may read all that a revision has changed. It names no key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from kvstore.errors import COMPACTED, FUTURE_REVISION
+from kvstore.mvcc.history import event_records
+from kvstore.mvcc.keys import key_of_event
+from kvstore.mvcc.view import View
+from kvstore.pb.history_pb2 import HistoryReadableRequest, HistoryReadableResponse
+from kvstore.server.calls import Call, Method
+from kvstore.server.context import ApiContext
+from kvstore.slices import Sliced
+
+_EVENTS_AT_ONCE = 256
+"""Events that are checked between two yield points."""
+
+
+class HistoryService:
+    def __init__(self, context: ApiContext) -> None:
+        self._context = context
+
+    def methods(self) -> list[Method]:
+        return [Method("/quorumlogpb.History/Readable", HistoryReadableRequest, self.readable)]
+
+    async def readable(self, request: HistoryReadableRequest, call: Call) -> HistoryReadableResponse:
+        context, access = self._context, self._context.access
+        context.admit(call)
+        await context.read_barrier(call)
+        allows = partial(access.allows_key, access.permissions(call, may_have_expired=True), is_write=False)
+        readable = await context.store.read(partial(_allows_all_keys, allows, request.revision))
+        return context.with_header(HistoryReadableResponse(readable=readable), context.store.revision)
+
+
+def _allows_all_keys(allows: Callable[[bytes], bool], revision: int, view: View) -> Sliced[bool]:
+    if revision > view.revision:
+        raise FUTURE_REVISION.error()
+    if revision <= max(view.compact_revision, 0):
+        raise COMPACTED.error()
+    for passed, record in enumerate(event_records(view.without_values(), revision, revision - 1), 1):
+        if record is not None and not allows(key_of_event(record[1])):
+            return False
+        if record is None or not passed % _EVENTS_AT_ONCE:
+            yield
+    return True
