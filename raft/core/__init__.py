@@ -6,6 +6,7 @@ ready.py            the contract with the code that drives the core
 log.py              the entries, and the commit index
 
 reads.py            linearizable reads
+follower_commit.py  a follower commits what it and the leader have on disk
 reconfiguration.py  membership changes, with changes.py and configurations.py
 transfers.py        leadership transfer; placement.py decides who should lead
 recovery.py         members that lost durable data

@@ -82,6 +82,9 @@ class Config:
     """A round of reads goes only to the quorum that confirmed the previous one. The others get it with the
     next heartbeat, or when the driver calls `Raft.round_overdue`."""
 
+    follower_commit: bool = False
+    """Make commit offers as a leader, and take them as a follower (follower_commit.py)."""
+
     def __post_init__(self) -> None:
         self.validate()
 

@@ -90,10 +90,12 @@ class Leadership:
         "commit_limit",
         "control_indexes",
         "eager_commit_index",
+        "forwarded_index",
         "has_changed",
         "is_coalescing",
         "membership",
         "noop_index",
+        "offered_index",
         "progress",
         "reads",
         "reason",
@@ -161,6 +163,10 @@ class Leadership:
         member's own commands (Config.delays_commits)."""
         self.commit_broadcast_pending = False
         """Whether a member was not told of a commit, because the next append will do that."""
+        self.forwarded_index: LogIndex = 0
+        """Index of the last command whose member waits for a commit offer (follower_commit.py)."""
+        self.offered_index: LogIndex = 0
+        """The highest commit offer of this term."""
         self._pending: deque[tuple[LogIndex, int]] = deque()
         """(last index, bytes) of what this leader has appended, until that is committed and durable here."""
         self._uncommitted_bytes = 0
@@ -242,7 +248,7 @@ class Leadership:
             if self._send_append(member, even_if_empty=False):
                 self.has_changed = True
         commit_index = self._log.commit_index
-        if self.reads.waiting and commit_index >= self.noop_index and self.reads.begin(commit_index):
+        if self.reads.waiting and commit_index >= self.noop_index and self.reads.begin(self.read_index):
             self.reads.acked(self._config.node_id, self.reads.current)
             self._send_round()
 
@@ -447,6 +453,7 @@ class Leadership:
             return
         progress.heard(self.age_ticks)
         progress.delay_ms, progress.reported_index = reply.delay_ms, reply.applied_index
+        progress.takes_offers = reply.takes_offers
         is_behind = progress.match_index < self._log.last_index
         if progress.flow is Flow.PROBE or (is_behind and not progress.is_checked):
             # Everything in flight may have been lost: an empty append finds out. Rounds of reads bring
@@ -457,15 +464,20 @@ class Leadership:
         self.continue_transfer(reply.sender)
         self.has_changed = True
 
+    @property
+    def read_index(self) -> LogIndex:
+        """The highest index that any member can have committed in this term."""
+        return max(self._log.commit_index, self.offered_index)
+
     def read_requested(self, request: ReadIndex) -> None:
         """Answer another member's reads at once if they need no round (reads.py), or else let them wait."""
-        sender, commit_index = request.sender, self._log.commit_index
+        own_id, sender, commit_index = self._config.node_id, request.sender, self._log.commit_index
         self.record_caller(sender)
-        if commit_index >= self.noop_index and self._is_confirmed_by(request):
-            own_id = self._config.node_id
-            self._send(
-                ReadIndexReply(own_id, sender, self.term, request.position, request.run_id, commit_index)
-            )
+        offered = self.offered_index if self.offered_index > commit_index else 0
+        can_answer = commit_index >= self.noop_index and (request.awaits_offers or not offered)
+        if can_answer and self._is_confirmed_by(request):
+            position, run_id = request.position, request.run_id
+            self._send(ReadIndexReply(own_id, sender, self.term, position, run_id, commit_index, offered))
         else:
             self.reads.add(sender, Waiter(request.position, request.run_id))
             self.has_changed = True

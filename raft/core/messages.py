@@ -128,6 +128,16 @@ class HeartbeatReply(_Message):
     """How long the sender's log writes take, at least 1; 0 from a release up to 0.4.0."""
     applied_index: LogIndex = 0
     """Only leader placement uses it. Ack policies rely on Applied."""
+    takes_offers: bool = False
+    """The sender commits by a CommitOffer. Releases up to 0.7.0 do not."""
+
+
+@message
+class CommitOffer(_Message):
+    """The leader has its log on disk through `index`, and is a quorum with the receiver. So whatever part of
+    it the receiver has on disk in this term is committed (follower_commit.py)."""
+
+    index: LogIndex
 
 
 @message
@@ -247,6 +257,8 @@ class ReadIndex(_Message):
     confirms_leader: bool = False
     """The sender is not recovering, so this message counts like its reply to a heartbeat (reads.py).
     Releases up to 0.5.0 neither set nor read it."""
+    awaits_offers: bool = False
+    """The sender obeys `ReadIndexReply.offered_index`. Releases up to 0.7.0 do not."""
 
 
 @message
@@ -256,6 +268,8 @@ class ReadIndexReply(_Message):
     position: int
     run_id: int
     index: LogIndex
+    offered_index: LogIndex = 0
+    """If this is higher, the reads need it instead. Unlike `index`, it may never be committed."""
 
 
 @message
@@ -322,6 +336,7 @@ Message: TypeAlias = (
     | AppendEntriesReply
     | Heartbeat
     | HeartbeatReply
+    | CommitOffer
     | RecoveryGoal
     | Acks
     | AckInterest

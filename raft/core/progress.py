@@ -101,6 +101,7 @@ class Progress:
         "regressions",
         "reported_index",
         "sent_commit",
+        "takes_offers",
         "was_active",
     )
 
@@ -116,8 +117,10 @@ class Progress:
         """The applied index in its last reply to a heartbeat. Only leader placement uses it."""
         self.delay_ms = 0
         """How long its log writes take, from the same reply; 0 if it has not said."""
+        self.takes_offers = False
+        """Whether it commits by a CommitOffer, from the same reply."""
         self.sent_commit: LogIndex = 0
-        """Highest commit index sent to it. An empty append that says nothing new is not sent."""
+        """Highest commit index or offer sent to it. An empty append that says nothing new is not sent."""
         self.regressions = 0
         """Probes in a row that it refused although it has acknowledged more."""
         self.flow = Flow.PROBE
@@ -220,7 +223,7 @@ class Progress:
         return self.paused or self.flow is Flow.SNAPSHOT
 
     def can_send_commit(self, commit_index: LogIndex) -> bool:
-        """Whether an empty append would tell the member of a commit that it can use."""
+        """Whether an empty append or an offer would tell the member of a commit that it can use."""
         return self.sent_commit < commit_index and self.sent_commit < self.next_index - 1
 
     def sent(self, last_index: LogIndex, size_bytes: int, commit_index: LogIndex) -> None:

@@ -54,6 +54,7 @@ from raft.core.errors import (
     Transferring,
     Unavailable,
 )
+from raft.core.follower_commit import FollowerCommit
 from raft.core.invariants import check_invariants, check_progress
 from raft.core.leader import Leadership
 from raft.core.log import RaftLog
@@ -63,6 +64,7 @@ from raft.core.messages import (
     AppendEntriesReply,
     ChangeReply,
     ChangeRequest,
+    CommitOffer,
     Heartbeat,
     HeartbeatReply,
     Message,
@@ -189,6 +191,7 @@ class Raft:
         self._reads = ReadRequests()
         self.placement = Placement(config, self._membership)
         self.reconfiguration = Reconfiguration(self)
+        self.follower_commit = FollowerCommit(self)
         self.transfers = Transfers(self)
         self.recovery = Recovery(self, is_recovering=is_recovering)
         # Output
@@ -298,6 +301,8 @@ class Raft:
                 self._ask_reads()
             case ReadIndexReply():
                 self._step_read_reply(message)
+            case CommitOffer():
+                self.follower_commit.handle_offer(message)
             case TimeoutNow():
                 self.transfers.handle_timeout_now(message)
             case RecoveryGoal():
@@ -464,6 +469,7 @@ class Raft:
         if not keeps_timer:
             self.election_timer.restart(role)
         # The next leader is asked for all reads that the former one has not confirmed.
+        self._reads.held.clear()
         self._reads.ask_again()
 
     def _enter_term(self, term: Term) -> None:
@@ -618,6 +624,7 @@ class Raft:
                 recovering=self.recovery.run,
                 delay_ms=speed.delay_ms or 1,
                 applied_index=self.log.applied_index,
+                takes_offers=self.config.follower_commit,
             )
         )
 
@@ -640,9 +647,10 @@ class Raft:
             # Meanwhile its entries may have been replaced, even by equal ones that are not durable yet. The
             # next append of this term reports the position again (known bug 9).
             return
-        has_advanced = done.last_index > 0 and self.log.stable_to(done.last_index, done.last_term)
-        if has_advanced and self.leadership is not None:
-            self._commit(self.leadership)
+        if done.last_index > 0 and self.log.stable_to(done.last_index, done.last_term):
+            if self.leadership is not None:
+                self._commit(self.leadership)
+            self.follower_commit.on_synced()
         if self.role is Role.CANDIDATE and self.node_id not in self._votes:
             # Every append requested in this term carries, or follows, the vote for ourselves.
             self._votes[self.node_id] = True
@@ -722,6 +730,7 @@ class Raft:
         try:
             self._check_size(message.payloads)
             leadership.append_commands(message.payloads, is_eager=True)
+            self.follower_commit.on_forwarded(message.sender, leadership)
         except ProposalDropped as error:
             reason = _DROP_REASONS[type(error)]
             self.send(
@@ -880,6 +889,7 @@ class Raft:
                 position=reads.issued,
                 run_id=self.run_id,
                 confirms_leader=not self.is_recovering,
+                awaits_offers=self.config.follower_commit,
             )
         )
 
@@ -892,7 +902,7 @@ class Raft:
 
     def _finish_reads(self, leadership: Leadership) -> None:
         """Answer all reads that a quorum has confirmed. At the leader."""
-        for _, index, waiters in leadership.reads.finish(self._membership):
+        for _, index, waiters in leadership.reads.finish(self._membership, self.log.commit_index):
             for member, (position, run_id) in waiters:
                 if member != self.node_id:
                     self.send(ReadIndexReply(self.node_id, member, self.term, position, run_id, index))
@@ -900,7 +910,11 @@ class Raft:
                     self.next_ready.reads.append(ReadState(position, index))
 
     def _step_read_reply(self, reply: ReadIndexReply) -> None:
-        if reply.run_id == self.run_id and self._reads.confirm(reply.position):
+        if reply.run_id != self.run_id:
+            return
+        if reply.offered_index > reply.index:
+            self._reads.hold(reply.position, reply.offered_index)
+        elif self._reads.confirm(reply.position):
             self.next_ready.reads.append(ReadState(reply.position, reply.index))
             self._learn_commit(reply.index)  # the reads wait until it is applied
 
@@ -1017,6 +1031,7 @@ class Raft:
             or log.next_write_index <= log.last_index
             or (log.applying_index < log.commit_index and self._may_apply())
             or ready.reads
+            or (self._reads.held and min(self._reads.held) <= log.commit_index)
             or ready.dropped
             or ready.changes
             or ready.is_rolled_back
@@ -1034,6 +1049,8 @@ class Raft:
         ready, leadership = self.next_ready, self.leadership
         ready.append = self._take_append()
         ready.apply = self._take_apply()
+        if self._reads.held:
+            ready.reads += self._reads.release(self.log.commit_index)
         if leadership is not None:
             leadership.replicate()
             check_progress(leadership, self.log.last_index)

@@ -25,6 +25,10 @@ began, so that no later leader had been elected by then. A follower's question p
 follower, unless it has lost data. So if it and the leader are a quorum, as with three voters, the leader
 answers without a round (`Leadership.read_requested`). No clock is involved.
 
+A follower may have committed what the leader has only offered (follower_commit.py). So if the highest offer
+is above the commit index, reads get that instead, and are confirmed only once it is committed: the leader
+holds a round until then, and a follower an answer that came without a round.
+
 A crash loses all of this, and the waiting clients' streams too. The random run id distinguishes an answer to
 an earlier run from one to this run.
 """
@@ -33,22 +37,28 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from raft.core.ready import ReadState
 from raft.core.types import LogIndex, Membership, NodeId
 
 ROUNDS_IN_FLIGHT_MAX: Final = 64
 """Enough for a round trip of about 200 ms. Beyond that, reads wait until a round is confirmed."""
 
+HELD_ANSWERS_MAX: Final = 256
+"""Only a follower that lags behind its leader by this many syncs reaches it."""
+
 
 class ReadRequests:
     """The reads of this node. Positions only rise."""
 
-    __slots__ = ("asked", "confirmed", "issued")
+    __slots__ = ("asked", "confirmed", "held", "issued")
 
     def __init__(self) -> None:
         self.issued = 0
         """Position of the newest read."""
         self.asked = 0
         self.confirmed = 0
+        self.held: dict[LogIndex, int] = {}
+        """For each offer that is not committed here yet, the position that its commit will confirm."""
 
     def ask_again(self) -> None:
         """The leader changed, or its answer is overdue."""
@@ -61,6 +71,17 @@ class ReadRequests:
         self.confirmed = position
         self.asked = max(self.asked, position)
         return True
+
+    def hold(self, position: int, index: LogIndex) -> None:
+        """Confirm the reads up to `position` once `index` is committed. Beyond the limit, they are asked for
+        again, as if the answer was lost."""
+        if index in self.held or len(self.held) < HELD_ANSWERS_MAX:
+            self.held[index] = max(self.held.get(index, 0), position)
+
+    def release(self, commit_index: LogIndex) -> list[ReadState]:
+        """Confirm and return the held reads whose index is committed."""
+        due = [ReadState(self.held.pop(index), index) for index in sorted(self.held) if index <= commit_index]
+        return [state for state in due if self.confirm(state.position)]
 
 
 class Waiter(NamedTuple):
@@ -106,12 +127,12 @@ class ReadRounds:
         if known is None or known.run_id != waiter.run_id or known.position < waiter.position:
             self.waiting[node_id] = waiter
 
-    def begin(self, commit_index: LogIndex) -> bool:
+    def begin(self, index: LogIndex) -> bool:
         """Begin a round if one is due; return whether one began. The caller then sends heartbeats."""
         if self.timed or not self.waiting or len(self.in_flight) >= ROUNDS_IN_FLIGHT_MAX:
             return False
         self.timed = self.current = self.current + 1
-        self.in_flight.append(Round(self.current, commit_index, tuple(self.waiting.items())))
+        self.in_flight.append(Round(self.current, index, tuple(self.waiting.items())))
         self.waiting = {}
         return True
 
@@ -124,12 +145,13 @@ class ReadRounds:
         if self._acked.get(node_id, 0) < round_number <= self.current:
             self._acked[node_id] = round_number
 
-    def finish(self, membership: Membership) -> list[Round]:
-        """Remove and return the rounds that a quorum has echoed, the oldest first."""
+    def finish(self, membership: Membership, commit_index: LogIndex) -> list[Round]:
+        """Remove and return the rounds that a quorum has echoed and whose index is committed, the oldest
+        first."""
         if not self.in_flight or (echoed := membership.quorum_index(self._acked)) < self.in_flight[0].number:
             return []
-        count = echoed - self.in_flight[0].number + 1
-        confirmed, self.in_flight = self.in_flight[:count], self.in_flight[count:]
+        confirmed = [one for one in self.in_flight if one.number <= echoed and one.index <= commit_index]
+        del self.in_flight[: len(confirmed)]
         self.quickest = [member for member, number in self._acked.items() if number >= echoed]
         if not self.in_flight:
             self.allow_next()

@@ -110,7 +110,7 @@ class HandshakeReply(_message.Message):
     def __init__(self, refusal: _Optional[_Union[Refusal, str]] = ..., text: _Optional[str] = ..., incarnation: _Optional[int] = ..., run_id: _Optional[int] = ..., start: _Optional[int] = ..., receiver_start: _Optional[int] = ..., founding: _Optional[int] = ...) -> None: ...
 
 class PeerMessage(_message.Message):
-    __slots__ = ("sender", "to", "term", "request_vote", "request_vote_reply", "pre_vote", "pre_vote_reply", "append_entries", "append_entries_reply", "heartbeat", "heartbeat_reply", "state_request", "timeout_now", "read_index", "read_index_reply", "propose", "propose_reply", "change_request", "change_reply", "recovery_goal", "acks", "ack_interest", "applied", "state_report", "link_probe", "link_report")
+    __slots__ = ("sender", "to", "term", "request_vote", "request_vote_reply", "pre_vote", "pre_vote_reply", "append_entries", "append_entries_reply", "heartbeat", "heartbeat_reply", "state_request", "timeout_now", "read_index", "read_index_reply", "propose", "propose_reply", "change_request", "change_reply", "recovery_goal", "acks", "ack_interest", "applied", "state_report", "link_probe", "link_report", "commit_offer")
     SENDER_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -137,6 +137,7 @@ class PeerMessage(_message.Message):
     STATE_REPORT_FIELD_NUMBER: _ClassVar[int]
     LINK_PROBE_FIELD_NUMBER: _ClassVar[int]
     LINK_REPORT_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_OFFER_FIELD_NUMBER: _ClassVar[int]
     sender: int
     to: int
     term: int
@@ -163,7 +164,8 @@ class PeerMessage(_message.Message):
     state_report: StateReport
     link_probe: LinkProbe
     link_report: LinkReport
-    def __init__(self, sender: _Optional[int] = ..., to: _Optional[int] = ..., term: _Optional[int] = ..., request_vote: _Optional[_Union[RequestVote, _Mapping]] = ..., request_vote_reply: _Optional[_Union[VoteReply, _Mapping]] = ..., pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[VoteReply, _Mapping]] = ..., append_entries: _Optional[_Union[AppendEntries, _Mapping]] = ..., append_entries_reply: _Optional[_Union[AppendEntriesReply, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., timeout_now: _Optional[_Union[TimeoutNow, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., propose_reply: _Optional[_Union[ProposeReply, _Mapping]] = ..., change_request: _Optional[_Union[ChangeRequest, _Mapping]] = ..., change_reply: _Optional[_Union[ChangeReply, _Mapping]] = ..., recovery_goal: _Optional[_Union[RecoveryGoal, _Mapping]] = ..., acks: _Optional[_Union[Acks, _Mapping]] = ..., ack_interest: _Optional[_Union[AckInterest, _Mapping]] = ..., applied: _Optional[_Union[Applied, _Mapping]] = ..., state_report: _Optional[_Union[StateReport, _Mapping]] = ..., link_probe: _Optional[_Union[LinkProbe, _Mapping]] = ..., link_report: _Optional[_Union[LinkReport, _Mapping]] = ...) -> None: ...
+    commit_offer: CommitOffer
+    def __init__(self, sender: _Optional[int] = ..., to: _Optional[int] = ..., term: _Optional[int] = ..., request_vote: _Optional[_Union[RequestVote, _Mapping]] = ..., request_vote_reply: _Optional[_Union[VoteReply, _Mapping]] = ..., pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[VoteReply, _Mapping]] = ..., append_entries: _Optional[_Union[AppendEntries, _Mapping]] = ..., append_entries_reply: _Optional[_Union[AppendEntriesReply, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., timeout_now: _Optional[_Union[TimeoutNow, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., propose_reply: _Optional[_Union[ProposeReply, _Mapping]] = ..., change_request: _Optional[_Union[ChangeRequest, _Mapping]] = ..., change_reply: _Optional[_Union[ChangeReply, _Mapping]] = ..., recovery_goal: _Optional[_Union[RecoveryGoal, _Mapping]] = ..., acks: _Optional[_Union[Acks, _Mapping]] = ..., ack_interest: _Optional[_Union[AckInterest, _Mapping]] = ..., applied: _Optional[_Union[Applied, _Mapping]] = ..., state_report: _Optional[_Union[StateReport, _Mapping]] = ..., link_probe: _Optional[_Union[LinkProbe, _Mapping]] = ..., link_report: _Optional[_Union[LinkReport, _Mapping]] = ..., commit_offer: _Optional[_Union[CommitOffer, _Mapping]] = ...) -> None: ...
 
 class RequestVote(_message.Message):
     __slots__ = ("last_index", "last_term", "forced")
@@ -234,16 +236,24 @@ class Heartbeat(_message.Message):
     def __init__(self, commit_index: _Optional[int] = ..., read_position: _Optional[int] = ..., quorum_delay_ms: _Optional[int] = ..., reason: _Optional[int] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("read_position", "recovering", "delay_ms", "applied_index")
+    __slots__ = ("read_position", "recovering", "delay_ms", "applied_index", "takes_offers")
     READ_POSITION_FIELD_NUMBER: _ClassVar[int]
     RECOVERING_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    TAKES_OFFERS_FIELD_NUMBER: _ClassVar[int]
     read_position: int
     recovering: int
     delay_ms: int
     applied_index: int
-    def __init__(self, read_position: _Optional[int] = ..., recovering: _Optional[int] = ..., delay_ms: _Optional[int] = ..., applied_index: _Optional[int] = ...) -> None: ...
+    takes_offers: bool
+    def __init__(self, read_position: _Optional[int] = ..., recovering: _Optional[int] = ..., delay_ms: _Optional[int] = ..., applied_index: _Optional[int] = ..., takes_offers: _Optional[bool] = ...) -> None: ...
+
+class CommitOffer(_message.Message):
+    __slots__ = ("index",)
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    def __init__(self, index: _Optional[int] = ...) -> None: ...
 
 class RecoveryGoal(_message.Message):
     __slots__ = ("run_id", "index")
@@ -336,24 +346,28 @@ class TimeoutNow(_message.Message):
     def __init__(self, reason: _Optional[int] = ...) -> None: ...
 
 class ReadIndex(_message.Message):
-    __slots__ = ("position", "run_id", "confirms_leader")
+    __slots__ = ("position", "run_id", "confirms_leader", "awaits_offers")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     CONFIRMS_LEADER_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_OFFERS_FIELD_NUMBER: _ClassVar[int]
     position: int
     run_id: int
     confirms_leader: bool
-    def __init__(self, position: _Optional[int] = ..., run_id: _Optional[int] = ..., confirms_leader: _Optional[bool] = ...) -> None: ...
+    awaits_offers: bool
+    def __init__(self, position: _Optional[int] = ..., run_id: _Optional[int] = ..., confirms_leader: _Optional[bool] = ..., awaits_offers: _Optional[bool] = ...) -> None: ...
 
 class ReadIndexReply(_message.Message):
-    __slots__ = ("position", "run_id", "index")
+    __slots__ = ("position", "run_id", "index", "offered_index")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
+    OFFERED_INDEX_FIELD_NUMBER: _ClassVar[int]
     position: int
     run_id: int
     index: int
-    def __init__(self, position: _Optional[int] = ..., run_id: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
+    offered_index: int
+    def __init__(self, position: _Optional[int] = ..., run_id: _Optional[int] = ..., index: _Optional[int] = ..., offered_index: _Optional[int] = ...) -> None: ...
 
 class Propose(_message.Message):
     __slots__ = ("request_id", "run_id", "payloads", "max_batch_delay_us")

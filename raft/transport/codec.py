@@ -63,6 +63,7 @@ _FLAT_KINDS: Final = frozenset(
     (
         "append_entries",
         "append_entries_reply",
+        "commit_offer",
         "heartbeat",
         "heartbeat_reply",
         "propose",
@@ -325,8 +326,10 @@ _ENCODERS: Final[dict[type, tuple[str, _Encoder]]] = {
             recovering=x.recovering,
             delay_ms=x.delay_ms,
             applied_index=x.applied_index,
+            takes_offers=x.takes_offers,
         ),
     ),
+    m.CommitOffer: ("commit_offer", lambda x, _: dict(index=x.index)),
     m.RecoveryGoal: ("recovery_goal", lambda x, _: pb.RecoveryGoal(run_id=x.run_id, index=x.index)),
     m.Acks: ("acks", _acks),
     m.AckInterest: ("ack_interest", lambda x, _: pb.AckInterest(wants_applied=x.wants_applied)),
@@ -354,11 +357,16 @@ _ENCODERS: Final[dict[type, tuple[str, _Encoder]]] = {
     m.TimeoutNow: ("timeout_now", lambda x, _: pb.TimeoutNow(reason=x.reason)),
     m.ReadIndex: (
         "read_index",
-        lambda x, _: dict(position=x.position, run_id=x.run_id, confirms_leader=x.confirms_leader),
+        lambda x, _: dict(
+            position=x.position,
+            run_id=x.run_id,
+            confirms_leader=x.confirms_leader,
+            awaits_offers=x.awaits_offers,
+        ),
     ),
     m.ReadIndexReply: (
         "read_index_reply",
-        lambda x, _: dict(position=x.position, run_id=x.run_id, index=x.index),
+        lambda x, _: dict(position=x.position, run_id=x.run_id, index=x.index, offered_index=x.offered_index),
     ),
     m.Propose: (
         "propose",
@@ -619,8 +627,9 @@ _DECODERS: Final[dict[str, _Decoder]] = {
         e.sender, e.to, e.term, x.commit_index, x.read_position, x.quorum_delay_ms, x.reason
     ),
     "heartbeat_reply": lambda e, x: m.HeartbeatReply(
-        e.sender, e.to, e.term, x.read_position, x.recovering, x.delay_ms, x.applied_index
+        e.sender, e.to, e.term, x.read_position, x.recovering, x.delay_ms, x.applied_index, x.takes_offers
     ),
+    "commit_offer": lambda e, x: m.CommitOffer(e.sender, e.to, e.term, x.index),
     "recovery_goal": lambda e, x: m.RecoveryGoal(e.sender, e.to, e.term, x.run_id, x.index),
     "acks": _decode_acks,
     "ack_interest": lambda e, x: m.AckInterest(e.sender, e.to, e.term, x.wants_applied),
@@ -646,8 +655,12 @@ _DECODERS: Final[dict[str, _Decoder]] = {
         tuple(x.matched),
     ),
     "timeout_now": lambda e, x: m.TimeoutNow(e.sender, e.to, e.term, x.reason),
-    "read_index": lambda e, x: m.ReadIndex(e.sender, e.to, e.term, x.position, x.run_id, x.confirms_leader),
-    "read_index_reply": lambda e, x: m.ReadIndexReply(e.sender, e.to, e.term, x.position, x.run_id, x.index),
+    "read_index": lambda e, x: m.ReadIndex(
+        e.sender, e.to, e.term, x.position, x.run_id, x.confirms_leader, x.awaits_offers
+    ),
+    "read_index_reply": lambda e, x: m.ReadIndexReply(
+        e.sender, e.to, e.term, x.position, x.run_id, x.index, x.offered_index
+    ),
     "propose": _decode_propose,
     "propose_reply": lambda e, x: m.ProposeReply(
         e.sender, e.to, e.term, x.request_id, x.run_id, DropReason(x.reason)

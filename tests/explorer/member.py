@@ -15,7 +15,7 @@ from typing import NamedTuple
 from raft.core.acks.types import AckPolicy, AckRequirement, OnTimeout, WaitPoint
 from raft.core.errors import ChangeRefused, NotLeader, ProposalDropped, TransferFailed
 from raft.core.leader import REPEATED_PROBE_BYTES_MAX, Leadership
-from raft.core.messages import Message, ReadIndex
+from raft.core.messages import Message, ReadIndex, ReadIndexReply
 from raft.core.ready import Ready
 from raft.core.types import NO_NODE, Entry, LogIndex, Membership, MembershipChange, NodeId, SnapshotMeta
 from raft.testing.checkers.invariants import Violation
@@ -42,6 +42,10 @@ class Setup:
     """Nodes that run with an empty log, and can be added."""
     older: Sequence[NodeId] = ()
     """Members whose requests for reads are those of release 0.5.0, and always need a round."""
+    offers: bool = False
+    """Whether follower commit is on."""
+    without_offers: Sequence[NodeId] = ()
+    """Members that know nothing of follower commit, like release 0.7.0."""
     pre_vote: bool = False
     """Whether pre-vote and check-quorum are on. They only prevent elections, at the cost of more states."""
     defers: bool = False
@@ -112,6 +116,7 @@ class Member(Node):
             "check_quorum": setup.pre_vote,
             "delays_commits": setup.defers,
             "asks_quorum_first": setup.defers,
+            "follower_commit": setup.offers and node_id not in setup.without_offers,
             **setup.options,
         }
         membership = Membership(frozenset(setup.voters), frozenset(setup.learners))
@@ -144,6 +149,8 @@ class Member(Node):
                 self.core.snapshot_finished(sender, last_index)
             case ReadIndex() if packet.sender in self.older:
                 self.give(replace(packet, confirms_leader=False))
+            case ReadIndexReply() if not self.config.follower_commit:
+                self.give(replace(packet, offered_index=0))
             case _:
                 self.give(packet)
         return self._work()
@@ -375,6 +382,11 @@ class Member(Node):
         _require(self.disk_copy)
         self.before_loss |= set(self._durable_log())
         vars(self).update(self.disk_copy, disk_copy={}, recovering=True)
+        self.restart()
+
+    def on_overlook_loss(self) -> None:
+        """Restart as if no data had been lost. That is unsafe in general (ADR 0019), so no walk does it."""
+        self.recovering, self.before_loss = False, frozenset()
         self.restart()
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from raft.core.types import NodeId
 from tests.explorer.member import Setup
@@ -41,12 +42,14 @@ class Model(Setup):
             "learners": self.learners,
             "spares": self.spares,
             "older": self.older,
+            "without offers": self.without_offers,
         }
         rows = {
             "members": "; ".join(f"{name} {list(ids)}" for name, ids in groups.items() if ids),
             "pre-vote": "on" if self.pre_vote else "",
             "defers": "on" if self.defers else "",
             "forwards": "on" if self.forwards else "",
+            "offers": "on" if self.offers else "",
             "prefix": "; ".join(self.prefix),
             "events": "; ".join(f"{count} x ({events})" for events, count in self.budgets.items()),
             "delays": f"{self.delays} x ({' | '.join(self.delayable) or 'any message'})"
@@ -58,6 +61,10 @@ class Model(Setup):
         lines = [f"  {label:9} {text}" for label, text in rows.items() if text]
         return "\n".join([f"{self.name}: {self.about}", *lines])
 
+
+_with_offers = partial(Model, offers=True, forwards=True)
+_OFFERING = ("1 campaign", "1 heartbeat 2", "1 heartbeat 3")
+"""From the replies, the leader learns that both take offers."""
 
 _MODELS = (
     # The paper's protocol, with asynchronous writes
@@ -279,6 +286,93 @@ _MODELS = (
         prefix=("1 campaign", "3 copy-disk", "2 campaign without 1", "3 roll-back"),
         budgets={"1,3 read": 1},
         finds=["recovering-member-confirms"],
+    ),
+    # Follower commit
+    _with_offers(
+        name="offers-and-slow-disks",
+        about="a leader and a follower sync forwarded writes in any order, and crash",
+        prefix=(*_OFFERING, "1 slow-disk", "2 slow-disk", "2 write without 3", "2 write without 3"),
+        budgets={"1,2 restart | 3 campaign": 1},
+        cuts=[(1, 3)],
+        finds=["offers-before-sync", "takes-offer-before-sync"],
+    ),
+    _with_offers(
+        name="offers-and-elections",
+        about="an offer arrives without its entry, and the next leader puts another one there",
+        prefix=(*_OFFERING, "3 slow-disk", "2 write without 3 delayed for 2"),
+        budgets={"3 campaign": 1},
+        cuts=[(1, 3), (3, 1)],
+        finds=["takes-offer-of-earlier-term"],
+    ),
+    _with_offers(
+        name="offers-and-losses",
+        about="the leader or the follower loses an entry while its offer is on the way",
+        prefix=(*_OFFERING, "2 write without 3 delayed for 2"),
+        budgets={"1,2 lose 1": 1, "3 campaign": 1},
+        cuts=[(1, 3)],
+        finds=["votes-while-recovering"],
+    ),
+    _with_offers(
+        name="offers-in-recovery",
+        about="a rolled-back member gets a deposed leader's offer",
+        prefix=(
+            *(*_OFFERING, "2 copy-disk", "2 write without 3 delayed for 2"),
+            *("3 campaign without 1", "2 roll-back"),
+        ),
+        budgets={},
+        finds=["takes-offer-while-recovering"],
+    ),
+    _with_offers(
+        name="offers-after-a-rollback",
+        about="a member gets an offer, and does not know yet that its disk has a replaced entry again",
+        prefix=(
+            *("2 campaign", "2 write without 1,3", "2 copy-disk", "1 campaign", "1 heartbeat 2"),
+            *("2 write without 3 delayed for 2", "2 roll-back", "2 overlook-loss"),
+        ),
+        budgets={},
+        cuts=[(1, 2)],
+        finds=["takes-offer-for-any-entry"],
+    ),
+    _with_offers(
+        name="offers-and-learners",
+        about="a learner of two voters writes and reads",
+        voters=(1, 2),
+        learners=(3,),
+        prefix=_OFFERING,
+        budgets={"2,3 write": 1, "3 read": 1},
+        finds=["offers-without-quorum", "offers-among-three-members", "round-ends-before-commit"],
+    ),
+    _with_offers(
+        name="offers-in-a-change",
+        about="a follower writes while a voter is removed",
+        prefix=(*_OFFERING, "1 remove 3 without 3 delayed for 2"),
+        budgets={"2 write": 1},
+        cuts=[(1, 3)],
+        finds=["offers-in-a-change"],
+    ),
+    _with_offers(
+        name="offers-and-ack-policy",
+        about="a follower writes while a policy holds commits back",
+        prefix=(*_OFFERING, "1 require-acks 2"),
+        budgets={"2 write": 1},
+        finds=["offers-under-a-policy"],
+    ),
+    _with_offers(
+        name="offers-and-reads",
+        about="members read while an offer is open, and the leader changes",
+        prefix=(*_OFFERING, "2 write without 3 delayed for 2"),
+        budgets={"1,3 read": 1, "3 campaign": 1},
+        cuts=[(2, 1)],
+        finds=["round-ignores-offer", "read-ignores-offer", "read-commits-offer", "read-confirmed-at-offer"],
+    ),
+    _with_offers(
+        name="offers-and-older-members",
+        about="a member of an older release reads while an offer is open, and a change begins",
+        without_offers=(3,),
+        prefix=(*_OFFERING, "2 write without 3 delayed for 2"),
+        budgets={"3 read": 1, "1 remove 2": 1},
+        cuts=[(2, 1)],
+        finds=["older-member-awaits-offers", "change-withdraws-offer"],
     ),
     # Leadership transfer and fast failover
     Model(

@@ -24,7 +24,7 @@ IGNORED = frozenset(
         # Accounting for a limit that no model reaches
         *("_pending", "_uncommitted_bytes"),
         # Only reported
-        *("reason", "_reason", "_has_had_leader", "counts", "views", "_last_view", "ticks"),
+        *("reason", "_reason", "_has_had_leader", "counts", "views", "_last_view", "ticks", "last_offer"),
         # Only used to choose a successor. Models name theirs
         *("placement", "recent_commits", "reported_index", "delay_ms"),
     }

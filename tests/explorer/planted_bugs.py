@@ -24,6 +24,9 @@ from raft.core.types import Membership, NodeId, Term
 from raft.testing.core_bug import CoreBug
 from raft.testing.nodes.core_node import CoreNode
 from raft.testing.planted_bugs.catalog import CORE_BUGS
+from tests.explorer.mutants import mutant
+from tests.explorer.planted_offer_bugs import OFFER_BUGS
+from tests.explorer.planted_recovery_bugs import RECOVERY_BUGS
 
 
 class KeepsDeposedGoal(Raft):
@@ -65,19 +68,7 @@ class TakesReadOfEarlierRun(Raft):
 
 def _confirming(rule: Callable[[Membership, ReadIndex], bool]) -> type[Raft]:
     """Return a core that answers a follower's reads without a round whenever `rule` allows it."""
-
-    class OtherLeadership(Leadership):
-        __slots__ = ()
-
-        def _is_confirmed_by(self, request: ReadIndex) -> bool:
-            return rule(self.membership, request)
-
-    class Core(Raft):
-        def become_leader(self) -> None:
-            super().become_leader()
-            self._leading().__class__ = OtherLeadership
-
-    return Core
+    return mutant(Leadership, _is_confirmed_by=lambda self, request: rule(self.membership, request))
 
 
 def _any_member(membership: Membership, request: ReadIndex) -> bool:
@@ -190,6 +181,8 @@ BUGS = {
         CoreBug("vote-request-before-sync", VoteRequestBeforeSync),
         CoreBug("takes-over-while-recovering", TakesOverWhileRecovering),
         CoreBug("appends-every-copy", AppendsEveryCopy),
+        *OFFER_BUGS.values(),
+        *RECOVERY_BUGS.values(),
         *(bug for bug in CORE_BUGS.values() if bug.node is CoreNode),
     )
 }

@@ -80,7 +80,7 @@ class History(NamedTuple):
     leaders: frozenset[tuple[Term, NodeId]] = frozenset()
     committed: Log = ()
     commit_terms: tuple[Term, ...] = ()
-    """For each committed entry, the term of the leader that committed it."""
+    """For each committed entry, the term in which it was committed."""
     waiting_reads: frozenset[Read] = frozenset()
 
     def configuration(self, log: Log) -> Membership:
@@ -107,11 +107,13 @@ def check_step(
     if entries := after.log[len(history.committed) : after.commit_index]:
         history = history._replace(
             committed=history.committed + entries,
-            commit_terms=history.commit_terms + (after.leader_term,) * len(entries),
+            commit_terms=history.commit_terms + (after.leader_term or entries[-1].term,) * len(entries),
         )
         holders = [member.node_id for member in members if member.has_promised(entries[-1])]
         commit_has_a_quorum(history, before, after, holders)
         ack_policy_is_met(history, after, holders)
+        if not (before.leader_term or after.leader_term):
+            leader_commits_changes_first(after, entries)
     leader_append_only(before, after)
     state_machine_safety(history, after)
     commands_were_proposed(before, after, members)
@@ -215,11 +217,15 @@ def recovery_is_complete(history: History, member: Observation) -> None:
 
 
 def commit_has_a_quorum(
-    history: History, before: Observation, leader: Observation, holders: list[NodeId]
+    history: History, before: Observation, member: Observation, holders: list[NodeId]
 ) -> None:
-    """An entry is committed only by a quorum of a configuration that was the leader's newest in this step."""
-    begin = max(len(before.log), len(history.committed))
-    if not any(is_quorum(membership, holders) for membership in history.configurations(leader.log, begin)):
+    """An entry is committed only by a quorum of a configuration that was the leader's newest in this step,
+    or when it made the offer by which a follower commits."""
+    if before.leader_term or member.leader_term:
+        possible = history.configurations(member.log, max(len(before.log), len(history.committed)))
+    else:
+        possible = [history.configuration(history.committed)]
+    if not any(is_quorum(membership, holders) for membership in possible):
         detail = f"{show_entry(history.committed[-1])} is committed, and only {holders} have it"
         raise Violation("commit_has_a_quorum", detail)
 
@@ -232,6 +238,20 @@ def ack_policy_is_met(history: History, leader: Observation, holders: list[NodeI
         return
     if len(set(holders) - {leader.node_id}) < ack.policy.requirement.replicas:
         raise Violation("ack_policy_is_met", f"{show_entry(entry)} is committed, and only {holders} have it")
+
+
+def leader_commits_changes_first(follower: Observation, entries: Log) -> None:
+    """Whoever is told that a change is complete may ask the leader for the next one."""
+    if any(entry.kind == _MEMBERSHIP for entry in entries):
+        raise Violation(
+            "leader_commits_changes_first", f"{follower.node_id} commits a change before its leader"
+        )
+
+
+def read_index_is_committed(history: History, read: Read, index: LogIndex) -> None:
+    """Otherwise the next leader's log may end before that index, and the read would wait forever."""
+    if index > len(history.committed):
+        raise Violation("read_index_is_committed", f"{read.node_id} reads at index {index}")
 
 
 def reads_are_linearizable(read: Read, index: LogIndex) -> None:
@@ -255,6 +275,7 @@ def _follow_reads(history: History, before: Observation, after: Observation) -> 
     for read in own:
         if indexes := [index for position, index in after.reads if position >= read.position]:
             reads_are_linearizable(read, min(indexes))
+            read_index_is_committed(history, read, min(indexes))
         else:
             waiting.add(read)
     return history._replace(waiting_reads=frozenset(waiting))

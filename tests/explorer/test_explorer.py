@@ -17,6 +17,7 @@ from tests.explorer.member import Member
 from tests.explorer.models import MODELS
 from tests.explorer.objects import fingerprint
 from tests.explorer.planted_bugs import BUGS, NO_BUG
+from tests.explorer.planted_offer_bugs import OFFER_BUGS
 from tests.explorer.search import explore, replay
 from tests.explorer.states import Delay, Event, StateSpace
 from tests.explorer.walks.trace import parse_setup
@@ -33,6 +34,13 @@ def assert_safe(result):
 @pytest.mark.parametrize("name", MODELS)
 def test_a_short_run_is_safe(name):
     assert_safe(explore(StateSpace(MODELS[name], NO_BUG), SHORT_RUN_STATES))
+
+
+@pytest.mark.parametrize("bug", sorted(OFFER_BUGS.keys() - {"offers-before-acknowledgement"}))
+def test_a_short_run_finds_a_missing_guard_of_follower_commit(bug):
+    """The follower's own guards make up for the one that is left out here, so only a walk's rules find it."""
+    [model] = [model for model in MODELS.values() if bug in model.finds]
+    assert isinstance(explore(StateSpace(model, BUGS[bug]), SHORT_RUN_STATES).violation, Violation)
 
 
 @pytest.mark.slow

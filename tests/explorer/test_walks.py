@@ -11,6 +11,7 @@ from raft.testing.core_bug import CoreBug
 from tests.explorer.__main__ import main
 from tests.explorer.member import EVENTS
 from tests.explorer.planted_bugs import BUGS
+from tests.explorer.planted_recovery_bugs import RECOVERY_BUGS
 from tests.explorer.walks.swarm import ALWAYS, FEATURES
 from tests.explorer.walks.trace import minimise
 from tests.explorer.walks.walk import HEAL, walk
@@ -37,7 +38,14 @@ def test_further_walks_pass(first, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "bug", ["follower-commits-own-tail", "read-joins-running-round", "vote-request-before-sync"]
+    "bug",
+    [
+        "follower-commits-own-tail",
+        "read-joins-running-round",
+        "vote-request-before-sync",
+        "offers-before-acknowledgement",
+        *RECOVERY_BUGS,
+    ],
 )
 def test_the_short_run_finds_the_bug_several_times(bug):
     failures = filter(None, (walk(seed, BUGS[bug]) for seed in range(SHORT_RUN_SEEDS)))
@@ -56,4 +64,8 @@ def test_a_cluster_that_never_serves_fails():
 
 def test_every_kind_of_event_may_occur():
     """Ticks cause heartbeats. A walk ends its own batches, and sends what is deferred if its setup defers."""
-    assert EVENTS.keys() - set(ALWAYS).union(*FEATURES) == {"heartbeat", "end-batch", "send-deferred"}
+    assert EVENTS.keys() - set(ALWAYS).union(*FEATURES, ["overlook-loss"]) == {
+        "heartbeat",
+        "end-batch",
+        "send-deferred",
+    }

@@ -9,6 +9,7 @@ from raft.core.messages import (
     AppendEntriesReply,
     ChangeReply,
     ChangeRequest,
+    CommitOffer,
     Heartbeat,
     HeartbeatReply,
     Message,
@@ -49,10 +50,13 @@ def describe(message: Message) -> str:
             text = f"Heartbeat, commit {message.commit_index}, read round {message.read_position}"
         case HeartbeatReply():
             text = f"HeartbeatReply, read round {message.read_position}"
+        case CommitOffer():
+            text = f"CommitOffer through {message.index}"
         case ReadIndex():
             text = f"ReadIndex for reads through {message.position}"
         case ReadIndexReply():
             text = f"ReadIndexReply: reads through {message.position} at index {message.index}"
+            text += f", offered {message.offered_index}" if message.offered_index else ""
         case Propose():
             text = f"Propose, batch {message.request_id} of {len(message.payloads)}"
         case ProposeReply():

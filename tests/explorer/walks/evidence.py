@@ -59,6 +59,15 @@ class Heard:
     """The latest step at which each member is known to have been in this term, with all its data."""
     contact_ticks: dict[NodeId, int] = field(default_factory=dict)
     """When the last append, heartbeat or reply to one came from each member."""
+    commit_index: LogIndex = 0
+    offered_index: LogIndex = 0
+    """The highest that the leader has sent. The same for `commit_index`."""
+    goals: dict[int, LogIndex] = field(default_factory=dict)
+    """The lowest recovery goal for each run id."""
+    losses: dict[tuple[NodeId, int], LogIndex] = field(default_factory=dict)
+    """Where a leader's log ended when it first heard that a member recovers, by member and run id."""
+    promises: dict[NodeId, LogIndex] = field(default_factory=dict)
+    """The highest index that each member has acknowledged while it was not recovering."""
 
 
 @dataclass(slots=True)
@@ -90,8 +99,18 @@ class Evidence:
         heard, sender = self.heard[packet.to, packet.term], packet.sender
         if isinstance(packet, m.AppendEntries | m.AppendEntriesReply | m.Heartbeat | m.HeartbeatReply):
             heard.contact_ticks[sender] = member.ticks
+        if getattr(packet, "recovering", 0) and member.leads and sender in member.core.leadership.progress:
+            heard.losses.setdefault((sender, packet.recovering), member.core.last_index)
         match packet:
+            case m.AppendEntries() | m.Heartbeat():
+                heard.commit_index = max(heard.commit_index, packet.commit_index)
+            case m.CommitOffer():
+                heard.offered_index = max(heard.offered_index, packet.index)
+            case m.RecoveryGoal():
+                heard.goals[packet.run_id] = min(heard.goals.get(packet.run_id, packet.index), packet.index)
             case m.AppendEntriesReply(rejected=False):
+                if not was_recovering:
+                    heard.promises[sender] = max(heard.promises.get(sender, 0), packet.match_index)
                 heard.matches[sender] = max(heard.matches.get(sender, 0), packet.match_index)
             case m.HeartbeatReply() | m.ReadIndex() if not was_recovering:
                 heard.confirmations[sender] = max(heard.confirmations.get(sender, 0), sent_step)

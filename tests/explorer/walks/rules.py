@@ -130,8 +130,9 @@ def _matches(step: Transition, evidence: Evidence) -> dict[NodeId, int]:
 
 
 def commit_is_acknowledged(step: Transition, evidence: Evidence) -> str | None:
-    """Only a leader commits: an entry of its own term, which a quorum has acknowledged (paper 5.4.2)."""
-    if len(step.history.committed) == len(step.past.committed):
+    """A leader commits an entry of its own term, which a quorum has acknowledged (paper 5.4.2). A follower
+    is the first to commit only by an offer."""
+    if len(step.history.committed) <= max(len(step.past.committed), _usable_offer(step, evidence)):
         return None
     entry = step.history.committed[-1]
     holders = [node_id for node_id, index in _matches(step, evidence).items() if index >= entry.index]
@@ -139,6 +140,13 @@ def commit_is_acknowledged(step: Transition, evidence: Evidence) -> str | None:
     if entry.term == step.after.leader_term and any(is_quorum(one, holders) for one in possible):
         return None
     return f"commits {show_entry(entry)} in term {step.member.core.term} by {holders}"
+
+
+def _usable_offer(step: Transition, evidence: Evidence) -> int:
+    """Return how far offers let a follower commit (ADR 0051)."""
+    follower, term = step.after, step.member.core.term
+    last_term, index = last_position(follower.durable[: evidence.heard[follower.node_id, term].offered_index])
+    return index if last_term == term and not follower.is_recovering else 0
 
 
 def only_conflicts_remove_entries(step: Transition, evidence: Evidence) -> str | None:
@@ -163,6 +171,7 @@ def follower_commits_what_it_is_told(step: Transition, evidence: Evidence) -> st
             told = cause.meta.index
         case _:
             told = 0
+    told = max(told, _usable_offer(step, evidence))
     return f"commits index {step.after.commit_index}" if step.after.commit_index > told else None
 
 
@@ -183,10 +192,30 @@ def _is_true(packet: object, step: Transition, evidence: Evidence) -> bool:
         case m.AppendEntriesReply(rejected=False) if step.member.hard_state.term == packet.term:
             end, leader_log = packet.match_index, evidence.tenures[packet.to, packet.term].log
             return step.after.durable[:end] in (leader_log[:end], committed[:end])
+        case m.CommitOffer():
+            return _is_true_offer(packet, step, evidence)
+        case m.ReadIndexReply():
+            return packet.index <= len(committed)
         case Snapshot(meta=meta, state=state):
             is_at_end = (meta.term, meta.index) == last_position(state)
             return is_at_end and meta.membership == step.history.configuration(state)
     return True
+
+
+def _is_true_offer(offer: m.CommitOffer, step: Transition, evidence: Evidence) -> bool:
+    """The leader has the entries on disk, they change no members and wait for no policy, and it is a quorum
+    with a receiver that it counts in this term."""
+    log = evidence.tenures[offer.sender, offer.term].log[: offer.index]
+    membership, *changes = step.history.configurations(log, step.after.commit_index)
+    promised = evidence.heard[offer.sender, offer.term].promises.get(offer.to, 0)
+    return (
+        step.after.durable[: offer.index] == log
+        and not changes
+        and not (membership.ack.policy.is_on and offer.index > step.after.commit_index)
+        and is_quorum(membership, (offer.sender, offer.to))
+        and last_position(log[:promised])[0] == offer.term
+        and (step.stance.is_batching or offer.to not in _unrecovered(offer.sender, offer.term, evidence))
+    )
 
 
 def _acknowledged(message: m.Message, evidence: Evidence) -> int:
@@ -256,6 +285,37 @@ def recovery_reaches_a_new_entry(step: Transition, evidence: Evidence) -> str | 
     return None if is_new else f"recovers by index {index}"
 
 
+def recovery_reaches_a_committed_goal(step: Transition, evidence: Evidence) -> str | None:
+    """A member recovers by a goal for this run, once the goal's own leader has reported it as committed."""
+    member = step.after
+    if member.is_recovering or not step.before.is_recovering:
+        return None
+    for index, term, _, _ in member.durable[: member.commit_index]:
+        heard = evidence.heard[member.node_id, term]
+        if heard.goals.get(step.member.core.run_id) == index <= heard.commit_index:
+            return None
+    return "recovers without a committed goal"
+
+
+def recovery_ends_on_disk(step: Transition, evidence: Evidence) -> str | None:
+    is_early = step.after.is_recovering and not step.member.core.is_recovering
+    return "takes part before its recovery is durable" if is_early else None
+
+
+def only_recovered_members_count(step: Transition, evidence: Evidence) -> str | None:
+    """After a loss, a member counts again once it has recovered and acknowledged a newer entry."""
+    for peer in _unrecovered(step.after.node_id, step.after.leader_term, evidence):
+        progress = step.member.core.leadership.progress.get(peer)
+        if progress is not None and not progress.recovering_run:
+            return f"counts {peer} again"
+    return None
+
+
+def _unrecovered(leader: NodeId, term: int, evidence: Evidence) -> list[NodeId]:
+    heard = evidence.heard[leader, term]
+    return [peer for (peer, _), index in heard.losses.items() if heard.promises.get(peer, 0) <= index]
+
+
 _RULES_OF_ALL = (
     candidate_is_entitled,
     leader_is_not_disrupted,
@@ -270,6 +330,7 @@ _RULES_OF_LEADERS = (
     matches_are_acknowledged,
     one_change_at_a_time,
     successor_has_the_log,
+    only_recovered_members_count,
 )
 _RULES_OF_OTHERS = (
     *_RULES_OF_ALL,
@@ -278,4 +339,6 @@ _RULES_OF_OTHERS = (
     only_conflicts_remove_entries,
     follower_commits_what_it_is_told,
     recovery_reaches_a_new_entry,
+    recovery_reaches_a_committed_goal,
+    recovery_ends_on_disk,
 )

@@ -37,6 +37,15 @@ FEATURES = (
 )
 """Events that a walk has together or not at all: those of member.py, and the network's in walk.py."""
 
+THEMES = (
+    {},
+    {},
+    {"lose": 2, "copy-disk": 0.5, "roll-back": 0.5, "late": 6, "tick": 8, "cut": 1, "campaign": 1},
+    {"write": 8, "read": 8, "tick": 6},
+)
+"""Each walk adds one of these. The end of a recovery needs a loss, heartbeats, late replies and a deposed
+leader together, and follower commit needs heartbeats and forwarded writes."""
+
 LIMITS = {
     "election_timeout_ticks": (3, 5),
     "append_bytes_max": (1, 1, 100, 10_000),
@@ -65,7 +74,11 @@ class Swarm(NamedTuple):
 
 def draw_swarm(random: Random) -> Swarm:
     weights: dict[str, float] = {}
-    for feature in (ALWAYS, *(feature for feature in FEATURES if random.random() < 0.5)):
+    for feature in (
+        ALWAYS,
+        random.choice(THEMES),
+        *(feature for feature in FEATURES if random.random() < 0.5),
+    ):
         for event, weight in feature.items():
             weights[event] = weights.get(event, 0) + weight * random.choice((0.4, 1, 2.5))
     setup = _draw_setup(random, has_spares="add" in weights)
@@ -96,5 +109,7 @@ def _draw_setup(random: Random, *, has_spares: bool) -> Setup:
         pre_vote=random.random() < 0.4,
         defers=random.random() < 0.5,
         forwards=True,
+        offers=random.random() < 0.9,
+        without_offers=tuple(node_id for node_id in ids if random.random() < 0.1),
         options=options,
     )

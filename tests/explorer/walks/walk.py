@@ -10,6 +10,7 @@ from itertools import accumulate, product
 from random import Random
 from typing import NamedTuple
 
+from raft.core.messages import AppendEntriesReply, HeartbeatReply
 from raft.core.types import NodeId
 from raft.testing.core_bug import CoreBug
 from tests.explorer.member import Member, Setup
@@ -63,6 +64,8 @@ class Walker:
         self._in_flight: list[Envelope] = []
         self._delayed: dict[NodeId, dict[type, list[Envelope]]] = {one: {} for one in self.cluster.members}
         """By receiver and type: messages that were lost, and duplicates. They may still arrive."""
+        self._promises: dict[tuple[NodeId, NodeId], dict[type, Envelope]] = {}
+        """By link and type: the last reply of a member that was not recovering."""
         self._faults = [event for event in self._events if event in FAULTS or event in ("cut", "roll-back")]
         self._cuts: set[tuple[NodeId, NodeId]] = set()
         self._favourite = self.cluster.members[self._random.choice(self.swarm.setup.voters)]
@@ -136,6 +139,17 @@ class Walker:
             self._delayed[packet.to].setdefault(type(packet), []).append(envelope)
         if not is_lost:
             self._take(envelope)
+        if isinstance(packet, AppendEntriesReply | HeartbeatReply):
+            self._repeat_promises(envelope)
+
+    def _repeat_promises(self, reply: Envelope) -> None:
+        """When a member reports a loss, let its last replies from before that arrive late."""
+        promises = self._promises.setdefault((reply.packet.sender, reply.packet.to), {})
+        if not reply.was_recovering:
+            promises[type(reply.packet)] = reply
+        elif self._chance(0.2):
+            for earlier in promises.values():
+                self._take(earlier)
 
     def _deliver_late(self) -> None:
         """Deliver some delayed messages to one member. Rare types are as likely as frequent ones, and recent

@@ -67,7 +67,7 @@ class RoundsModel(RuleBasedStateMachine):
 
     @rule()
     def finish(self) -> None:
-        for number, index, waiters in self.rounds.finish(voters(1, 2, 3, 4, 5)):
+        for number, index, waiters in self.rounds.finish(voters(1, 2, 3, 4, 5), self.commit):
             assert sum(max(rounds, default=0) >= number for rounds in self.echoed.values()) >= 3
             began, commit = self.began.pop(number)
             assert index == commit
@@ -95,7 +95,7 @@ def test_an_older_question_does_not_replace_a_newer_one() -> None:
     rounds.begin(0)
     rounds.acked(1, 1)
     rounds.acked(2, 1)
-    [confirmed] = rounds.finish(voters(1, 2, 3))
+    [confirmed] = rounds.finish(voters(1, 2, 3), 99)
     assert confirmed.waiters == ((2, Waiter(5, 7)),)
 
 
@@ -108,7 +108,10 @@ def test_rounds_in_flight_are_limited_and_an_echo_confirms_no_later_one() -> Non
         assert rounds.begin(10 * number) is (number <= ROUNDS_IN_FLIGHT_MAX)
     rounds.acked(1, rounds.current)
     rounds.acked(3, 2)
-    assert rounds.finish(voters(1, 2, 3)) == [(1, 10, ((2, Waiter(1, 1)),)), (2, 20, ((2, Waiter(1, 2)),))]
+    assert rounds.finish(voters(1, 2, 3), 99) == [
+        (1, 10, ((2, Waiter(1, 1)),)),
+        (2, 20, ((2, Waiter(1, 2)),)),
+    ]
     assert rounds.begin(0)
 
 
@@ -118,4 +121,4 @@ def test_an_echo_of_a_round_that_never_began_does_not_count() -> None:
         rounds.acked(node, 1_000_000)
     rounds.add(1, Waiter(1, 1))
     assert rounds.begin(4)
-    assert not rounds.finish(voters(1, 2, 3))
+    assert not rounds.finish(voters(1, 2, 3), 99)

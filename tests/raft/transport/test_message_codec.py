@@ -89,7 +89,14 @@ MESSAGES = st.one_of(
         recovering=IDS | st.just(0),
     ),
     st.builds(m.Heartbeat, **ENVELOPE, commit_index=NUMBERS, read_position=NUMBERS),
-    st.builds(m.HeartbeatReply, **ENVELOPE, read_position=NUMBERS, recovering=IDS | st.just(0)),
+    st.builds(
+        m.HeartbeatReply,
+        **ENVELOPE,
+        read_position=NUMBERS,
+        recovering=IDS | st.just(0),
+        takes_offers=st.booleans(),
+    ),
+    st.builds(m.CommitOffer, **ENVELOPE, index=NUMBERS),
     st.builds(m.RecoveryGoal, **ENVELOPE, run_id=IDS, index=NUMBERS),
     st.builds(m.Acks, **ENVELOPE, members=ALL_ACKS, wants_applied=st.booleans()),
     st.builds(m.AckInterest, **ENVELOPE, wants_applied=st.booleans()),
@@ -114,8 +121,17 @@ MESSAGES = st.one_of(
         matched=st.tuples(IDS),
     ),
     st.builds(m.TimeoutNow, **ENVELOPE),
-    st.builds(m.ReadIndex, **ENVELOPE, position=NUMBERS, run_id=IDS, confirms_leader=st.booleans()),
-    st.builds(m.ReadIndexReply, **ENVELOPE, position=NUMBERS, run_id=IDS, index=NUMBERS),
+    st.builds(
+        m.ReadIndex,
+        **ENVELOPE,
+        position=NUMBERS,
+        run_id=IDS,
+        confirms_leader=st.booleans(),
+        awaits_offers=st.booleans(),
+    ),
+    st.builds(
+        m.ReadIndexReply, **ENVELOPE, position=NUMBERS, run_id=IDS, index=NUMBERS, offered_index=NUMBERS
+    ),
     st.builds(
         m.Propose,
         **ENVELOPE,

@@ -125,6 +125,8 @@ def _show_body(message: m.Message) -> str:
             return f"Heartbeat commit={message.commit_index}" + _read(message.read_position)
         case m.HeartbeatReply():
             return "HeartbeatReply" + _read(message.read_position) + _recovering(message.recovering)
+        case m.CommitOffer():
+            return f"CommitOffer {message.index}"
         case m.RecoveryGoal():
             return f"RecoveryGoal run={message.run_id} index={message.index}"
         case m.Acks():
@@ -140,7 +142,8 @@ def _show_body(message: m.Message) -> str:
         case m.ReadIndex():
             return f"ReadIndex upto={message.position} run={message.run_id}"
         case m.ReadIndexReply():
-            return f"ReadIndexReply upto={message.position} run={message.run_id} index={message.index}"
+            index = f"{message.index} offered={message.offered_index}".removesuffix(" offered=0")
+            return f"ReadIndexReply upto={message.position} run={message.run_id} index={index}"
         case m.Propose():
             payloads = ", ".join(payload.decode() for payload in message.payloads)
             return f"Propose request_id={message.request_id} [{payloads}]"

@@ -1,0 +1,118 @@
+"""A follower commits what it and the leader have on disk, if the two are a quorum (ADR 0051).
+
+    follower                leader
+       |------ Propose ------>|
+       |<--- AppendEntries ---|
+      sync                   sync
+       |<---- CommitOffer ----|
+     commit                   |
+       |-- acknowledgement -->| commit
+
+This is Figure 2's commit rule, evaluated by the follower: a quorum has an entry of the current term on disk.
+It saves a forwarded write its second round trip. No clock is involved, and nothing is stored.
+
+So the leader is not always the first to know of a commit. Two things relied on that, and use its highest
+offer instead: reads (reads.py) and the quiet period (raft/runtime/quiet_time.py).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raft.core.messages import CommitOffer
+from raft.core.progress import Flow
+from raft.core.types import LogIndex, LogPosition, NodeId
+
+if TYPE_CHECKING:
+    from raft.core.leader import Leadership
+    from raft.core.raft import Raft
+
+
+class FollowerCommit:
+    __slots__ = ("_core", "_received", "last_offer")
+
+    def __init__(self, core: Raft) -> None:
+        self._core = core
+        self.last_offer = LogPosition(0, 0)
+        """The last offer that this member made as a leader, in whatever term."""
+        self._received = LogPosition(0, 0)
+        """The highest offer that it has received."""
+
+    def on_synced(self) -> None:
+        """More of the log is durable here: offer it, or commit what was offered."""
+        if self._core.leadership is not None:
+            self._offer(self._core.leadership)
+        else:
+            self._commit()
+
+    # --- The leader -----------------------------------------------------------------------------------------
+
+    def on_forwarded(self, sender: NodeId, leadership: Leadership) -> None:
+        """Commands from `sender` were appended. Offer them after the sync, if that member can use it."""
+        if self._core.config.follower_commit and self._may_commit(sender, leadership):
+            leadership.forwarded_index = leadership.command_index
+
+    def _offer(self, leadership: Leadership) -> None:
+        core = self._core
+        index = self._durable_part(leadership.forwarded_index)
+        if index <= leadership.read_index or self._is_reconfiguring() or self._has_ack_policy():
+            return
+        for member, progress in leadership.progress.items():
+            if progress.can_send_commit(index) and self._may_commit(member, leadership):
+                core.send(CommitOffer(core.node_id, member, core.term, index))
+                progress.sent_commit = index
+                leadership.offered_index = index
+                self.last_offer = LogPosition(core.term, index)
+
+    def _may_commit(self, member: NodeId, leadership: Leadership) -> bool:
+        progress = leadership.progress.get(member)
+        return (
+            progress is not None
+            and progress.takes_offers
+            and progress.flow is Flow.REPLICATE
+            and self._has_acknowledged_term(member, leadership)
+            and self._is_quorum_with(member, leadership)
+        )
+
+    def _has_acknowledged_term(self, member: NodeId, leadership: Leadership) -> bool:
+        """Whether the log of `member` is known to be a prefix of ours that reaches into this term."""
+        return leadership.progress[member].counted_index >= leadership.noop_index
+
+    def _is_quorum_with(self, member: NodeId, leadership: Leadership) -> bool:
+        """Not so with a learner, among more than three voters, or once this leader is no longer a voter."""
+        return leadership.membership.has_quorum((self._core.node_id, member))
+
+    def _is_reconfiguring(self) -> bool:
+        """A follower must not report a change as complete while this leader would refuse the next one."""
+        return self._core.configurations.newest.index > self._core.commit_index
+
+    def _has_ack_policy(self) -> bool:
+        """A policy holds commits back, or needs the leader's report of acknowledgements before each."""
+        return self._core.configurations.newest.membership.ack.policy.is_on
+
+    def _durable_part(self, index: LogIndex) -> LogIndex:
+        return min(index, self._core.log.stable_index)
+
+    # --- The follower ---------------------------------------------------------------------------------------
+
+    def handle_offer(self, offer: CommitOffer) -> None:
+        """Commit what `offer` allows now. The rest follows as its entries arrive and are synced."""
+        if self._core.config.follower_commit:
+            self._received = max(self._received, LogPosition(offer.term, offer.index))
+            self._commit()
+
+    def _commit(self) -> None:
+        log = self._core.log
+        index = self._durable_part(self._received.index)
+        if index > log.commit_index and self._is_offer_current() and self._counts_for(index):
+            log.commit_to(index)
+
+    def _is_offer_current(self) -> bool:
+        """The next leader may put other entries at the offered indexes."""
+        return self._received.term == self._core.term
+
+    def _counts_for(self, index: LogIndex) -> bool:
+        """Whether our copy of the entry at `index` counts towards a quorum. The leader has checked that too,
+        but this disk may have been rolled back since."""
+        core = self._core
+        return not core.is_recovering and core.log.term(index) == core.term
