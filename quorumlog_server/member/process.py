@@ -848,6 +848,7 @@ def _node_config(config: ServeConfig, directory: DataDirectory) -> NodeConfig:
         log_segment_bytes=config.log_segment_bytes,
         snapshot_bytes_per_s_max=config.snapshot_bytes_per_s_max,
         stop_drain_s=STOP_DRAIN_S,
+        follower_commit=config.follower_commit,
         allows_leader_ack=config.allows_leader_ack,
         unreplicated_entries_max=config.unreplicated_entries_max,
         unreplicated_bytes_max=config.unreplicated_bytes_max,

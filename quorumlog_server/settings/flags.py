@@ -215,6 +215,13 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "MS",
         ),
         Option(
+            "follower-commit",
+            "true",
+            "let a follower commit what it and the leader have on disk, if the two are a majority. That "
+            "saves a write at a follower one round trip. With false, this member takes no part in that",
+            is_switch=True,
+        ),
+        Option(
             "strict-reconfig-check",
             "true",
             "refuse membership changes after which the reachable members would not form a majority",
@@ -490,6 +497,7 @@ class ServeConfig:
     is_upgrade_finished: bool
     heartbeat_interval_ms: int
     election_timeout_ms: int
+    follower_commit: bool
     max_request_bytes: int
     max_txn_ops: int
     max_concurrent_streams: int
@@ -643,6 +651,7 @@ class Check:
             is_upgrade_finished=self._switch("upgrade-finished"),
             heartbeat_interval_ms=heartbeat_ms,
             election_timeout_ms=election_ms,
+            follower_commit=self._switch("follower-commit"),
             max_request_bytes=self._number("max-request-bytes", 1, REQUEST_BYTES_MAX),
             max_txn_ops=self._number("max-txn-ops", 1, 1 << 20),
             max_concurrent_streams=self._streams(),

@@ -68,6 +68,8 @@ class NodeConfig:
         heartbeat_ticks: The leader's heartbeat interval; 100 ms by default.
         election_timeout_ticks: The shortest election timeout. Each timeout is drawn between this and twice
             this; 1 to 2 s by default.
+        follower_commit: Whether a follower commits what it and the leader have on disk, where the two are a
+            quorum. That saves a proposal at a follower one round trip. Both members must have it on.
         turn_budget_s: How long the node processes messages, or applies entries, before it yields to the event
             loop.
         stop_drain_s: How long `stop` waits for proposals in flight.
@@ -127,6 +129,7 @@ class NodeConfig:
     tick_interval_s: float = 0.05
     heartbeat_ticks: int = 2
     election_timeout_ticks: int = 20
+    follower_commit: bool = True
     command_bytes_max: int = 2 * MIB
     proposals_waiting_max: int = 65_536
     proposals_waiting_bytes_max: int = 64 * MIB
@@ -258,6 +261,7 @@ class NodeConfig:
             tick_ms=max(round(self.tick_interval_s * 1000), 1),
             delays_commits=True,
             asks_quorum_first=True,
+            follower_commit=self.follower_commit,
         )
 
 

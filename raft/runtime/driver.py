@@ -216,7 +216,7 @@ class Driver:
         if ready.is_rolled_back:
             self.first_vote.disk_rolled_back()
         if ready.soft_state is not None or core.leadership is None:
-            self._quiet_time.on_ready(ready, core.role, core.commit_index)
+            self._quiet_time.on_ready(ready)
         has_group_changed = ready.membership is not None or ready.soft_state is not None
         for plugin in self._plugins.all if has_group_changed else self._plugins.active:
             plugin.on_ready(ready)
@@ -326,7 +326,7 @@ class Driver:
 
     def _after_tick(self, now_s: float) -> None:
         """Fail the calls whose deadline has passed, and do the periodic bookkeeping."""
-        self._quiet_time.committed(self._core.commit_index)
+        self._quiet_time.record_progress()
         for plugin in self._plugins.all:
             plugin.after_tick(now_s)
         self.proposals.expire(now_s)

@@ -222,8 +222,11 @@ async def _open_log(
 
 
 def _core_config(config: NodeConfig, run_id: int, machine: StateMachine) -> Config:
-    # The callers of a CheckedMachine wait until followers have applied their commands.
-    return replace(config.core_config(run_id), delays_commits=not isinstance(machine, CheckedMachine))
+    core_config = config.core_config(run_id)
+    if isinstance(machine, CheckedMachine):
+        # Its callers wait until other members have applied their commands.
+        return replace(core_config, delays_commits=False, follower_commit=False)
+    return core_config
 
 
 def _make_core(
@@ -251,7 +254,7 @@ def _quiet_time(directory: DataDirectory, log: LogStore, core: Raft, factories: 
     """Have the log record the time of its last append, and resume from the one recorded before."""
     log.last_append = _last_append(directory, log) if factories.clock_s is machine_s else None
     last_append_s = None if log.last_append is None else log.last_append.time_s
-    return QuietTime(factories.clock_s, core.commit_index, last_append_s)
+    return QuietTime(factories.clock_s, core, last_append_s)
 
 
 def _last_append(directory: DataDirectory, log: LogStore) -> LastAppend:

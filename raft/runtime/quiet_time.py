@@ -1,15 +1,15 @@
 """The quiet period: how long before its election a new leader can be sure that no write was acknowledged.
 
 A new leader has every committed entry in its log (paper 5.4.3). So no acknowledged write is newer than the
-last entry that this log received from another leader, or the last commit that is known here. What this member
-appended as a leader and did not commit was acknowledged to nobody: another leader would have sent more to
-commit it.
+last entry that this log received from another leader, the last commit that is known here, or this member's
+last commit offer (raft/core/follower_commit.py). What it appended as a leader, and neither committed nor
+offered, was acknowledged to nobody: another leader would have sent more to commit it.
 
 The measurement begins with the previous process, if that ran since the machine booted
 (raft/storage/last_append.py), and otherwise with this one. It never overestimates, even after a process
 pause: the clock is read after entries and commits have arrived, and at an election before anything of the new
-term leaves this process. A leader's own commits are recorded at the next tick, which is early enough: the
-result matters only after another election.
+term leaves this process. A leader's own commits and offers are recorded at the next tick, which is early
+enough: the result matters only after another election.
 
 But a candidate that was paused may win a term that the others have left, and know nothing of what they
 committed since. So the result is valid only once a read barrier has completed in the same term.
@@ -19,33 +19,36 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from raft.core.raft import Raft
 from raft.core.ready import Ready, Role
-from raft.core.types import LogIndex
+from raft.core.types import LogIndex, LogPosition
 
 
 class QuietTime:
-    def __init__(
-        self, clock_s: Callable[[], float], commit_index: LogIndex, last_append_s: float | None
-    ) -> None:
+    def __init__(self, clock_s: Callable[[], float], core: Raft, last_append_s: float | None) -> None:
         """`last_append_s`: by when all entries of the log had arrived, if that is known."""
         self._clock_s = clock_s
-        self._commit_index = commit_index
+        self._core = core
+        self._recorded = self._progress()
         self._since_s = clock_s()
         if last_append_s is not None:
             self._since_s = min(last_append_s, self._since_s)
         self.before_election_s = 0.0
         """The length of the quiet period before the last election that this member won."""
 
-    def committed(self, commit_index: LogIndex) -> None:
-        """Record the current commit index. To be called at each tick."""
-        if commit_index != self._commit_index:
-            self._commit_index, self._since_s = commit_index, self._clock_s()
+    def _progress(self) -> tuple[LogIndex, LogPosition]:
+        return self._core.commit_index, self._core.follower_commit.last_offer
 
-    def on_ready(self, ready: Ready, role: Role, commit_index: LogIndex) -> None:
+    def record_progress(self) -> None:
+        """Restart the quiet period if there was a commit or an offer. To be called at each tick."""
+        if (progress := self._progress()) != self._recorded:
+            self._recorded, self._since_s = progress, self._clock_s()
+
+    def on_ready(self, ready: Ready) -> None:
         """Inspect a Ready before it is processed. Not needed while this member remains the leader."""
-        self.committed(commit_index)
+        self.record_progress()
         append = ready.append
-        if role is not Role.LEADER:
+        if self._core.role is not Role.LEADER:
             if append is not None and (append.entries or append.snapshot is not None):
                 self._since_s = self._clock_s()
         elif ready.soft_state is not None:

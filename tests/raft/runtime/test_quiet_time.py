@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from raft.core.ready import Ready, Role, SoftState, StorageAppend, StorageAppendDone
@@ -16,7 +18,8 @@ class Member:
         self.now_s = 100.0
         self.role = Role.FOLLOWER
         self.commit_index = 5
-        self.quiet = QuietTime(lambda: self.now_s, 5, last_limit_s)
+        self.follower_commit = SimpleNamespace(last_offer=None)
+        self.quiet = QuietTime(lambda: self.now_s, self, last_limit_s)
 
     def passes(
         self, seconds: float, *, appends: bool = False, commits: int = 0, has_advanced: bool = False
@@ -27,10 +30,10 @@ class Member:
         append = StorageAppend([Entry(6, 1, 0, b"")], None, True, (), done) if appends else None
         state = SoftState(self.role, 1, 2) if has_advanced else None
         if has_advanced or self.role is not Role.LEADER:
-            self.quiet.on_ready(Ready(soft_state=state, append=append), self.role, self.commit_index)
+            self.quiet.on_ready(Ready(soft_state=state, append=append))
 
     def ticks(self) -> None:
-        self.quiet.committed(self.commit_index)
+        self.quiet.record_progress()
 
     def wins(self, seconds: float) -> float:
         """Be elected, with the first entry of the term, and return the quiet time."""

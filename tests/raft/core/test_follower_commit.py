@@ -1,0 +1,122 @@
+"""What follower commit saves, and what it costs. tests/explorer checks that it is safe."""
+
+from __future__ import annotations
+
+import pytest
+
+from raft.core.messages import AppendEntries, AppendEntriesReply, CommitOffer
+from raft.core.reads import HELD_ANSWERS_MAX, ReadRequests
+from raft.core.ready import Ready, Role, SoftState
+from raft.runtime.quiet_time import QuietTime
+from tests.raft.core.helpers.group import Group
+from tests.raft.core.helpers.node import Node
+
+
+def led_by_1(size=3, *, off=()):
+    def node(node_id, membership, *, options, random):
+        return Node(node_id, membership, options={"follower_commit": node_id not in off}, random=random)
+
+    group = Group(size, node=node)
+    group.elect(1)
+    group.tick(2, [1])
+    group.heard.clear()
+    return group
+
+
+def round_trips_until(group, condition):
+    hops = 0
+    while not condition():
+        assert group.round()
+        group.collect()
+        hops += 1
+    return hops / 2
+
+
+def without(kind):
+    return lambda message: not isinstance(message, kind)
+
+
+@pytest.mark.parametrize(
+    ("size", "off", "expected"),
+    [(3, (), 1), (2, (), 1), (3, [3], 1), (3, [1], 2), (3, [2], 2), (4, (), 2), (5, (), 2)],
+)
+def test_round_trips_of_a_write_at_a_follower(size, off, expected):
+    group = led_by_1(size, off=off)
+    group[2].core.propose([b"w"])
+    assert round_trips_until(group, lambda: group[2].core.applied_index == 2) == expected
+    group.run()
+    assert {node.core.applied_index for node in group.nodes.values()} == {2}
+
+
+@pytest.mark.parametrize("writer", [1, 2])
+def test_it_takes_no_more_messages(writer):
+    groups = led_by_1(), led_by_1(off=[1, 2, 3])
+    for group in groups:
+        group[writer].core.propose([b"w"])
+        group.run()
+    assert len(groups[0].heard) == len(groups[1].heard)
+
+
+@pytest.mark.parametrize("reader", [1, 2, 3])
+def test_a_read_takes_one_round_trip_while_an_offer_is_open(reader):
+    group = led_by_1()
+    group[2].core.propose([b"w"])
+    group.round()
+    group.collect()
+    group[reader].core.read_index()
+    assert round_trips_until(group, lambda: group[reader].reads) == 1
+    assert group[reader].reads == [(1, 2)]
+
+
+def test_a_heartbeat_makes_up_for_a_lost_offer():
+    group = led_by_1()
+    group[2].core.propose([b"w"])
+    group.run(without(CommitOffer))
+    assert group[2].core.applied_index == 1
+    group.tick(2, [1])
+    assert group[2].core.applied_index == 2
+
+
+def test_offers_do_not_pile_up_for_a_member_that_hangs():
+    group, window, lost = led_by_1(), 64, []
+    for _ in range(2 * window):
+        group[2].core.propose([b"w"])
+        group.run(lambda message: message.to != 3 or lost.append(type(message)))
+    assert 0 < lost.count(CommitOffer) <= window
+
+
+def test_a_read_ends_although_its_offer_is_never_committed():
+    group = led_by_1()
+    group[2].core.propose([b"w"] * 5)
+    group.run(without(AppendEntries))
+    group[3].core.read_index()
+    group.run(without(AppendEntries))
+    assert not group[3].reads
+    group.cut(1)
+    group.elect(2)
+    assert group[3].reads == [(1, 2)]
+
+
+def test_held_answers_are_limited_and_the_oldest_stay():
+    reads = ReadRequests()
+    reads.issued = 1000
+    for number in range(1, 1001):
+        reads.hold(number, number)
+    assert reads.release(2) == [(1, 1), (2, 2)]
+    assert reads.release(1000)[-1].position == reads.confirmed == HELD_ANSWERS_MAX
+
+
+def test_an_offer_ends_the_quiet_period():
+    """Otherwise the leader, elected again, would revoke a lock whose renewal a follower has acknowledged."""
+    group, now_s = led_by_1(), 0
+    quiet = QuietTime(lambda: now_s, group[1].core, None)
+    now_s = 4
+    group[2].core.propose([b"renewal"])
+    group.run(without(AppendEntriesReply))
+    assert (group[1].core.commit_index, group[2].core.applied_index) == (1, 2)
+    group[1].core.become_follower(1, 0)
+    quiet.on_ready(Ready())
+    now_s = 11
+    assert group.campaign(1, without(AppendEntries)).leads
+    quiet.on_ready(Ready(SoftState(Role.LEADER, 1, 2)))
+    assert quiet.before_election_s == 7
