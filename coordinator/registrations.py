@@ -1,0 +1,104 @@
+"""Registers the branches of TCC and XA transactions.
+
+A registration changes the state of its transaction with a compare-and-swap, so that no decision can miss a
+branch. Of concurrent writes, only one would succeed. So a node combines its registrations for one transaction
+into one write, and those that arrive meanwhile share the next. Each is accepted or refused on its own.
+
+No request is answered before its write has ended. If the request that writes for the others is cancelled, the
+next one takes over. Registrations are idempotent, so it does not matter whether that write was applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Final, TypeAlias
+from weakref import WeakValueDictionary
+
+from coordinator.errors import CoordinatorError
+from coordinator.storage import records
+from coordinator.storage.packed_kv import ACCEPTED_BYTES
+from coordinator.transaction import Branch, Transaction
+
+WRITE_BRANCHES_MAX: Final = 64
+"""The most branches in one write. Each is checked against all earlier ones, which must not stall the node."""
+
+Change: TypeAlias = Callable[[Transaction], bool]
+"""Changes a transaction, or returns False if there is nothing to do. Raises CoordinatorError."""
+
+
+@dataclass(slots=True, eq=False)
+class _Registration:
+    key: str
+    value: bytes
+    add: Change
+    error: CoordinatorError | None = None
+    is_done: bool = False
+
+
+@dataclass
+class _Queue:
+    """The registrations for one transaction. The API's limit on open requests bounds their number."""
+
+    registrations: list[_Registration] = field(default_factory=list)
+    writer: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class Registrations:
+    def __init__(self, store: Callable[[str, Change, Mapping[str, bytes]], Awaitable[None]]) -> None:
+        """`store` applies a change to a transaction, and writes the result together with further keys, which
+        the change may fill in."""
+        self._store = store
+        self._queues: WeakValueDictionary[str, _Queue] = WeakValueDictionary()
+
+    async def register(self, gid: str, branch: Branch, add: Change) -> None:
+        """Store a branch if `add` adds it to the transaction. Raises CoordinatorError."""
+        queue = self._queues.setdefault(gid, _Queue())
+        own = _Registration(*records.branch_put(gid, branch), add)
+        queue.registrations.append(own)
+        try:
+            async with queue.writer:
+                if not own.is_done:  # the lock is fair, so it is the first that waits
+                    await asyncio.sleep(0)  # requests that arrived together with it join
+                    await self._write(gid, _next_batch(queue.registrations))
+        finally:
+            queue.registrations.remove(own)
+        assert own.is_done
+        if own.error is not None:
+            raise own.error
+
+    async def _write(self, gid: str, registrations: Iterable[_Registration]) -> None:
+        batch = sorted(registrations, key=attrgetter("key"))  # as a range returns those of one revision
+        puts: dict[str, bytes] = {}
+
+        def add_all(transaction: Transaction) -> bool:
+            puts.clear()
+            for each in batch:
+                each.error = None
+                try:
+                    if each.add(transaction):
+                        puts[each.key] = each.value
+                except CoordinatorError as error:
+                    each.error = error
+            return bool(puts)
+
+        try:
+            await self._store(gid, add_all, puts)
+        except CoordinatorError as error:
+            for each in batch:  # even a refusal may rest on a branch that was not stored
+                each.error = error
+        for each in batch:
+            each.is_done = True
+
+
+def _next_batch(registrations: Iterable[_Registration]) -> Iterator[_Registration]:
+    """Yield the waiting registrations that fit into a write. A large one is written alone, so that the store
+    refuses no other because of it."""
+    size_bytes = 0
+    for count, each in enumerate(each for each in registrations if not each.is_done):
+        size_bytes += len(each.key) + len(each.value)
+        if count and (count == WRITE_BRANCHES_MAX or size_bytes > ACCEPTED_BYTES):
+            return
+        yield each
