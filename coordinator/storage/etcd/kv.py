@@ -1,6 +1,7 @@
 """The key-value interface on etcd: reads from the mirror, and writes with group commit.
 
-Writes that arrive while a txn is in flight wait for it, and then share the next one.
+Writes that arrive while a txn is in flight share the next one. `quorumlog._protocol.pacing` decides how long
+that waits for the previous one.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from coordinator.storage.etcd.mirror import Mirror, MirrorLost
 from coordinator.storage.keys import MARKER
 from coordinator.storage.kv import Item, KVUnavailable, Receiver, Write
 from kvstore.client import Client, ClientError, Header, TxnResult
+from quorumlog._protocol.pacing import Pacer, Round
 
 TIMEOUT_S: Final = 3.0
 """For a request to etcd, and again for its event. It is long enough for an election."""
@@ -23,7 +25,8 @@ HEARTBEAT_TIMEOUT_S: Final = 5.0
 """How long an executor may be silent. It outlasts a heartbeat that times out at a frozen member of etcd, or
 whose event comes late. On our own store, a process and its member fail together."""
 GROUP_WAIT_S_MAX: Final = 0.1
-"""The longest wait for the previous txn. A lost one must not delay all others until it times out."""
+"""The longest wait for the previous txn, even at the pacer's limit. Lost ones must not delay all others until
+they time out."""
 PROBE_INTERVAL_S: Final = 1.0
 """How often a process catches up by itself. Otherwise an idle one would not notice that its watch is dead."""
 
@@ -41,6 +44,7 @@ class EtcdKV:
         self._client = client
         self._mirror = Mirror(client)
         self._waiting: list[_PendingWrite] = []
+        self._pacer = Pacer()
         self._has_writes = asyncio.Event()
         self._lost: MirrorLost | None = None
         self._is_lost = asyncio.Event()
@@ -133,14 +137,19 @@ class EtcdKV:
             self._has_writes.clear()
             waiting = [pending for pending in self._waiting if not pending.revision.done()]  # not cancelled
             self._waiting.clear()
-            if in_flight := [
-                tasks.create_task(self._send([waiting[position] for position in group]))
-                for group in txns.groups(pending.write for pending in waiting)
-            ]:
-                await asyncio.wait(in_flight, timeout=GROUP_WAIT_S_MAX)
+            if waiting:
+                now_s = asyncio.get_running_loop().time()
+                sending = tasks.create_task(self._send_batch(waiting, self._pacer.begin(now_s, len(waiting))))
+                await asyncio.wait([sending], timeout=min(self._pacer.wait_s(now_s), GROUP_WAIT_S_MAX))
 
-    async def _send(self, group: Sequence[_PendingWrite]) -> None:
-        """Send one txn, and pass its results to the callers of its writes."""
+    async def _send_batch(self, batch: Sequence[_PendingWrite], begun: Round) -> None:
+        """Send writes in as many concurrent txns as they need."""
+        groups = txns.groups(pending.write for pending in batch)
+        answered = await asyncio.gather(*(self._send([batch[each] for each in group]) for group in groups))
+        self._pacer.end(asyncio.get_running_loop().time(), begun, was_replicated=all(answered))
+
+    async def _send(self, group: Sequence[_PendingWrite]) -> bool:
+        """Send one txn, and pass its results to the callers of its writes. Return False after an error."""
         before = self._mirror.revision
         try:
             txn = txns.txn_of([pending.write for pending in group])
@@ -148,11 +157,12 @@ class EtcdKV:
             await self._reach(result.header, before, result.header.revision, is_write=True)
         except Exception as error:
             _fail(group, error)
-        else:
-            for pending, response in zip(group, result.responses, strict=False):
-                assert isinstance(response, TxnResult)
-                if not pending.revision.done():
-                    pending.revision.set_result(result.header.revision if response.succeeded else None)
+            return False
+        for pending, response in zip(group, result.responses, strict=False):
+            assert isinstance(response, TxnResult)
+            if not pending.revision.done():
+                pending.revision.set_result(result.header.revision if response.succeeded else None)
+        return True
 
     async def _reach(self, header: Header, before: int, revision: int, *, is_write: bool) -> None:
         """Wait until the mirror has a revision that a response has named. The mirror had `before` when the

@@ -25,5 +25,6 @@ What else both sides use:
     trace_context   validates and forwards W3C trace contexts
     redaction       masks credentials
     backoff         the time before a retry
+    pacing          how long a batch of writes waits for the previous one
     hints           the commands that messages suggest to operators
 """

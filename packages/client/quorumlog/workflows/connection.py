@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from .._protocol.entries import FORMAT_STEPS
 from .._protocol.limits import COMMANDS_MAX
+from .._protocol.pacing import Pacer, Round
 from ..errors import OutcomeUnknown, Rejected, TransactionError, Unavailable, WorkflowNotFound
 from ..http import Reply
 from ..initiator import TIMEOUT_S, nodes_at
@@ -27,8 +28,8 @@ Answer: TypeAlias = Mapping[str, Any]
 Home: TypeAlias = str | Sequence[str] | None
 """The URLs with which a worker or a client was created. They identify its cluster."""
 
-BATCHES_MAX: Final = 2
-"""Batches in flight. Commands that come meanwhile wait for the next one, which makes it larger."""
+UNPACED_BATCHES: Final = 2
+"""This many batches may always be in flight. A further one waits for the pacer, which makes it larger."""
 SPLIT_FROM: Final = 64
 """A batch with this many writes takes no more than its share of those that are outstanding. Otherwise all
 workflows would move in step, and this process and the coordinator would each be idle while the other works.
@@ -127,6 +128,9 @@ class Connection:
         """The workflows that have a command in flight. Each has only one, so its answers come in order."""
         self._senders: set[asyncio.Task[None]] = set()
         self._is_gathering = False
+        self._pacer = Pacer()
+        self._timer: asyncio.TimerHandle | None = None
+        """Adds a sender when the next batch is due."""
 
     @property
     def backlog(self) -> int:
@@ -159,24 +163,45 @@ class Connection:
         return answer
 
     def close(self) -> None:
+        self._cancel_timer()
         for sender in self._senders:
             sender.cancel()
         while self._queue:
             self._queue.pop().answer.cancel()
 
     def _add_sender(self) -> None:
-        if len(self._senders) < BATCHES_MAX and not self._is_gathering:
+        if self._queue and not self._is_gathering and self._pace():
             self._is_gathering = True
             sender = start_task(self._send_batches(), Context())
             self._senders.add(sender)
 
+    def _pace(self) -> bool:
+        """Return whether a batch may be sent now. If not, the timer or the end of a batch tries again."""
+        if self._pacer.in_flight_batches < UNPACED_BATCHES:
+            return True
+        loop = asyncio.get_running_loop()
+        wait_s = self._pacer.wait_s(loop.time())
+        if 0 < wait_s < inf and self._timer is None:
+            self._timer = loop.call_later(wait_s, self._on_timer, context=Context())
+        return not wait_s
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._add_sender()
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
     async def _send_batches(self) -> None:
         self._is_gathering = False
         try:
-            while batch := self._next_batch():
-                if self._queue:
-                    self._add_sender()
-                await self._send(batch)
+            while self._queue and self._pace() and (batch := self._next_batch()):
+                begun = self._pacer.begin(asyncio.get_running_loop().time(), len(batch))
+                self._add_sender()
+                await self._send(batch, begun)
+                self._cancel_timer()  # the next batch may now be due earlier
         finally:
             self._senders.discard(asyncio.current_task())
 
@@ -184,7 +209,7 @@ class Connection:
         batch: list[_Command] = []
         later: list[_Command] = []
         size = 0
-        share = max(ceil((len(self._queue) + len(self._in_flight)) / BATCHES_MAX), SPLIT_FROM)
+        share = max(ceil((len(self._queue) + len(self._in_flight)) / UNPACED_BATCHES), SPLIT_FROM)
         in_flight_max = len(self._in_flight) + share
         while self._queue and len(batch) < COMMANDS_MAX and len(self._in_flight) < in_flight_max:
             if batch and size + len(self._queue[0].text) > BATCH_BYTES_MAX:
@@ -200,9 +225,10 @@ class Connection:
         self._queue.extendleft(reversed(later))
         return batch
 
-    async def _send(self, batch: Sequence[_Command]) -> None:
+    async def _send(self, batch: Sequence[_Command], begun: Round) -> None:
         head = json.dumps({"service": self._service, "process": self._worker, "cluster": self._cluster})
         body = f'{head[:-1]}, "commands": [{", ".join(command.text for command in batch)}]}}'
+        loop, was_replicated = asyncio.get_running_loop(), False
         try:
             response = await self._post("batch", body, "")
         except TransactionError as error:
@@ -215,6 +241,7 @@ class Connection:
             raise
         else:
             for command, answer in zip(batch, response["answers"], strict=True):
+                was_replicated |= not command.is_read and answer["is"] != "error"
                 if "ack" in response:  # the ack policy is not met
                     answer["ack"] = response["ack"]
                 if answer["is"] == "again":  # the response had no room for it
@@ -222,6 +249,7 @@ class Connection:
                 elif not command.answer.done():
                     command.answer.set_result(answer)
         finally:
+            self._pacer.end(loop.time(), begun, was_replicated=was_replicated)
             self._in_flight.difference_update(command.gid for command in batch if not command.is_read)
 
     async def _post(self, route: str, body: str, gid: str) -> Answer:

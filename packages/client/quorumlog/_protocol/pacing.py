@@ -1,0 +1,91 @@
+"""Decides how long a batch of writes waits for the previous one.
+
+Waiting makes batches larger, which saves CPU time. But while the previous batch is only crossing the network,
+waiting gains nothing, and costs a round trip. So, as in delay-based congestion control, the time of a round
+is split in two:
+
+    base time        what a round takes without load
+    queueing delay   the rest. It grows when a CPU on the way is the limit
+
+If the base time is long, batches are *pipelined*: they follow each other at the interval of the queueing
+delay. So they are frequent while the cluster keeps up, and large when it does not. If the base time is short,
+a batch waits until the previous one has ended or is overdue.
+
+A round that is quicker than the base time lowers it at once. It rises only as far as all recent rounds were
+slower than their writes can explain, so that sustained load is not mistaken for distance.
+
+Only speed depends on these estimates. A caller that needs two writes in order awaits the first.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from math import inf
+from typing import Final, NamedTuple
+
+IN_FLIGHT_BATCHES_MAX: Final = 16
+"""Twice as many as a steady pipeline has, so that only a stall reaches the limit."""
+BATCHES_PER_ROUND_MAX: Final = 8
+"""With this many, the average write waits for a sixteenth of a round. More would gain little."""
+INTERVAL_S_MIN: Final = 0.004
+"""About the CPU time that a round costs a cluster of slow machines, however few writes it has."""
+PIPELINED_ROUND_S_MIN: Final = 2 * INTERVAL_S_MIN
+"""A shorter round has no room for a second batch."""
+WORK_PER_WRITE_S: Final = 0.002
+"""About the CPU time that a slow machine needs for a write."""
+RECENT_ROUNDS: Final = 8
+"""The queueing delay is the median of this many rounds, so that an outlier changes little."""
+
+
+class Round(NamedTuple):
+    """A batch in flight."""
+
+    sent_s: float
+    writes: int
+    work_s: float
+    """How long a slow machine needs for its writes, and for those that were already in flight."""
+
+
+class Pacer:
+    """Measures the rounds of one sender. Call `begin` and `end` for each batch."""
+
+    def __init__(self) -> None:
+        self.in_flight_batches = 0
+        self._in_flight_writes = 0
+        self._last_sent_s = -inf
+        self._base_s = self._queueing_s = 0.0
+        self._recent: deque[tuple[float, float]] = deque(maxlen=RECENT_ROUNDS)
+        """The duration and the `work_s` of each recent round."""
+
+    @property
+    def is_pipelining(self) -> bool:
+        return self._base_s >= PIPELINED_ROUND_S_MIN
+
+    def wait_s(self, now_s: float) -> float:
+        """Return how much longer the next batch may wait for the last one; infinity at the limit."""
+        if self.in_flight_batches >= IN_FLIGHT_BATCHES_MAX:
+            return inf
+        interval_s = PIPELINED_ROUND_S_MIN + self._in_flight_writes * WORK_PER_WRITE_S  # then it is overdue
+        if self.is_pipelining:
+            interval_s = min(interval_s, self._queueing_s)
+        interval_s = max(interval_s, INTERVAL_S_MIN, self._base_s / BATCHES_PER_ROUND_MAX)
+        return round(max(self._last_sent_s + interval_s - now_s, 0.0), 3)  # timers count milliseconds
+
+    def begin(self, now_s: float, writes: int) -> Round:
+        """Record that a batch is sent."""
+        self.in_flight_batches += 1
+        self._in_flight_writes += writes
+        self._last_sent_s = now_s
+        return Round(now_s, writes, self._in_flight_writes * WORK_PER_WRITE_S)
+
+    def end(self, now_s: float, ended: Round, *, was_replicated: bool) -> None:
+        """Record that a batch has ended. Its time counts only if it `was_replicated`: an error may come at
+        once, or after a timeout."""
+        self.in_flight_batches -= 1
+        self._in_flight_writes -= ended.writes
+        if was_replicated:
+            self._recent.append((now_s - ended.sent_s, ended.work_s))
+            durations_s = sorted(took_s for took_s, _ in self._recent)
+            unexplained_s = min(took_s - work_s for took_s, work_s in self._recent)
+            self._base_s = min(max(self._base_s, unexplained_s), durations_s[0])
+            self._queueing_s = durations_s[(len(durations_s) - 1) // 2] - self._base_s
