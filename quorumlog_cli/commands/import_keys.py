@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Mapping
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvstore.key_ranges import RESERVED_PREFIX
+from quorumlog_cli.commands.key_scan import RESPONSE_BYTES_MAX
 from quorumlog_cli.commands.reserved_keys import add_repair_option
 from quorumlog_cli.console.ack_options import describe_unmet
 from quorumlog_cli.console.arguments import add_command, input_name, opened_input
@@ -17,20 +20,25 @@ from quorumlog_cli.console.runner import run
 
 if TYPE_CHECKING:
     from kvstore.client import Client, ClientError
-    from quorumlog_cli.exports.importer import Importer
+    from quorumlog_cli.exports.formats import FileLease
+    from quorumlog_cli.exports.importer import Change, Importer
     from quorumlog_cli.exports.spool import Spool
 
 _COMMAND = "quorumlog import"
 
+_JSON_KEYS_MAX = 1000
+"""How many keys of each kind the JSON of a dry run lists. It is built in memory."""
+
 _HELP = """\
 Write the keys of a file from `quorumlog export`, `etcdctl get -w json` or `consul kv export`. Existing keys
-are overwritten, and none is deleted. The whole file is checked first: if it has an error, nothing is written.
+are overwritten, and none is deleted. The whole file and your permissions are checked before the first write.
 
 Up to 128 keys and 1 MiB are written atomically. A larger import that fails midway says how far it got, and
 exits with 4. Run it again to finish it.
 
-A key keeps its lease. If the cluster does not have that lease, the key is skipped, unless you pass
---drop-leases. The coordinator's records are skipped, unless you pass --repair.
+A key keeps its lease. A lease from another cluster starts with its full TTL; if the file does not have that
+TTL, the import is refused. A key is skipped if the history shows that its lease has ended in this cluster.
+The coordinator's records are skipped, unless you pass --repair.
 """
 
 _EXAMPLES = """\
@@ -49,9 +57,15 @@ def add_arguments(subparsers: Any) -> None:
     parser.add_argument(
         "--dry-run",
         action="store_true",
-        help="check the file, and count the keys that would be created and overwritten",
+        help="check the file, and list the keys that would be created or changed",
     )
-    parser.add_argument(
+    leases = parser.add_mutually_exclusive_group()
+    leases.add_argument(
+        "--skip-missing-leases",
+        action="store_true",
+        help="grant and renew no lease, and skip the keys whose lease the cluster does not have",
+    )
+    leases.add_argument(
         "--drop-leases", action="store_true", help="write all keys without a lease, so that none expires"
     )
     add_repair_option(parser)
@@ -62,29 +76,38 @@ def run_import(args: argparse.Namespace) -> Exit:
 
     from kvstore.client import ClientError
     from quorumlog_cli.exports.importer import Importer
+    from quorumlog_cli.exports.leases import ImportLeases
     from quorumlog_cli.exports.spool import Spool
 
     async def action(client: Client, output: Output) -> Exit:
-        importer = Importer(client, is_dry_run=args.dry_run, repair=args.repair)
+        leases = ImportLeases(client, file_leases, skips_missing=args.skip_missing_leases)
+        importer = Importer(client, spool, leases, repair=args.repair)
         try:
             with Progress() as progress:
-                await importer.write(spool, lambda done: progress.bar("importing", done))
+                await importer.check(partial(progress.bar, "checking"))
+            text, details = await (_preview(importer, output) if args.dry_run else _write(importer))
         except ClientError as error:
             return _report_failure(args, importer, spool, error)
         except asyncio.CancelledError:
             if importer.written and not args.dry_run:
                 complain(_COMMAND, _how_far(importer, spool))
             raise
-        _print_summary(args, output, importer, reserved)
+        if output.is_json:
+            skipped = {"skipped_leased": importer.without_lease, "skipped_reserved": reserved}
+            output.json({"dry_run": args.dry_run, "keys": importer.written, **details, **skipped})
+        else:
+            output.line(text)
+        _print_notes(importer, reserved)
         return Exit.UNMET if importer.has_failed_policy else Exit.OK
 
     with closing(Spool()) as spool:
-        reserved = _check(args, spool)
-        return run(args, action, is_write=not args.dry_run)
+        file_leases, reserved = _check(args, spool)
+        return run(args, action, is_write=not args.dry_run, response_bytes_max=RESPONSE_BYTES_MAX)
 
 
-def _check(args: argparse.Namespace, spool: Spool) -> int:
-    """Read the whole file into `spool`. Return how many reserved keys were left out. Raises UsageError."""
+def _check(args: argparse.Namespace, spool: Spool) -> tuple[Mapping[int, FileLease], int]:
+    """Read the whole file into `spool`. Return its leases, and how many reserved keys were left out. Raises
+    UsageError."""
     from quorumlog_cli.exports.formats import Reader
     from quorumlog_cli.exports.json_stream import InvalidFile
 
@@ -102,23 +125,46 @@ def _check(args: argparse.Namespace, spool: Spool) -> int:
         raise UsageError(f"nothing was written: {input_name(args.file)}: {error}") from None
     for note in sorted(reader.notes):
         complain(_COMMAND, f"note: {note}")
-    return reserved
+    return reader.leases, reserved
 
 
-def _print_summary(args: argparse.Namespace, output: Output, importer: Importer, reserved: int) -> None:
+async def _write(importer: Importer) -> tuple[str, dict[str, Any]]:
+    """Write the keys. Return the summary as text, and as fields for JSON."""
+    with Progress() as progress:
+        await importer.write(partial(progress.bar, "importing"))
     first, last = importer.first_revision, importer.last_revision
-    if args.dry_run:
-        details = {"new": importer.written - importer.existing, "existing": importer.existing}
-        text = f"would import {_keys(importer.written)}: {details['new']} new, {importer.existing} existing"
-    else:
-        details = {"first_revision": first, "last_revision": last} if first else {}
-        revisions = f" in revision {first}" if first == last else f" in revisions {first} to {last}"
-        text = f"imported {_keys(importer.written)}{revisions if first else ''}"
-    if output.is_json:
-        skipped = {"skipped_leased": importer.without_lease, "skipped_reserved": reserved}
-        output.json({"dry_run": args.dry_run, "keys": importer.written, **details, **skipped})
-    else:
-        output.line(text)
+    text = f"imported {_keys(importer.written)}"
+    if not first:
+        return text, {}
+    revisions = f"revision {first}" if first == last else f"revisions {first} to {last}"
+    return f"{text} in {revisions}", {"first_revision": first, "last_revision": last}
+
+
+async def _preview(importer: Importer, output: Output) -> tuple[str, dict[str, Any]]:
+    """List the keys that would change. Return the summary as text, and as fields for JSON."""
+    changes: dict[str, Any] = {kind: {"count": 0, "keys": []} for kind in ("create", "change")}
+
+    def on_change(kind: Change, key: bytes) -> None:
+        changes[kind]["count"] += 1
+        if not output.is_json:
+            output.line(f"{kind}: {key.decode(errors='surrogateescape')}")
+        elif changes[kind]["count"] <= _JSON_KEYS_MAX:
+            changes[kind]["keys"].append(key)
+
+    def on_progress(done: float) -> None:
+        if not output.is_terminal:
+            progress.bar("comparing", done)
+
+    with Progress() as progress:
+        await importer.preview(on_change, on_progress)
+    new, existing = importer.written - importer.existing, importer.existing
+    text = f"would import {_keys(importer.written)}: {new} new, {existing} existing"
+    return text, {"new": new, "existing": existing, **changes}
+
+
+def _print_notes(importer: Importer, reserved: int) -> None:
+    if missing := importer.leases.missing:
+        complain(_COMMAND, f"note: the cluster lacked {missing} of the leases; each starts with its full TTL")
     if importer.without_lease:
         complain(
             _COMMAND,

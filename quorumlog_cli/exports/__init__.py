@@ -3,5 +3,6 @@
 json_stream.py  reads JSON of any size, piece by piece
 formats.py      writes an export; reads an export, or the output of etcdctl or Consul
 spool.py        keeps the checked entries until they are written
+leases.py       provides their leases
 importer.py     writes them to the store
 """

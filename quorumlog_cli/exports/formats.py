@@ -5,6 +5,7 @@ An export is JSON Lines, with keys and values as in `quorumlog_cli.console.text_
     {"quorumlog_export":1,"revision":42}
     {"key":"greeting","value":"hello"}
     {"key":"photo","value":{"base64":"/9j/4A=="},"lease":"694d8123abcd"}
+    {"lease":"694d8123abcd","ttl_s":600}
     {"end":true}
 
 The first line promises the last, so a truncated export is noticed. There is no count or checksum, which every
@@ -21,7 +22,9 @@ from __future__ import annotations
 
 import binascii
 import re
+from collections import defaultdict
 from collections.abc import Collection, Iterator
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 from quorumlog_cli.console import text_json
@@ -37,13 +40,16 @@ LAST_LINE: Final = '{"end":true}'
 
 _VERSION_FIELD: Final = "quorumlog_export"
 _ENTRY_FIELDS: Final = ("key", "value", "lease")
+_LEASE_FIELDS: Final = ("lease", "ttl_s")
 _FIRST_LINE_FIELDS: Final = (_VERSION_FIELD, "revision")
 _ETCDCTL_FIELDS: Final = ("header", "kvs", "more", "count")
-_TOP_FIELDS: Final = (*_ENTRY_FIELDS, *_FIRST_LINE_FIELDS, "end", *_ETCDCTL_FIELDS)
+_TOP_FIELDS: Final = (*_ENTRY_FIELDS, "ttl_s", *_FIRST_LINE_FIELDS, "end", *_ETCDCTL_FIELDS)
 _ETCDCTL_ENTRY_FIELDS: Final = (*_ENTRY_FIELDS, "create_revision", "mod_revision", "version")
 _CONSUL_ENTRY_FIELDS: Final = ("key", "flags", "value", "namespace", "partition")
 
 _LEASE: Final = re.compile("-?[0-9a-fA-F]{1,16}")
+_TTL_S_MAX: Final = 9_000_000_000
+"""The longest TTL that etcd and quorumlog grant."""
 
 
 class Entry(NamedTuple):
@@ -59,6 +65,16 @@ class Entry(NamedTuple):
         return len(self.key) + len(self.value)
 
 
+@dataclass(slots=True)
+class FileLease:
+    """What a file says about a lease."""
+
+    ttl_s: int | None = None
+    """0 if the lease had ended at the time of the export; None if the file does not say."""
+    revisions: tuple[int, ...] = ()
+    """The revisions at which the source may have had this lease on the first of its keys."""
+
+
 def first_line(revision: int) -> str:
     return text_json.dumps({_VERSION_FIELD: VERSION, "revision": revision})
 
@@ -66,6 +82,10 @@ def first_line(revision: int) -> str:
 def entry_line(kv: KeyValue) -> str:
     lease = {"lease": f"{kv.lease:x}"} if kv.lease else {}
     return text_json.dumps({"key": kv.key, "value": kv.value, **lease})
+
+
+def lease_line(lease: int, ttl_s: int) -> str:
+    return text_json.dumps({"lease": f"{lease:x}", "ttl_s": ttl_s})
 
 
 class Reader:
@@ -76,6 +96,9 @@ class Reader:
         self._place = (1, 1)
         """Where the object begins that is being read."""
         self._open_exports = 0
+        self._revision: object = None
+        """The revision in the latest header."""
+        self.leases: defaultdict[int, FileLease] = defaultdict(FileLease)
         self.notes: set[str] = set()
         """What the user should know about the file, although it is valid."""
 
@@ -113,7 +136,7 @@ class Reader:
                 yield from self._etcdctl_entries()
                 self._place = place
             elif name == "header":
-                self._json.skip()
+                self._etcdctl_header()
             else:
                 fields[name] = self._value(name)
             if name == _VERSION_FIELD and fields[name] != VERSION:
@@ -122,6 +145,9 @@ class Reader:
             yield self._export_entry(fields)
         elif _VERSION_FIELD in fields and fields.keys() <= set(_FIRST_LINE_FIELDS):
             self._open_exports += 1
+            self._revision = fields.get("revision")
+        elif fields.keys() == set(_LEASE_FIELDS):
+            self._export_lease(fields)
         elif fields == {"end": True}:
             self._open_exports -= 1
         elif not fields.keys() <= set(_ETCDCTL_FIELDS):
@@ -130,10 +156,30 @@ class Reader:
             self.notes.add("the file has only a part of its range: etcdctl was run with --limit")
 
     def _export_entry(self, fields: dict[str, Any]) -> Entry:
+        lease = self._lease_id(fields)
+        return self._entry(self._text(fields, "key"), self._text(fields, "value"), lease)
+
+    def _export_lease(self, fields: dict[str, Any]) -> None:
+        ttl_s = fields["ttl_s"]
+        if type(ttl_s) is not int or not 0 <= ttl_s <= _TTL_S_MAX:
+            raise self._error(f'"ttl_s" must be a whole number from 0 to {_TTL_S_MAX}')
+        self.leases[self._lease_id(fields)].ttl_s = ttl_s
+
+    def _lease_id(self, fields: dict[str, Any]) -> int:
         lease = fields.get("lease", "0")
         if not isinstance(lease, str) or not _LEASE.fullmatch(lease):
             raise self._error('"lease" must be a hexadecimal id in double quotes')
-        return self._entry(self._text(fields, "key"), self._text(fields, "value"), int(lease, 16))
+        return int(lease, 16)
+
+    def _etcdctl_header(self) -> None:
+        if self._json.peek() != "{":
+            self._json.skip()
+            return
+        for name in self._json.fields():
+            if name == "revision":
+                self._revision = self._json.scalar()
+            else:
+                self._json.skip()
 
     def _etcdctl_entries(self) -> Iterator[Entry]:
         has_keys = has_values = False
@@ -144,7 +190,7 @@ class Reader:
             if type(lease) is not int:
                 raise self._error('"lease" must be a whole number')
             value = self._base64({"value": ""} | fields, "value")  # etcdctl omits an empty value
-            yield self._entry(self._base64(fields, "key"), value, lease)
+            yield self._entry(self._base64(fields, "key"), value, lease, fields.get("mod_revision"))
         if has_keys and not has_values:
             raise self._error(
                 "no key has a value, as after `etcdctl get --keys-only`, so an import would erase them. "
@@ -155,8 +201,8 @@ class Reader:
         fields = self._object(_CONSUL_ENTRY_FIELDS)
         if "flags" not in fields:
             raise self._error(
-                '"flags" is missing. An array must be from `consul kv export`, with values in base64; for '
-                "values as text, write one object per line without the brackets"
+                '"flags" is missing. If the values are in base64, as for `consul kv import`, add "flags":0 '
+                "to each key. If they are text, write one object per line without the brackets"
             )
         if fields["flags"]:
             self.notes.add("Consul's flags are not imported: keys have none here")
@@ -166,11 +212,16 @@ class Reader:
             fields["value"] = ""
         return self._entry(self._text(fields, "key"), self._base64(fields, "value"), 0)
 
-    def _entry(self, key: bytes, value: bytes, lease: int) -> Entry:
+    def _entry(self, key: bytes, value: bytes, lease: int, mod_revision: object = None) -> Entry:
         if not key:
             raise self._error("the key is empty")
         if not -(2**63) <= lease < 2**63:
             raise self._error("the lease id has more than 64 bits")
+        if lease and not self.leases[lease].revisions:
+            named = (self._revision, mod_revision)  # with --rev, etcdctl's header has a later revision
+            self.leases[lease].revisions = tuple(
+                each for each in named if type(each) is int and 0 < each < 2**63
+            )
         return Entry(self._place[0], key, value, lease)
 
     def _object(self, names: Collection[str]) -> dict[str, Any]:

@@ -1,17 +1,16 @@
 """Writes checked entries to the store, in as few txns as the server accepts.
 
 The txns are sent one after the other, in the order of the file. So whatever ends an import, the store has the
-entries up to some line, and importing the file again finishes the job: the puts are idempotent. The largest
-entry is shown to the server first, so that a value above its limit stops the import before it begins.
+entries up to some line, and importing the file again finishes the job: the puts are idempotent.
 
-A key keeps its lease. If the cluster does not have that lease, the key is skipped: written without it, a lock
-or the address of a dead service would stay forever.
+A first pass writes nothing. It shows the server the largest entry and every key, and decides on every lease,
+so that a value above the limit, a missing permission or a missing lease stops the import before it begins.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import Final, Literal, TypeAlias
 
 from kvstore.client import (
     Client,
@@ -27,29 +26,38 @@ from kvstore.client.errors import is_too_large
 from kvstore.client.probe import probe
 from kvstore.client.results import AckReport
 from quorumlog_cli.exports.formats import Entry
+from quorumlog_cli.exports.leases import ImportLeases
 from quorumlog_cli.exports.spool import Spool
 
 BATCH_KEYS_MAX: Final = 128
 BATCH_BYTES_MAX: Final = 1024 * 1024
 """By default, etcd accepts 128 operations and 1.5 MiB in a txn. A server that accepts less gets halves."""
 
-_LEASES_MAX: Final = 4096
-"""How many leases are remembered as existing or not. Every key may have its own."""
+_NO_LEASE_TEXT: Final = (
+    "the cluster does not have the lease of this key, and the file has no TTL for it. Use the whole output "
+    "of `quorumlog export`, or pass --skip-missing-leases to skip such keys, or --drop-leases to make all "
+    "keys permanent"
+)
+
+Change: TypeAlias = Literal["create", "change"]
+OnProgress: TypeAlias = Callable[[float], None]
+_Step: TypeAlias = Callable[[list[Entry]], Awaitable[None]]
 
 
 class Importer:
-    """Writes entries, or only counts them in a dry run. Its counts stay true if a method raises."""
+    """Checks entries, and then writes or previews them. Its methods report the fraction that is done, and
+    raise ClientError. Its counts stay true even then."""
 
-    def __init__(self, client: Client, *, is_dry_run: bool, repair: bool) -> None:
+    def __init__(self, client: Client, spool: Spool, leases: ImportLeases, *, repair: bool) -> None:
         self._client = client
-        self._is_dry_run = is_dry_run
+        self._spool = spool
         self._repair = repair
-        self._leases: dict[int, bool] = {}
+        self.leases = leases
         self.line = 0
         """The line of the first entry that is being written."""
         self.written = 0
         self.existing = 0
-        """How many of the written keys the store already has. Only a dry run finds that out."""
+        """How many of the written keys the store already has. Only `preview` finds that out."""
         self.without_lease = 0
         """How many keys were skipped because their lease does not exist."""
         self.first_revision = self.last_revision = 0
@@ -58,46 +66,87 @@ class Importer:
         self.has_failed_policy = False
         """Whether the server has reported that as an error."""
 
-    async def write(self, spool: Spool, on_progress: Callable[[float], None]) -> None:
-        """Write all entries, and report the fraction that is done. Raises ClientError."""
-        if spool.largest is not None:
-            await self._check(spool.largest)
-        for batch in _batches(spool):
-            await self._write_batch(batch)
-            on_progress((self.written + self.without_lease) / spool.count)
+    async def check(self, on_progress: OnProgress) -> None:
+        """Raise RequestRefused if an entry cannot be written."""
+        if self._spool.largest is not None:
+            await self._check(self._spool.largest)
+        await self._each_batch(self._check_batch, on_progress)
+
+    async def write(self, on_progress: OnProgress) -> None:
+        await self._each_batch(self._write_batch, on_progress)
+
+    async def preview(self, on_change: Callable[[Change, bytes], None], on_progress: OnProgress) -> None:
+        """Count as `write` would, and report each key that is absent, or has another value or lease."""
+        await self._each_batch(lambda batch: self._preview_batch(batch, on_change), on_progress)
+
+    async def _each_batch(self, step: _Step, on_progress: OnProgress) -> None:
+        done = 0
+        for batch in _batches(self._spool):
+            await self._within_limits(step, batch)
+            done += len(batch)
+            on_progress(done / self._spool.count)
+
+    async def _within_limits(self, step: _Step, batch: list[Entry]) -> None:
+        """Apply `step` to `batch`, or to its halves if the server finds it too large."""
+        self.line = batch[0].line
+        try:
+            await step(batch)
+        except RequestRefused as error:
+            if len(batch) == 1 or not is_too_large(error):
+                raise
+            await self._within_limits(step, batch[: len(batch) // 2])
+            await self._within_limits(step, batch[len(batch) // 2 :])
+
+    async def _check_batch(self, batch: list[Entry]) -> None:
+        if (refused := await self.leases.plan(batch)) is not None:
+            self.line = refused.line
+            raise RequestRefused(_NO_LEASE_TEXT, code="NOT_FOUND")
+        kept = _last_of_each_key(self.leases.kept(batch))
+        try:
+            await probe(self._client, (Put(each.key, lease=each.lease) for each in kept), repair=self._repair)
+        except RequestRefused as error:
+            if not is_too_large(error):
+                for entry in kept:  # to name the line of the key that is refused
+                    await self._check(entry)
+            raise
 
     async def _write_batch(self, batch: list[Entry]) -> None:
-        self.line = batch[0].line
-        kept = await self._with_live_leases(batch)
-        try:
-            if kept:
-                await (self._count_existing(kept) if self._is_dry_run else self._put(kept))
-        except RequestRefused as error:
-            if len(batch) > 1 and is_too_large(error):
-                await self._write_batch(batch[: len(batch) // 2])
-                await self._write_batch(batch[len(batch) // 2 :])
-                return
-            self._leases.clear()
-            if len(await self._with_live_leases(kept)) < len(kept):  # a lease has just ended
-                await self._write_batch(batch)
-                return
-            for entry in kept:  # to name the line of the key that is refused
-                await self._check(entry)
-            self.line = batch[0].line
-            raise
+        await self.leases.provide(batch)
+        while kept := self.leases.kept(batch):
+            try:
+                await self._put(kept)
+                break
+            except RequestRefused as error:
+                if is_too_large(error) or not await self.leases.skip_ended(kept):
+                    raise
+        self._count(batch, kept)
+
+    async def _preview_batch(self, batch: list[Entry], on_change: Callable[[Change, bytes], None]) -> None:
+        kept = self.leases.kept(batch)
+        found = await self._client.txn(Txn(success=tuple(Range(entry.key) for entry in kept)))
+        stored = {kv.key: kv for read in found.responses if isinstance(read, RangeResult) for kv in read.kvs}
+        for entry in _last_of_each_key(kept):
+            if (kv := stored.get(entry.key)) is None:
+                on_change("create", entry.key)
+            elif (kv.value, kv.lease) != (entry.value, entry.lease):
+                on_change("change", entry.key)
+        self.existing += sum(entry.key in stored for entry in kept)
+        self._count(batch, kept)
+
+    def _count(self, batch: list[Entry], kept: list[Entry]) -> None:
         self.written += len(kept)
         self.without_lease += len(batch) - len(kept)
 
     async def _check(self, entry: Entry) -> None:
         """Raise RequestRefused if the server would refuse `entry`, for its size or for a permission."""
         self.line = entry.line
-        put = Put(entry.key, entry.value)
+        put = Put(entry.key, entry.value, entry.lease)
         excess_bytes = Txn(failure=(put,)).to_request().ByteSize() - put.to_request().ByteSize()
-        await probe(self._client, [Put(entry.key, entry.value[excess_bytes:])], repair=self._repair)
+        shortened = Put(entry.key, entry.value[excess_bytes:], entry.lease)
+        await probe(self._client, [shortened], repair=self._repair)
 
     async def _put(self, batch: list[Entry]) -> None:
-        # A txn must not put a key twice. The later entry wins, as it does in separate txns.
-        puts = tuple({entry.key: Put(entry.key, entry.value, entry.lease) for entry in batch}.values())
+        puts = tuple(Put(entry.key, entry.value, entry.lease) for entry in _last_of_each_key(batch))
         try:
             if len(puts) == 1:  # the largest value that the server accepts does not fit into a txn
                 (put,) = puts
@@ -112,21 +161,10 @@ class Importer:
             self.unmet = ack
         self.first_revision, self.last_revision = self.first_revision or revision, revision
 
-    async def _count_existing(self, batch: list[Entry]) -> None:
-        await probe(self._client, map(Put, {entry.key for entry in batch}), repair=self._repair)
-        reads = tuple(Range(entry.key, count_only=True) for entry in batch)
-        found = await self._client.txn(Txn(success=reads))
-        self.existing += sum(read.count for read in found.responses if isinstance(read, RangeResult))
 
-    async def _with_live_leases(self, batch: list[Entry]) -> list[Entry]:
-        return [entry for entry in batch if not entry.lease or await self._has_lease(entry.lease)]
-
-    async def _has_lease(self, lease: int) -> bool:
-        if lease not in self._leases:
-            if len(self._leases) >= _LEASES_MAX:
-                self._leases.clear()
-            self._leases[lease] = await self._client.lease_status(lease) is not None
-        return self._leases[lease]
+def _last_of_each_key(batch: list[Entry]) -> list[Entry]:
+    """A txn must not put a key twice. The later entry wins, as it does in separate txns."""
+    return list({entry.key: entry for entry in batch}.values())
 
 
 def _batches(entries: Iterable[Entry]) -> Iterator[list[Entry]]:

@@ -6,8 +6,9 @@ import asyncio
 import json
 import subprocess
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -25,13 +26,11 @@ from kvstore.client import (
     prefix_range,
 )
 from quorumlog_cli.commands.key_scan import KeyScan
-from quorumlog_cli.exports.formats import Entry
-from quorumlog_cli.exports.importer import Importer
-from quorumlog_cli.exports.spool import Spool
 from quorumlog_cli.main import main
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.cluster.cluster import LocalCluster
 from tests.support.etcd import ETCDCTL
+from tests.support.kvstore.replicas import LocalServer
 from tests.support.users import APP, require_login
 
 DATA = st.binary() | st.text().map(str.encode)
@@ -47,12 +46,19 @@ def client(etcd: str) -> Iterator[SyncClient]:
 def run(etcd: str, capsysbinary: pytest.CaptureFixture[bytes]):
     """Runs a command in this process, which is faster. Returns its status, its output and its errors."""
 
-    def command(*arguments: object) -> tuple[int, str, str]:
-        status = main([*map(str, arguments), "--endpoints", etcd, "--timeout", "60"])
+    def command(*arguments: object, at: str = etcd) -> tuple[int, str, str]:
+        status = main([*map(str, arguments), "--endpoints", at, "--timeout", "60"])
         out, err = capsysbinary.readouterr()
         return status, out.decode(errors="replace"), err.decode()
 
     return command
+
+
+@pytest.fixture
+def ours(tmp_path: Path) -> Iterator[str]:
+    server = LocalServer(str(tmp_path / "ours"))
+    yield f"127.0.0.1:{server.port}"
+    server.stop()
 
 
 @pytest.fixture
@@ -162,18 +168,23 @@ def test_a_value_above_the_limit_of_the_server_prevents_every_write(run, client,
 
 
 def test_a_dry_run(run, client, key, file) -> None:
-    revision = client.put(f"{key}a", "old").header.revision
-    file.write_bytes(lines({f"{key}{name}": "new" for name in "abc"}))
-    assert run("import", file, "--dry-run") == (0, "would import 3 keys: 2 new, 1 existing\n", "")
-    assert json.loads(run("import", file, "--dry-run", "-o", "json")[1])["new"] == 2
-    assert client.range(key).header.revision == revision
+    client.put(f"{key}d", "new", ttl_s=600)
+    put_all(client, {f"{key}a": "old", f"{key}b": "new"})
+    before = client.get_prefix(key).kvs
+    file.write_bytes(lines({f"{key}{name}": "new" for name in "abcd"}))
+    listed = f"change: {key}a\ncreate: {key}c\nchange: {key}d\n"
+    assert run("import", file, "--dry-run") == (0, listed + "would import 4 keys: 1 new, 3 existing\n", "")
+    found = json.loads(run("import", file, "--dry-run", "-o", "text-json")[1])
+    assert (found["new"], found["change"]) == (1, {"count": 2, "keys": [f"{key}a", f"{key}d"]})
+    assert client.get_prefix(key).kvs == before
 
 
-def test_a_key_keeps_its_lease_or_is_skipped(run, client, key, file) -> None:
+@pytest.mark.parametrize("command", [("export",), ("get", "-o", "json")])
+def test_a_key_keeps_its_lease_until_that_ends_in_this_cluster(run, client, key, file, command) -> None:
     lease = client.lease_grant(600)
-    client.put(key, "v", lease=lease)
-    file.write_text(run("export", key)[1])
+    revision = client.put(key, "v", lease=lease).header.revision
     client.delete(key)
+    file.write_text(run(*command, key, "--rev", revision)[1])
     assert run("import", file)[0] == 0 and client.get(key).lease == lease
     client.lease_revoke(lease)
     status, out, errors = run("import", file)
@@ -182,22 +193,66 @@ def test_a_key_keeps_its_lease_or_is_skipped(run, client, key, file) -> None:
     assert run("import", file, "--drop-leases")[0] == 0 and client.get(key).lease == 0
 
 
-async def test_a_lease_that_ends_during_an_import(etcd: str, key: str) -> None:
-    class Revoking(Client):
-        async def lease_status(self, lease_id: int):
-            found = await super().lease_status(lease_id)
-            if found is not None:
-                await self.lease_revoke(lease_id)
-            return found
+@pytest.mark.parametrize("is_to_etcd", [False, True])
+def test_keys_move_to_another_cluster_with_their_ttl(run, etcd, ours, key, file, is_to_etcd) -> None:
+    def leases(client: SyncClient) -> dict:
+        return {kv.key: (kv.lease, client.lease_status(kv.lease).ttl_s) for kv in client.get_prefix(key)}
 
-    async with Revoking(etcd, timeout_s=60) as client:
-        importer = Importer(client, is_dry_run=False, repair=False)
-        with closing(Spool()) as spool:
-            spool.add(Entry(1, f"{key}a".encode(), b"", await client.lease_grant(600)))
-            spool.add(Entry(2, f"{key}b".encode(), b""))
-            await importer.write(spool, lambda done: None)
-        assert (importer.written, importer.without_lease) == (1, 1)
-        assert [kv.key for kv in await client.get_prefix(key)] == [f"{key}b".encode()]
+    source, target = (ours, etcd) if is_to_etcd else (etcd, ours)
+    with SyncClient(source, timeout_s=60) as old, SyncClient(target, timeout_s=60) as new:
+        assert run("txn", "--then", f"put {key}own v --ttl 1h", at=source)[0] == 0
+        shared, ended = old.lease_grant(600), old.lease_grant(600)
+        puts = (
+            Put(key + name, lease=lease) for name, lease in {"a": shared, "b": shared, "c": ended}.items()
+        )
+        revision = old.txn(Txn().then(*puts)).header.revision
+        old.lease_revoke(ended)
+        file.write_text(run("export", key, "--prefix", "--rev", revision, at=source)[1])
+        assert "3 new" in run("import", file, "--dry-run", at=target)[1]
+        assert run("import", file, "--skip-missing-leases", at=target)[:2] == (0, "imported 0 keys\n")
+        assert new.lease_status(shared) is None
+        for _ in range(2):
+            assert run("import", file, at=target)[0] == 0
+            assert leases(new) == leases(old) and leases(new)[f"{key}own".encode()][1] == 3600
+
+
+def test_only_a_lease_from_another_cluster_is_renewed(run, client, key, file, monkeypatch) -> None:
+    monkeypatch.setattr(Client, "lease_keep_alive", renew := AsyncMock(return_value=600))
+    client.put(key, "v", ttl_s=600)
+    exported = run("export", key)[1]
+    for text, renewals in ((exported, 0), (exported.replace('"revision":', '"revision":999'), 1)):
+        file.write_text(text)
+        assert run("import", file)[0] == 0 and renew.call_count == renewals
+
+
+@pytest.mark.parametrize("revision", [1, 2**60])
+def test_an_unknown_lease_without_a_ttl_prevents_every_write(run, client, key, file, revision) -> None:
+    file.write_bytes(
+        b'{"quorumlog_export":1,"revision":%d}\n' % revision
+        + lines({f"{key}{n}": "v" for n in range(200)})
+        + b'{"key":"%bleased","value":"","lease":"7e57"}\n{"end":true}' % key.encode()
+    )
+    for options in ((), ("--dry-run",)):
+        status, _, errors = run("import", file, *options)
+        assert status == 1 and "line 202" in errors and "--drop-leases" in errors
+    assert not stored(client, key)
+    assert run("import", file, "--skip-missing-leases")[0] == 0 and len(stored(client, key)) == 200
+
+
+def test_a_lease_that_ends_during_an_import(run, client, key, file, monkeypatch) -> None:
+    async def revoking(self, lease_id: int):
+        if found := await real(self, lease_id):
+            await self.lease_revoke(lease_id)
+        return found
+
+    client.txn(Txn().then(Put(f"{key}a", ttl_s=600), Put(f"{key}b")))
+    file.write_text(run("export", key, "--prefix")[1])
+    client.delete_prefix(key)
+    real = Client.lease_status
+    monkeypatch.setattr(Client, "lease_status", revoking)
+    found = json.loads(run("import", file, "-o", "json")[1])
+    assert (found["keys"], found["skipped_leased"]) == (1, 1)
+    assert list(stored(client, key)) == [f"{key}b".encode()]
 
 
 @pytest.mark.parametrize("failure", [Unavailable, OutcomeUnknown])
@@ -287,13 +342,14 @@ def test_the_records_of_the_coordinator_and_low_limits(tmp_path: Path, kind: str
 
 
 @pytest.mark.slow
-def test_a_key_that_the_user_may_not_write(tmp_path: Path) -> None:
-    with member(tmp_path, "etcd") as endpoint:
+@pytest.mark.parametrize("kind", ["etcd", "quorumlog"])
+def test_a_key_that_the_user_may_not_write(tmp_path: Path, kind: str) -> None:
+    with member(tmp_path, kind) as endpoint:
         require_login(endpoint)
-        data = lines({"app/a": "the largest", "other": "v", "app/b": "v"})
+        data = lines({f"app/{n}": "the largest" for n in range(200)} | {"other": "v", "app/b": "v"})
         for options in ((), ("--dry-run",)):
             outcome = quorumlog(
                 "import", *options, "--user", APP, "--timeout=50", stdin=data, endpoints=endpoint
             )
-            assert_one_line(outcome, 1, "nothing was written", "line 2", "permission denied")
+            assert_one_line(outcome, 1, "nothing was written", "line 201", "permission denied")
         assert ok(quorumlog("ls", "app/", "--user", APP, "--timeout=50", endpoints=endpoint)) == ""

@@ -1,0 +1,112 @@
+"""Provides the leases of the keys that an import writes.
+
+A key keeps its lease: without it, a lock or the address of a dead service would stay forever. A lease keeps
+its id, so keys that shared it still do, and a repeated import adds no lease.
+
+A lease is *local* if the cluster's history has its key with that lease, at the revision of the file. The id
+of the cluster would not prove that, since clusters that were started with the same settings share it.
+
+    the lease                              the cluster has it    the cluster lacks it
+    is local, or ended before the export   use it                skip its keys: they would be gone anyway
+    any other, with a TTL in the file      renew it              grant it
+    any other                              use it                refuse the import
+
+A lease is granted or renewed just before its first key is written. If the import ends there, it expires.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Final, Literal, TypeVar
+
+from kvstore.client import Client, PolicyUnmet, RequestRefused
+from quorumlog_cli.exports.formats import Entry, FileLease
+
+_REQUESTS_AT_ONCE: Final = 32
+"""Every key may have a lease of its own, and a request names only one."""
+
+T = TypeVar("T")
+_Action = Literal["use", "skip", "renew", "grant", "refuse"]
+
+
+class ImportLeases:
+    """The leases of one file. Methods raise ClientError."""
+
+    def __init__(self, client: Client, in_file: Mapping[int, FileLease], *, skips_missing: bool) -> None:
+        """With `skips_missing`, the leases of the cluster are used as they are, and none is granted."""
+        self._client = client
+        self._in_file = in_file
+        self._skips_missing = skips_missing
+        self._actions: dict[int, _Action] = {0: "use"}
+        self.missing = 0
+        """How many leases the import has to grant."""
+
+    async def plan(self, batch: Sequence[Entry]) -> Entry | None:
+        """Decide on the leases of `batch`. Return the first entry whose lease cannot be provided."""
+        keys = {entry.lease: entry.key for entry in reversed(batch) if entry.lease not in self._actions}
+        actions = await for_each_lease(lambda lease: self._action(lease, keys[lease]), keys)
+        self._actions |= actions
+        self.missing += list(actions.values()).count("grant")
+        return next((entry for entry in batch if self._actions[entry.lease] == "refuse"), None)
+
+    def kept(self, batch: Sequence[Entry]) -> list[Entry]:
+        """Return the entries that are not skipped."""
+        return [entry for entry in batch if self._actions[entry.lease] != "skip"]
+
+    async def provide(self, batch: Sequence[Entry]) -> None:
+        """Grant or renew the leases of `batch` that still need it."""
+        due = {entry.lease for entry in batch if self._actions[entry.lease] in ("grant", "renew")}
+        await for_each_lease(self._provide, due)
+
+    async def skip_ended(self, batch: Sequence[Entry]) -> bool:
+        """Skip the keys of the provided leases that have ended meanwhile. Return whether there are any."""
+        used = {entry.lease for entry in batch if entry.lease and self._actions[entry.lease] == "use"}
+        statuses = await for_each_lease(self._client.lease_status, used)
+        ended = [lease for lease, status in statuses.items() if status is None]
+        for lease in ended:
+            self._actions[lease] = "skip"
+        return bool(ended)
+
+    async def _action(self, lease: int, key: bytes) -> _Action:
+        exists, ttl_s = await self._client.lease_status(lease) is not None, self._in_file[lease].ttl_s
+        if self._skips_missing or ttl_s == 0 or await self._is_local(lease, key):
+            return "use" if exists else "skip"
+        if ttl_s is None:
+            return "use" if exists else "refuse"
+        return "renew" if exists else "grant"
+
+    async def _is_local(self, lease: int, key: bytes) -> bool:
+        for revision in self._in_file[lease].revisions:
+            with suppress(RequestRefused):  # a future or compacted revision, or no permission to read
+                found = await self._client.get(key, revision=revision)
+                if found is not None and found.lease == lease:
+                    return True
+        return False
+
+    async def _provide(self, lease: int) -> None:
+        if self._actions[lease] == "grant" or await self._client.lease_keep_alive(lease) <= 0:
+            ttl_s = self._in_file[lease].ttl_s
+            assert ttl_s is not None
+            try:
+                with suppress(PolicyUnmet):  # granted all the same. The puts report on the policy
+                    await self._client.lease_grant(ttl_s, lease_id=lease)
+            except RequestRefused:
+                if await self._client.lease_status(lease) is None:  # otherwise another import was faster
+                    raise
+        self._actions[lease] = "use"
+
+
+async def for_each_lease(request: Callable[[int], Awaitable[T]], leases: Iterable[int]) -> dict[int, T]:
+    """Return the result of `request` for each lease. Several requests run at a time."""
+    results: dict[int, T] = {}
+    remaining = iter(leases)
+    while group := list(islice(remaining, _REQUESTS_AT_ONCE)):
+        outcomes = await asyncio.gather(*map(request, group), return_exceptions=True)
+        for lease, outcome in zip(group, outcomes, strict=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+            results[lease] = outcome
+    return results
