@@ -16,6 +16,7 @@
     errors          what a failed call means: whether to retry it, and whether a write was applied
     acks            semi-sync: acknowledgements beyond a majority
     lease, lock     leases, locks with fencing tokens, and leader elections
+    ttl             the leases of puts with a TTL
     ranges, pager   reads of a range, and their pagination
     watch           changes, as they happen
     prefix_cache    a local copy of the keys under a prefix, which a watch keeps up to date
