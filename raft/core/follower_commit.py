@@ -39,11 +39,12 @@ class FollowerCommit:
         """The highest offer that it has received."""
 
     def on_synced(self) -> None:
-        """More of the log is durable here: offer it, or commit what was offered."""
-        if self._core.leadership is not None:
-            self._offer(self._core.leadership)
-        else:
+        """More of the log is durable here: commit what was offered, or offer it with the next Ready."""
+        leadership = self._core.leadership
+        if leadership is None:
             self._commit()
+        elif leadership.forwarded_index > self._core.commit_index:
+            leadership.has_changed = True
 
     # --- The leader -----------------------------------------------------------------------------------------
 
@@ -52,10 +53,11 @@ class FollowerCommit:
         if self._core.config.follower_commit and self._may_commit(sender, leadership):
             leadership.forwarded_index = leadership.command_index
 
-    def _offer(self, leadership: Leadership) -> None:
+    def send_offers(self, leadership: Leadership) -> None:
+        """Offer the durable forwarded commands to each member that was sent entries which it could commit."""
         core = self._core
         index = self._durable_part(leadership.forwarded_index)
-        if index <= leadership.read_index or self._is_reconfiguring() or self._has_ack_policy():
+        if index <= core.commit_index or self._is_reconfiguring() or self._has_ack_policy():
             return
         for member, progress in leadership.progress.items():
             if progress.can_send_commit(index) and self._may_commit(member, leadership):

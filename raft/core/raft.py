@@ -1053,6 +1053,8 @@ class Raft:
             ready.reads += self._reads.release(self.log.commit_index)
         if leadership is not None:
             leadership.replicate()
+            if leadership.forwarded_index > self.log.commit_index:
+                self.follower_commit.send_offers(leadership)
             check_progress(leadership, self.log.last_index)
             if leadership.reads.in_flight:
                 self._finish_reads(leadership)  # a group of one confirms its reads in the same turn

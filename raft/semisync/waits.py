@@ -5,8 +5,8 @@ request.
 
 They are evaluated once per turn of the driver, after its entries were applied, and only if something changed:
 a member's progress, the policy or its state, the term, or what this member has applied. The leader reports
-each member's progress before it reports that an entry is committed, so a write is never evaluated against a
-stale report.
+each member's progress before it reports that an entry is committed, so under a policy a write is never
+evaluated against a stale report. Without one, a follower may commit first, and then waits for the report.
 
 A write waits from its application until the timeout of the policy, or of its caller. It never waits beyond
 the deadline of the proposal, when the caller is gone. Under `degrade`, a write without a request of its own

@@ -214,7 +214,7 @@ def _is_true_offer(offer: m.CommitOffer, step: Transition, evidence: Evidence) -
         and not (membership.ack.policy.is_on and offer.index > step.after.commit_index)
         and is_quorum(membership, (offer.sender, offer.to))
         and last_position(log[:promised])[0] == offer.term
-        and (step.stance.is_batching or offer.to not in _unrecovered(offer.sender, offer.term, evidence))
+        and offer.to not in _unrecovered(offer.sender, offer.term, evidence)
     )
 
 

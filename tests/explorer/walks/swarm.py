@@ -39,12 +39,12 @@ FEATURES = (
 
 THEMES = (
     {},
-    {},
+    {"write-many": 3, "disconnect": 4, "cut": 2},
     {"lose": 2, "copy-disk": 0.5, "roll-back": 0.5, "late": 6, "tick": 8, "cut": 1, "campaign": 1},
     {"write": 8, "read": 8, "tick": 6},
 )
-"""Each walk adds one of these. The end of a recovery needs a loss, heartbeats, late replies and a deposed
-leader together, and follower commit needs heartbeats and forwarded writes."""
+"""Each walk adds one of these, because some rules need several kinds of events together: probes of a log with
+an unacknowledged tail, the end of a recovery, and follower commit."""
 
 LIMITS = {
     "election_timeout_ticks": (3, 5),

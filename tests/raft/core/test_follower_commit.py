@@ -77,6 +77,15 @@ def test_a_heartbeat_makes_up_for_a_lost_offer():
     assert group[2].core.applied_index == 2
 
 
+def test_an_append_that_a_busy_leader_held_back_is_offered_too():
+    group = led_by_1()
+    group[1].core.set_coalescing(True)
+    group[2].core.propose([b"first"])
+    group.round()
+    group[2].core.propose([b"second"])
+    assert round_trips_until(group, lambda: group[2].core.applied_index == 3) == 1.5
+
+
 def test_offers_do_not_pile_up_for_a_member_that_hangs():
     group, window, lost = led_by_1(), 64, []
     for _ in range(2 * window):
