@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measure how long a case of the search for faults takes, for each kind of fault.
+"""Measure how long a case of the search for faults takes, for each of the default faults.
 
     python bench/fault_search.py
 
@@ -26,7 +26,7 @@ import pytest
 
 from bench import runner
 from bench.runner import Result
-from quorumlog_cli.testing.search.cases import KINDS, Case
+from quorumlog_cli.testing.search.cases import DEFAULT_KINDS, Case
 from quorumlog_cli.testing.search.pytest_runs import PytestRuns
 
 TEST = """
@@ -48,9 +48,9 @@ def measure() -> dict[str, list[float]]:
     times: dict[str, list[float]] = defaultdict(list)
     run = PytestRuns._run
 
-    def timed(runs: PytestRuns, case: Case | None) -> object:
+    def timed(runs: PytestRuns, case: Case | None, stalls_s: Sequence[float]) -> object:
         began_s = time.monotonic()
-        result = run(runs, case)
+        result = run(runs, case, stalls_s)
         if case is not None:
             times[case.kind].append(time.monotonic() - began_s)
         return result
@@ -72,7 +72,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _benchmark(arguments: argparse.Namespace) -> Result:
     times = measure()
     lines = [f"\n{'fault':<16} {'cases':>5} {'median s':>9} {'max s':>6}"]
-    for kind in KINDS:
+    for kind in DEFAULT_KINDS:
         each = times[kind]
         lines.append(f"{kind:<16} {len(each):>5} {statistics.median(each):>9.2f} {max(each):>6.2f}")
     return Result("\n".join(lines))

@@ -24,6 +24,8 @@ _RUNS: Final[pytest.StashKey[PytestRuns]] = pytest.StashKey()
 _REFUSAL: Final = pytest.StashKey[str]()
 """Why they cannot be."""
 _CASE: Final[pytest.StashKey[Case]] = pytest.StashKey()
+_TIMER: Final = pytest.StashKey[Any]()
+"""The settings with which pytest-timeout limits a test with its fixtures."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -38,6 +40,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="CASE",
         help="run only this case of tests marked quorumlog_everywhere, such as txn:balance:1:lost-response",
     )
+    group.addoption(
+        "--quorumlog-keep-going",
+        action="store_true",
+        help="go on after a case of quorumlog_everywhere has failed, and list all that fail",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -46,8 +53,8 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line(
         "markers",
-        "quorumlog_everywhere(budget_s, timeout_s, raises, share_nodes, user, password): runs the test "
-        "again with each fault at each of its requests to quorumlog_cluster",
+        "quorumlog_everywhere(budget_s, timeout_s, raises, share_nodes, user, password, faults, hold_s): "
+        "runs the test again with each fault at each of its requests to quorumlog_cluster",
     )
     if text := config.getoption("quorumlog_case"):
         from quorumlog_cli.testing.search.cases import Case
@@ -103,7 +110,8 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
         from quorumlog_cli.testing.search.pytest_runs import PytestRuns
         from quorumlog_cli.testing.search.search import Options
 
-        runs = item.stash[_RUNS] = PytestRuns(item, Options(*marker.args, **marker.kwargs))
+        options = Options(*marker.args, **marker.kwargs)
+        runs = item.stash[_RUNS] = PytestRuns(item, options, item.stash.get(_TIMER, None))
     except Exception as error:  # here it would end the whole session, so the test's setup reports it
         item.stash[_REFUSAL] = str(error)
         return None
@@ -116,6 +124,16 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
         item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     return True
+
+
+@pytest.hookimpl(tryfirst=True, optionalhook=True)
+def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool | None:
+    """Note the limit of pytest-timeout. If it is only for the function, `timeout_s` replaces it in a case."""
+    if runs := item.stash.get(_RUNS, None):
+        return True if settings.func_only and runs.has_time_limit else None
+    if not settings.func_only:
+        item.stash[_TIMER] = settings
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)

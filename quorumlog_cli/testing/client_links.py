@@ -59,16 +59,26 @@ class ClientLink(Relay):
             self._conversations = {
                 old: each for old, each in self._conversations.items() if old in self.splices
             }
-            self._conversations[splice] = Conversation(splice)
+            self._conversations[splice] = Conversation(splice, self._target[1])
         conversation = self._conversations[splice]
         if self._mode == "refuse" or splice.is_torn:
             conversation.reset()
         self._losses = [loss for loss in self._losses if loss.repeats or not loss.happened.is_set()]
         if is_outward:
             return await self._requests(conversation, data)
-        for sent in conversation.connection.from_server(data):
-            await self._before_response(Exchange(conversation, sent))
+        await self._responses(conversation, data)
         return data
+
+    async def _responses(self, conversation: Conversation, data: bytes) -> None:
+        begun, completed = conversation.connection.from_server(data)
+        try:
+            for sent in begun:
+                await self._before_response(Exchange(conversation, sent))
+            for sent, response in completed:
+                await self._interceptor().before_message(Exchange(conversation, sent), response)
+        finally:
+            for sent, response in completed:
+                await self._interceptor().after_message(Exchange(conversation, sent), response)
 
     async def _requests(self, conversation: Conversation, data: bytes) -> bytes:
         """Return the bytes from a client that are not held."""

@@ -14,9 +14,9 @@ import os
 import signal
 import threading
 import warnings
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -40,6 +40,7 @@ from quorumlog_cli.testing.peer_links import PeerLinks
 from quorumlog_cli.testing.recorder import Recorder
 from quorumlog_cli.testing.requests import OPERATIONS
 from quorumlog_cli.testing.warnings import FaultNotInjected, StaleRead
+from quorumlog_cli.testing.without_faults import WithoutFaults
 
 T = TypeVar("T")
 
@@ -447,28 +448,15 @@ class LocalCluster:
             elif node.state == "stopped":
                 self.restart(node)
 
-    @contextmanager
-    def without_faults(self) -> Iterator[None]:
+    def without_faults(self) -> WithoutFaults:
         """Keep the search for faults away from a test's setup or checks: `with cluster.without_faults():`.
 
-        Entering waits until a fault that the search has injected is over. Within the block, it leaves the
-        requests of all clients alone. Outside a search, this does nothing.
+        Entering waits until a fault that the search has injected is over, so use `async with` in a coroutine.
+        Within the block, the search leaves the requests of all clients alone. Only a watch that was opened
+        earlier can break. Outside a search, this does nothing.
         """
         self._checked()
-        interceptor = self._interceptor
-
-        async def enter() -> None:
-            await interceptor.wait_for_fault()
-            interceptor.exemptions += 1
-
-        async def leave() -> None:
-            interceptor.exemptions -= 1
-
-        self._run(enter())
-        try:
-            yield
-        finally:
-            self._run(leave())
+        return WithoutFaults(self._interceptor, self._submit)
 
     def assert_linearizable(self, **options: Any) -> None:
         """Check the reads and writes of all recorded clients so far. This needs a leader.
@@ -536,10 +524,13 @@ class LocalCluster:
         self._events.append(f"{now} {text}")
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        return self._submit(work).result()
+
+    def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         if self._thread is None or not self._thread.is_alive():
             work.close()
             raise ClusterError("only the process that started the cluster can control it, not a forked child")
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
 
 
 def _signal(node: LocalNode, expected: State, *numbers: int) -> None:

@@ -13,12 +13,15 @@ import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from typing import Final, NamedTuple
+from urllib.parse import unquote
 
 import hpack
 import httptools
 
-from quorumlog_cli.testing.requests import Request
+from quorumlog_cli.testing.requests import OTHER, Request
+from quorumlog_cli.testing.responses import Response
 
 MESSAGE_BYTES_MAX: Final = 64 << 20
 """For a decompressed gRPC message. A node accepts much less."""
@@ -32,6 +35,8 @@ _PRIORITY_BYTES: Final = 5
 _GRPC_PREFIX_BYTES: Final = 5
 _GZIP_OR_DEFLATE: Final = zlib.MAX_WBITS | 32
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+_STREAMING: Final = ("watch", "lease_keep_alive", "observe")
+"""In JSON, each line of the response to these operations is a message."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -66,12 +71,53 @@ class Piece(NamedTuple):
     completed: Sequence[Sent] = ()
 
 
+class Received(NamedTuple):
+    """What some bytes from the server contain."""
+
+    begun: list[Sent]
+    """The requests whose responses begin in them."""
+    completed: list[tuple[Sent, Response]]
+    """The messages that end in them, each with its request."""
+
+
 @dataclass
 class _Stream:
     headers: Sequence[tuple[bytes, bytes]] = ()
     content: bytearray = field(default_factory=bytearray)
     """The beginning of the next request."""
     unanswered: list[Sent] = field(default_factory=list)
+    """The requests whose responses have not begun."""
+    received: bytearray = field(default_factory=bytearray)
+    """The beginning of the next response."""
+    _pending: list[Sent] = field(default_factory=list)
+    """The requests whose first message is not complete."""
+    _current: Sent | None = None
+    _watches: dict[int, Sent] = field(default_factory=dict)
+    """By their ids. One gRPC call can carry many."""
+
+    def add(self, requests: Sequence[Sent]) -> None:
+        self.unanswered += requests
+        self._pending += [sent for sent in requests if not sent.request.controls_watch]
+
+    @property
+    def next(self) -> Sent | None:
+        """The request that the next message answers, unless that belongs to an earlier watch."""
+        return self._pending[0] if self._pending else self._current
+
+    def attribute(self, body: bytes, status: str = "") -> Iterator[tuple[Sent, Response]]:
+        """Yield a message with the request that it answers, if there is one."""
+        if (sent := self.next) is None:
+            return
+        response = Response(sent.request, body, status)
+        if sent.request.operation == "watch" and (message := response.message) is not None:
+            if not message.created:
+                if watch := self._watches.get(message.watch_id):
+                    yield watch, Response(watch.request, body)
+                return
+            self._watches[message.watch_id] = sent
+        self._current = sent
+        del self._pending[:1]
+        yield sent, response
 
 
 class Connection:
@@ -104,11 +150,11 @@ class Connection:
                 self._is_invalid = True
         return [*pieces, Piece(data)]
 
-    def from_server(self, data: bytes) -> list[Sent]:
-        """Take the server's next bytes, and return the requests whose responses begin in them."""
+    def from_server(self, data: bytes) -> Received:
+        """Take the server's next bytes."""
         if self._protocol is None:
             self._early += data
-            return []
+            return Received([], [])
         return self._protocol.from_server(data)
 
     def is_open(self, stream: int) -> bool:
@@ -122,6 +168,7 @@ class _Http1:
         self._parser = httptools.HttpRequestParser(self)
         self._url, self._body = bytearray(), bytearray()
         self._completed: list[Request] = []
+        self._responses = _Http1Responses(self.streams[0])
 
     def from_client(self, data: bytes) -> list[Piece]:
         stream = self.streams[0]
@@ -131,14 +178,14 @@ class _Http1:
         if completed:
             self._completed.clear()
             stream.content.clear()
-            stream.unanswered += completed
+            stream.add(completed)
         return [Piece(data, 0, completed)]
 
-    def from_server(self, data: bytes) -> list[Sent]:
+    def from_server(self, data: bytes) -> Received:
         if data == _CONTINUE:
-            return []
-        answered, self.streams[0].unanswered = self.streams[0].unanswered, []
-        return answered
+            return Received([], [])
+        begun, self.streams[0].unanswered = self.streams[0].unanswered, []
+        return Received(begun, self._responses.take(data))
 
     # The parser's callbacks
 
@@ -155,48 +202,110 @@ class _Http1:
         self._body.clear()
 
 
+class _Http1Responses:
+    def __init__(self, stream: _Stream) -> None:
+        self._stream = stream
+        self._parser = httptools.HttpResponseParser(self)
+        self._completed: list[tuple[Sent, Response]] = []
+        self._operation = OTHER
+
+    def take(self, data: bytes) -> list[tuple[Sent, Response]]:
+        """Return the messages that end in these bytes."""
+        self._completed = []
+        with suppress(httptools.HttpParserError, httptools.HttpParserUpgrade):
+            self._parser.feed_data(data)
+        return self._completed
+
+    def _complete(self, length: int) -> None:
+        stream, code = self._stream, self._parser.get_status_code()
+        if code >= HTTPStatus.OK:
+            status = f"HTTP status {code}" if code >= HTTPStatus.BAD_REQUEST else ""
+            self._completed += stream.attribute(bytes(stream.received[:length]), status)
+        del stream.received[:length]
+
+    # The parser's callbacks
+
+    def on_headers_complete(self) -> None:
+        self._operation = self._stream.next.request.operation if self._stream.next else OTHER
+
+    def on_body(self, part: bytes) -> None:
+        if self._operation != OTHER:  # which may be a whole snapshot
+            self._stream.received += part
+        while self._operation in _STREAMING and (length := self._stream.received.find(b"\n") + 1):
+            self._complete(length)
+
+    def on_message_complete(self) -> None:
+        if self._operation not in _STREAMING or self._stream.received:
+            self._complete(len(self._stream.received))
+
+
 class _Http2:
     def __init__(self) -> None:
         self.streams: dict[int, _Stream] = {}
         self._sent, self._received = bytearray(), bytearray()
-        self._header_block = b""
-        self._decoder = hpack.Decoder()
+        self._client_headers, self._server_headers = _Headers(), _Headers()
 
     def from_client(self, data: bytes) -> Iterator[Piece]:
         self._sent += data
         for frame in _take_frames(self._sent):
             if frame.kind == _DATA and (stream := self.streams.get(frame.stream)):
                 stream.content += frame.content
-                completed = list(_take_messages(frame.stream, stream))
-                stream.unanswered += completed
+                path = dict(stream.headers).get(b":path", b"").decode(errors="replace")
+                completed = [
+                    Sent(Request("", path, body), frame.stream, content, stream.headers)
+                    for content, body in _take_messages(stream.content)
+                ]
+                stream.add(completed)
                 yield Piece(bytes(frame), frame.stream, completed)
                 continue
-            if frame.kind in (_HEADERS, _CONTINUATION):
-                self._header_block += frame.content
-                if frame.flags & _END_HEADERS:
-                    headers = self._decoder.decode(self._header_block, raw=True)
-                    self.streams.setdefault(frame.stream, _Stream(list(headers)))
-                    self._header_block = b""
+            if headers := self._client_headers.take(frame):
+                self.streams.setdefault(frame.stream, _Stream(headers))
             elif frame.kind == _RST_STREAM:
                 self.streams.pop(frame.stream, None)
             yield Piece(bytes(frame))
 
-    def from_server(self, data: bytes) -> list[Sent]:
+    def from_server(self, data: bytes) -> Received:
         self._received += data
-        answered = []
+        found = Received([], [])
         for frame in _take_frames(self._received):
+            headers: dict[bytes, bytes] = {}
+            with suppress(hpack.HPACKError):
+                headers.update(self._server_headers.take(frame))
             is_last = frame.kind == _HEADERS and frame.flags & _END_STREAM
             if (frame.kind == _DATA or is_last) and (stream := self.streams.get(frame.stream)):
-                answered += stream.unanswered
+                found.begun.extend(stream.unanswered)
                 stream.unanswered = []
+                if not is_last:
+                    stream.received += frame.content
+                    for _, body in _take_messages(stream.received):
+                        found.completed.extend(stream.attribute(body))
+                elif (code := headers.get(b"grpc-status", b"0")) != b"0":
+                    status = unquote(headers.get(b"grpc-message") or b"gRPC status " + code)
+                    found.completed.extend(stream.attribute(b"", status))
             if is_last or frame.kind == _RST_STREAM:
                 self.streams.pop(frame.stream, None)
-        return answered
+        return found
 
 
-def _take_messages(stream_id: int, stream: _Stream) -> Iterator[Sent]:
-    """Remove the complete gRPC messages from a stream's content, and yield them."""
-    buffer, headers = stream.content, dict(stream.headers)
+class _Headers:
+    """Decodes the headers of one direction of an HTTP/2 connection."""
+
+    def __init__(self) -> None:
+        self._block = b""
+        self._decoder = hpack.Decoder()
+
+    def take(self, frame: _Frame) -> list[tuple[bytes, bytes]]:
+        """Return the headers that end in this frame, if any. Raises HPACKError."""
+        if frame.kind in (_HEADERS, _CONTINUATION):
+            self._block += frame.content
+            if frame.flags & _END_HEADERS:
+                block, self._block = self._block, b""
+                return list(self._decoder.decode(block, raw=True))
+        return []
+
+
+def _take_messages(buffer: bytearray) -> Iterator[tuple[bytes, bytes]]:
+    """Remove the complete gRPC messages from `buffer`. Yield each as it was sent, and its plain body."""
     while len(buffer) >= (end := _GRPC_PREFIX_BYTES + int.from_bytes(buffer[1:_GRPC_PREFIX_BYTES])):
         content = bytes(buffer[:end])
         del buffer[:end]
@@ -204,8 +313,7 @@ def _take_messages(stream_id: int, stream: _Stream) -> Iterator[Sent]:
         if content[0]:
             with suppress(zlib.error):  # not ngrpc.compression, which needs the compiled modules
                 body = zlib.decompressobj(_GZIP_OR_DEFLATE).decompress(body, MESSAGE_BYTES_MAX)
-        path = headers.get(b":path", b"").decode(errors="replace")
-        yield Sent(Request("", path, body), stream_id, content, stream.headers)
+        yield content, body
 
 
 class _Frame(NamedTuple):

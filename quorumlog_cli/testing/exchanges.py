@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 from quorumlog_cli.cluster.relay import Splice
 from quorumlog_cli.testing.connections import Connection, Sent
 from quorumlog_cli.testing.requests import Request
+from quorumlog_cli.testing.responses import Response
 
 LATE_RESPONSE_S_MAX: Final = 2.0
 """How long a request whose client has left may take. One for a lock can wait forever."""
@@ -42,8 +43,9 @@ class Loss:
 class Conversation:
     """What a link knows about one connection."""
 
-    def __init__(self, splice: Splice) -> None:
+    def __init__(self, splice: Splice, node_port: int) -> None:
         self.splice = splice
+        self.node_port = node_port
         self.connection = Connection()
         self.losses: WeakKeyDictionary[Sent, list[Loss]] = WeakKeyDictionary()
         """Those that were ordered before a request was sent, and match it."""
@@ -66,6 +68,12 @@ class Exchange:
     def request(self) -> Request:
         return self.sent.request
 
+    @property
+    def is_awaited(self) -> bool:
+        """For a request that is held: whether its client still waits for the response."""
+        conversation = self.conversation
+        return not conversation.splice.far.is_closing() and conversation.connection.is_open(self.sent.stream)
+
     def hold(self) -> None:
         """Keep back this request, and what follows it in its stream."""
         self.conversation.held.setdefault(self.sent.stream, bytearray())
@@ -74,15 +82,18 @@ class Exchange:
         """Forward what was held. Return False, and drop it, if the client no longer waits for a response."""
         conversation = self.conversation
         data = conversation.held.pop(self.sent.stream, b"")
-        if conversation.splice.far.is_closing() or not conversation.connection.is_open(self.sent.stream):
+        if not self.is_awaited:
             return False
         conversation.splice.far.write(data)
         return True
 
-    async def deliver(self) -> None:
-        """Like `release`, but the node gets the request even if the client has given up, as from a queue."""
+    async def deliver(self) -> Response | None:
+        """Like `release`, but the node gets the request even if the client has given up, as from a queue.
+
+        In that case, return the response.
+        """
         if self.release():
-            return
+            return None
         data, connection = self.sent.alone(), Connection()
         connection.from_client(data)
         with suppress(OSError):  # the node is down, or takes too long
@@ -91,21 +102,29 @@ class Exchange:
                 reader, writer = await asyncio.open_connection(*address)
                 with closing(writer):
                     writer.write(data)
-                    while (data := await reader.read(1 << 16)) and not connection.from_server(data):
-                        pass
+                    while data := await reader.read(1 << 16):
+                        for _, response in connection.from_server(data).completed:
+                            return response
+        return None
 
 
 class Interceptor:
     """Sees the traffic of all client links of a cluster, on its event loop. This one changes nothing."""
 
-    exemptions = 0
-    """How many blocks of `LocalCluster.without_faults` are open."""
+    async def pause(self, *, blocks_loop: bool) -> None:
+        """Begin a block of `without_faults`. `blocks_loop`: the test's event loop stands still meanwhile."""
 
-    async def wait_for_fault(self) -> None:
-        """Return once a fault that it has injected is over."""
+    async def resume(self) -> None:
+        """End such a block."""
 
     async def before_request(self, exchange: Exchange) -> None:
         """The request is forwarded when this returns, unless it is held or its connection is reset."""
 
     async def before_response(self, exchange: Exchange) -> None:
-        """The response is forwarded when this returns, unless its connection is reset."""
+        """The first bytes of the response are forwarded when this returns, unless the connection is reset."""
+
+    async def before_message(self, exchange: Exchange, response: Response) -> None:
+        """The same for the last bytes of a response, and of each message of a stream."""
+
+    async def after_message(self, exchange: Exchange, response: Response) -> None:
+        """It is now decided whether the client gets the message: it does unless the connection was reset."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
@@ -17,6 +18,7 @@ from kvstore.client.acks import leader_ack_from, revision_in
 from kvstore.client.connection import SPARED_TRAILER, Method
 from kvstore.client.failover import Failover
 from quorumlog_cli.history.messages import KeyRequest, Unsupported, request_from, result_from
+from quorumlog_cli.testing import without_faults
 
 OPERATIONS_MAX: Final = 1_000_000
 """About a gigabyte with small values. A longer history is not checked."""
@@ -35,6 +37,8 @@ class Recorder:
         self._operations: list[Operation] = []
         self.omissions: set[str] = set()
         """The kinds of calls that were made, but that the history cannot express."""
+        self.exempt: dict[object, Any] = {}
+        """The messages in flight of the calls that were made inside `without_faults`."""
 
     def attach(self, client: Client | SyncClient) -> None:
         """Record the requests of a client that has not been used yet."""
@@ -51,11 +55,20 @@ class Recorder:
 
     async def record(self, send: Any, method: Method[Any], message: Any, *args: Any, **options: Any) -> Any:
         """Call `send`, a method of `Failover`, with the other arguments."""
+        call = object()
+        if without_faults.DEPTH.get():
+            self.exempt[call] = message
+        try:
+            return await self._record(partial(send, method, message, *args, **options), message)
+        finally:
+            self.exempt.pop(call, None)
+
+    async def _record(self, send: Callable[[], Awaitable[Any]], message: Any) -> Any:
         operation = self._begin(message) if isinstance(message, KeyRequest) else None
         if operation is None:
-            return await send(method, message, *args, **options)
+            return await send()
         try:
-            answer = await send(method, message, *args, **options)
+            answer = await send()
         except ClientError as error:
             self._failed(operation, error)
             raise

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -98,6 +98,11 @@ class Request:
             return not self.body and self.operation == OTHER
         return (self.method, self.path) == ("GET", "/v1/ready")
 
+    @property
+    def controls_watch(self) -> bool:
+        """Whether it cancels a watch or asks for its progress, and does not create one."""
+        return self.operation == "watch" and not self.message.HasField("create_request")
+
     @cached_property
     def message(self) -> Any:
         """The request as protobuf. It is empty if the body is invalid, and None for `OTHER`."""
@@ -119,8 +124,7 @@ class Request:
     @property
     def written_keys(self) -> list[Keys]:
         """What it puts or deletes. For a txn, that is in either branch."""
-        writes = rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest
-        return _keys_of([part for part in self._parts if isinstance(part, writes)])
+        return [] if self.message is None else written_by(self.message)
 
     @property
     def leases(self) -> set[int]:
@@ -135,9 +139,18 @@ class Request:
         """Return the operation and its keys, but no values."""
         if self.operation == OTHER:
             return shown(f"{self.method} {self.path}".strip())
-        keys = [keys_text(*each) for each in self.keys]
-        more = ["..."] if len(keys) > KEYS_SHOWN else []
-        return f"{self.operation} {', '.join([*keys[:KEYS_SHOWN], *more])}".strip()
+        return f"{self.operation} {listed([keys_text(*each) for each in self.keys])}".strip()
+
+
+def listed(items: Sequence[str]) -> str:
+    """Join the first few items with commas."""
+    return ", ".join([*items[:KEYS_SHOWN], *["..."] * (len(items) > KEYS_SHOWN)])
+
+
+def written_by(*messages: Message) -> list[Keys]:
+    """Return the keys of all puts and deletes within these messages."""
+    writes = rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest
+    return _keys_of([part for each in messages for part in _nested(each) if isinstance(part, writes)])
 
 
 def _nested(message: Message) -> Iterator[Message]:

@@ -28,7 +28,7 @@ from quorumlog_cli.testing.recorder import SPARING_DELETE, Recorder
 VIOLATIONS_SHOWN: Final = 3
 
 Changes: TypeAlias = Mapping[int, Sequence[WatchEvent]]
-"""The store's events of each revision that no response accounts for."""
+"""The store's events by revision. The check needs those that no response accounts for."""
 
 
 class NotLinearizable(AssertionError):
@@ -55,7 +55,7 @@ async def check(recorder: Recorder, client: Client) -> str:
             calls, final_reads = recorder.operations(), final.operations()
             for number, read in enumerate(final_reads, len(calls)):
                 read.id = read.process = number
-            changes = await _changes(client, missing_revisions([*calls, *final_reads]))
+            changes = await read_changes(client, missing_revisions([*calls, *final_reads]))
             live_leases = set(await client.lease_list())
     except (ClientError, TimeoutError) as error:
         raise Inconclusive(f"cannot read the store: {str(error) or 'timeout'}") from None
@@ -68,7 +68,7 @@ async def check(recorder: Recorder, client: Client) -> str:
     return await asyncio.to_thread(describe_stale_reads, current, changes or {})
 
 
-async def _changes(client: Client, revisions: Sequence[int]) -> Changes | None:
+async def read_changes(client: Client, revisions: Sequence[int]) -> Changes | None:
     """Return the events of those ascending revisions that the store has reached; None if one is compacted."""
     current = (await client.range("any", count_only=True)).header.revision
     revisions = [revision for revision in revisions if revision <= current]

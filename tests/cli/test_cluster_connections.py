@@ -57,8 +57,8 @@ def test_http2_only_the_response_on_the_stream_of_a_request(chunk_bytes, respons
     hay, found = send(data, chunk_bytes, connection)
     assert found.request == Request("", "/s/Put", b"a needle")
     others = frame(SETTINGS, 0) + frame(PING, 0, bytes(8)) + frame(DATA, 1, b"x") + frame(HEADERS, 3, flags=4)
-    assert connection.from_server(others + response[:-1]) == [hay]
-    assert connection.from_server(response[-1:]) == [found]
+    assert connection.from_server(others + response[:-1]).begun == [hay]
+    assert connection.from_server(response[-1:]).begun == [found]
 
 
 def test_http2_with_padding_priority_continuation_and_compression():
@@ -84,9 +84,57 @@ def test_http1_the_final_response(chunk_bytes):
     send(b"POST /submit?x HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n", chunk_bytes, connection)
     [sent] = send(b"2\r\n{}\r\n0\r\n\r\n", chunk_bytes, connection)
     assert sent.request == Request("POST", "/submit", b"{}")
-    assert connection.from_server(b"HTTP/1.1 100 Continue\r\n\r\n") == []
-    assert connection.from_server(b"HTTP/1.1 200 OK\r\n") == [sent]
-    assert connection.from_server(b"the body") == []
+    assert connection.from_server(b"HTTP/1.1 100 Continue\r\n\r\n").begun == []
+    assert connection.from_server(b"HTTP/1.1 200 OK\r\n").begun == [sent]
+    assert connection.from_server(b"the body").begun == []
+
+
+def told(connection, data, chunk_bytes):
+    chunks = [data[start : start + chunk_bytes] for start in range(0, len(data), chunk_bytes)]
+    completed = [each for chunk in chunks for each in connection.from_server(chunk).completed]
+    return [f"{sent.request}: {response}" for sent, response in completed]
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 1000])
+def test_http2_each_message_belongs_to_one_of_the_watches_of_a_call(chunk_bytes):
+    def messages(kind, *fields):
+        return frame(DATA, 1, b"".join(prefixed(kind(**each).SerializeToString()) for each in fields))
+
+    connection = Connection()
+    first, second = ({"create_request": {"key": key}} for key in (b"a", b"b"))
+    requests = messages(rpc_pb2.WatchRequest, first, {"progress_request": {}}, second)
+    send(PREFACE + headers(1, "/s/Watch") + requests, connection=connection)
+    event = {"events": [{"kv": {"key": b"a", "mod_revision": 4}}]}
+    data = messages(
+        rpc_pb2.WatchResponse,
+        {"created": True},
+        {"watch_id": -1},
+        event,
+        {"created": True, "watch_id": 1},
+        event,
+    )
+    data += frame(HEADERS, 1, hpack.Encoder().encode({"grpc-status": "14", "grpc-message": "no%20leader"}), 5)
+    assert told(connection, data, chunk_bytes) == [
+        'watch "a": created, revision 0',
+        'watch "a": event put "a", revision 4',
+        'watch "b": created, revision 0',
+        'watch "a": event put "a", revision 4',
+        'watch "b": error: no leader',
+    ]
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 1000])
+def test_http1_an_error_and_then_the_lines_of_a_watch(chunk_bytes):
+    connection = Connection()
+    send(post("/v3/kv/put", key=b"a"), connection=connection)
+    data = b'HTTP/1.1 503 No\r\nContent-Length: 16\r\n\r\n{"error":"busy"}'
+    assert told(connection, data, chunk_bytes) == ['put "a": error: busy']
+    send(post("/v3/watch", create_request={"key": b"a"}), connection=connection)
+    data = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+    for result in {"created": True}, {"events": [{"type": "DELETE", "kv": {"key": "YQ=="}}]}:
+        line = json.dumps({"result": result}).encode() + b"\n"
+        data += b"%x\r\n%s\r\n" % (len(line), line)
+    assert told(connection, data, chunk_bytes)[1:] == ['watch "a": event delete "a", revision 0']
 
 
 def test_what_is_not_http_is_passed_on():

@@ -7,10 +7,12 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from quorumlog_cli.testing import Inconclusive
 from quorumlog_cli.testing.requests import Request
 from quorumlog_cli.testing.search import late
 from quorumlog_cli.testing.search import search as module
 from quorumlog_cli.testing.search.cases import KINDS, Case, Event, cases_at, keys_of
+from quorumlog_cli.testing.search.events import Hidden
 from quorumlog_cli.testing.search.search import Options, Run, Search
 from tests.support.kvstore.helpers import until
 
@@ -18,17 +20,19 @@ PUT = Request("POST", "/v3/kv/put", b"{}")
 EVENTS = [Event(PUT, {b"": 1}), Event(PUT, {b"": 2}, lease_ttl_s=2)]
 
 
-def searched(errors=None, *, events=EVENTS, size=3, is_injected=True, **options):
+def searched(
+    errors=None, *, events=EVENTS, size=3, is_injected=True, keeps_going=False, fields=None, **options
+):
     """Return the search, its result and its cases. `errors` has what each run raises: 1 is the first case."""
     cases = []
 
-    def run(case):
-        cases.append(case and str(case))
+    def run(case, stalls_s):
+        cases.append(str(case) if case else stalls_s or None)
         at = events[case.number - 1] if case and is_injected else None
-        return Run(None, case, events, at, (errors or {}).get(len(cases) - 2), size)
+        return Run(None, case, events, at, (errors or {}).get(len(cases) - 2), size, **fields or {})
 
     search = Search(Options(**options), run)
-    return search, search.everywhere(), cases
+    return search, search.everywhere(keeps_going=keeps_going), cases
 
 
 def test_each_fault_at_each_request_and_the_quick_ones_first():
@@ -39,17 +43,57 @@ def test_each_fault_at_each_request_and_the_quick_ones_first():
         *("put:2:late-request", "put:1:isolated-leader", "put:2:isolated-leader"),
     ]
     assert result.case is None and not search.shortfall()
-    count, left_out = search.summary(names_cases=True)
+    count, left_out, not_tried = search.summary(names_cases=True)
     assert count.startswith("7 cases ran") and count.endswith("1 left out")
     assert left_out == "left out because there was no lease to expire: put:1:late-request"
+    assert not_tried.startswith('not tried because the marker lacks faults="all": broken watch, lost renewal')
+
+
+def test_all_faults_each_where_it_suits_and_the_summary_names_the_others():
+    write = Event(Request("POST", "/v3/kv/put", b'{"key": "YQ=="}'), {b"": 1})
+    watch = Event(Request("POST", "/v3/watch", b"{}"), {b"": 1}, source="watch event")
+    search, _, cases = searched(events=[write, watch], size=1, faults="all")
+    assert cases[4:] == [
+        *("watch:1:broken-watch", "watch:1:compacted-watch", "put:1:slow-request", "put:1:abandoned-write")
+    ]
+    assert search.summary(names_cases=False)[-1].endswith("no lease was renewed: lost renewal, expired lease")
+    assert not Case.parse("watch:1:lost-response").is_at(watch)
+    assert searched(events=[write], faults=["slow-request"])[2][2:] == ["put:1:slow-request"]
 
 
 @pytest.mark.parametrize("is_repeatable", [True, False])
 def test_a_failure_ends_the_search_and_is_compared_with_a_run_without_faults(is_repeatable):
     search, result, cases = searched({2: KeyError(), 3: None if is_repeatable else KeyError()})
     assert cases[3:] == ["put:2:lost-response", None]
-    assert search.fails_without_fault != is_repeatable
-    assert result.trace == ["    put", "    put  <-- lost response"]
+    assert (search.failures, search.unrepeatable) == (([result], None) if is_repeatable else ([], result))
+
+
+def test_a_search_that_keeps_going_lists_all_failures_until_the_test_cannot_be_repeated():
+    search, result, cases = searched(dict.fromkeys([1, 4, 6, 7], KeyError()), keeps_going=True)
+    assert [str(run.case) for run in search.failures] == ["put:1:lost-response", "put:1:lost-request"]
+    assert result is search.failures[0] and search.unrepeatable and cases[-2:] == ["put:2:lost-request", None]
+
+
+@pytest.mark.parametrize("is_stall_enough", [True, False])
+def test_a_fault_is_not_blamed_for_a_blocked_event_loop(is_stall_enough):
+    errors = {1: KeyError(), 3: KeyError() if is_stall_enough else None}
+    search, result, cases = searched(errors, fields={"stalls_s": [0, 2]})
+    assert cases[3:5] == [None, [0, 3]]
+    assert (result.error is None) == ("async with" in search.shortfall()) == is_stall_enough
+
+
+def test_a_check_that_needs_the_compacted_history_fails_no_case():
+    events = [Event(PUT, {b"": 1}, source="watch event")]
+    search, result, _ = searched({2: Inconclusive()}, events=events, faults="all")
+    assert result.error is None and "assert_linearizable" in search.summary(names_cases=False)[1]
+    assert searched({1: Inconclusive()}, events=events, faults="all")[1].error
+
+
+@pytest.mark.parametrize("faults", [None, "all"])
+def test_hidden_writes_are_always_counted_but_fail_no_test_with_the_default_faults(faults):
+    search, _, _ = searched(fields={"hidden": [Hidden(PUT, True)]}, faults=faults)
+    assert search.summary(names_cases=False)[-1].endswith("because of without_faults(): put (1)")
+    assert ("hid writes" in search.shortfall()) == bool(faults)
 
 
 def test_raises_allows_an_error_only_after_a_fault_and_never_an_assertion():
@@ -82,7 +126,7 @@ def test_a_search_that_proves_little_says_so(arguments, text):
 
 
 def test_one_node_has_no_election():
-    assert "three nodes: isolated leader (2)" in searched(size=1)[0].summary(names_cases=False)[-1]
+    assert "three nodes: isolated leader (2)" in searched(size=1)[0].summary(names_cases=False)[-2]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -114,7 +158,15 @@ def test_wrong_cases(text):
 
 
 @pytest.mark.parametrize(
-    "options", [{"budget_s": 0}, {"timeout_s": "1"}, {"raises": [OSError]}, {"user": "root"}]
+    "options",
+    [
+        {"budget_s": 0},
+        {"timeout_s": "1"},
+        {"raises": [OSError]},
+        {"user": "root"},
+        {"hold_s": 0},
+        *({"faults": each} for each in ([], ["slow"], "slow-request", True)),
+    ],
 )
 def test_wrong_options(options):
     with pytest.raises(ValueError, match=next(iter(options))):
@@ -126,7 +178,7 @@ async def test_a_late_request_outwaits_a_stalled_disk(monkeypatch):
     monkeypatch.setattr(late, "GRACE_S", 0)
     is_synced, exchange = asyncio.Event(), Mock(deliver=AsyncMock())
     store = Mock(lease_status=AsyncMock(return_value=None), txn=Mock(side_effect=lambda _: is_synced.wait()))
-    running = asyncio.create_task(late.LateRequest(store, exchange, [Mock(id=1)]).run())
+    running = asyncio.create_task(late.LateRequest(store, exchange, [Mock(id=1)], Mock()).run())
     await until(lambda: store.txn.called or running.done())
     exchange.deliver.assert_not_called()
     is_synced.set()

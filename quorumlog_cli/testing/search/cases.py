@@ -3,26 +3,50 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, Literal, NamedTuple, TypeAlias
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final, Literal, NamedTuple, TypeAlias, get_args
 from urllib.parse import quote, unquote_to_bytes
 
 from quorumlog_cli.testing.requests import OPERATIONS, OTHER, Request
 
-Kind: TypeAlias = Literal["lost response", "lost request", "late request", "isolated leader"]
+Kind: TypeAlias = Literal[
+    "lost response",
+    "lost request",
+    "broken watch",
+    "lost renewal",
+    "compacted watch",
+    "expired lease",
+    "late request",
+    "slow request",
+    "abandoned write",
+    "isolated leader",
+]
+Source: TypeAlias = Literal["request", "renewal", "watch event"]
 
-KINDS: Final[tuple[Kind, ...]] = ("lost response", "lost request", "late request", "isolated leader")
-"""In the order of the search. The first two take no time."""
+KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
+"""In the order of the search. The first four take no time."""
+DEFAULT_KINDS: Final[tuple[Kind, ...]] = ("lost response", "lost request", "late request", "isolated leader")
+"""The others cause errors that a correct program may pass on, so a test must ask for them."""
+KINDS_BY_NAME: Final = {kind.replace(" ", "-"): kind for kind in KINDS}
+
+_SOURCES: Final[dict[Kind, Source]] = {
+    "broken watch": "watch event",
+    "compacted watch": "watch event",
+    "lost renewal": "renewal",
+    "expired lease": "renewal",
+}
+"""For the kinds that are not injected at ordinary requests."""
 
 GRACE_S: Final = 1.0
 """How long a fault lasts after the election or the expiry that it causes, so that other clients can act."""
 
 TTL_TOO_LONG: Final = "the leases would take over half of timeout_s to expire"
 LEASES_HIDDEN: Final = "authentication hides the leases"
+NO_COMPACTION: Final = "the search could not compact the store"
 
 
 class Event(NamedTuple):
-    """A request of a run, at which a fault can be injected."""
+    """A request of a run, or an event of the watch that it created, at which a fault can be injected."""
 
     request: Request
     numbers: Mapping[bytes, int]
@@ -30,6 +54,12 @@ class Event(NamedTuple):
     lease_ttl_s: int | None = 0
     """In a run without faults: how long the leases of its client would take to expire. None if the search
     is not allowed to see them."""
+    source: Source = "request"
+
+    def suits(self, kind: Kind) -> bool:
+        if kind == "abandoned write" and not self.request.written_keys:
+            return False
+        return self.source == _SOURCES.get(kind, "request")
 
 
 class Case(NamedTuple):
@@ -41,7 +71,8 @@ class Case(NamedTuple):
     kind: Kind
 
     def is_at(self, event: Event) -> bool:
-        return event.request.operation == self.operation and event.numbers.get(self.key) == self.number
+        is_named = event.request.operation == self.operation and event.numbers.get(self.key) == self.number
+        return is_named and event.suits(self.kind)
 
     def __str__(self) -> str:
         parts = self.operation, quote(self.key), str(self.number), self.kind.replace(" ", "-")
@@ -50,21 +81,28 @@ class Case(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Case:
         """Raises ValueError."""
-        kinds = {kind.replace(" ", "-"): kind for kind in KINDS}
         match = re.fullmatch(r"(\w+):(?:(.+):)?([1-9][0-9]{0,8}):([^:]+)", text)
-        if not match or match[1] not in (*OPERATIONS, OTHER) or match[4] not in kinds:
+        if not match or match[1] not in (*OPERATIONS, OTHER) or match[4] not in KINDS_BY_NAME:
             raise ValueError(
                 f"{text!r} is not a case. One is an operation, optionally a key, a number and a fault, such "
-                f"as txn:balance:2:lost-response. The faults are {', '.join(kinds)}"
+                f"as txn:balance:2:lost-response. The faults are {', '.join(KINDS_BY_NAME)}"
             )
-        return cls(match[1], unquote_to_bytes(match[2] or ""), int(match[3]), kinds[match[4]])
+        return cls(match[1], unquote_to_bytes(match[2] or ""), int(match[3]), KINDS_BY_NAME[match[4]])
 
 
 def is_searched(request: Request) -> bool:
     """Return False for what a client sends in the background: how often depends on time, not on the test."""
-    if request.operation == "watch":
-        return bool(request.message.HasField("create_request"))
-    return not request.is_probe and request.operation != "lease_keep_alive"
+    return not (request.is_probe or request.controls_watch or request.operation == "lease_keep_alive")
+
+
+def why_no_case(kind: Kind) -> str:
+    """Return what a run lacks if none of its events suits this kind."""
+    match _SOURCES.get(kind):
+        case "watch event":
+            return "no watch had an event"
+        case "renewal":
+            return "no lease was renewed"
+    return "there was no write" if kind == "abandoned write" else "there was no request"
 
 
 def keys_of(request: Request) -> list[bytes]:
@@ -74,20 +112,25 @@ def keys_of(request: Request) -> list[bytes]:
 
 
 def cases_at(
-    events: Sequence[Event], again: Sequence[Event], *, size: int, timeout_s: float
+    events: Sequence[Event],
+    again: Sequence[Event],
+    *,
+    size: int,
+    timeout_s: float,
+    kinds: Collection[Kind] = DEFAULT_KINDS,
 ) -> Iterator[tuple[Case, str]]:
     """Yield each fault at each event, with the reason why it must be left out, or else with "".
 
     `again` are the events of another run. A case names only a key that both have, and so no random one.
     """
     recurring = {(event.request.operation, key) for event in again for key in event.numbers}
-    for kind in KINDS:
-        for event in events:
+    for kind in kinds:
+        for event in (each for each in events if each.suits(kind)):
             operation, reason = event.request.operation, ""
             key = next((key for key in event.numbers if key and (operation, key) in recurring), b"")
             if kind == "isolated leader" and size < 3:
                 reason = "an election needs three nodes"
-            elif kind == "late request":
+            elif kind in ("late request", "expired lease"):
                 reason = _why_not_late(event.lease_ttl_s, timeout_s)
             yield Case(operation, key, event.numbers[key], kind), reason
 

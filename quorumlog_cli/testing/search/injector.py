@@ -1,45 +1,70 @@
-"""Notes the requests of one run, and injects its fault. It runs on the cluster's event loop."""
+"""Follows the traffic of one run, and injects its fault. It runs on the cluster's event loop."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Coroutine
+import time
+from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from kvstore.client import Client
-from quorumlog_cli.testing import control
+from kvstore.client import Client, ClientError, LeaseStatus
+from quorumlog_cli.cluster.node import ClusterError
+from quorumlog_cli.testing import control, verdict
 from quorumlog_cli.testing.cluster import LocalCluster
 from quorumlog_cli.testing.exchanges import Conversation, Exchange, Interceptor
 from quorumlog_cli.testing.requests import OTHER, Request
-from quorumlog_cli.testing.search.cases import GRACE_S, Case, Event, is_searched, keys_of
-from quorumlog_cli.testing.search.late import LateRequest, leases_of_client
+from quorumlog_cli.testing.responses import Response
+from quorumlog_cli.testing.search.cases import GRACE_S, NO_COMPACTION, Case, Event, is_searched
+from quorumlog_cli.testing.search.events import EVENTS_MAX, Events
+from quorumlog_cli.testing.search.fault import Fault
+from quorumlog_cli.testing.search.late import ExpiredLease, LateRequest, leases_of_client
+from quorumlog_cli.testing.search.slow import AbandonedWrite, SlowRequest
+from quorumlog_cli.testing.search.timeline import Timeline
 
-EVENTS_MAX: Final = 10_000
-"""No budget reaches further, and each event keeps its request in memory."""
+SCRATCH_KEY: Final = "~quorumlog-search"
+"""The store can compact an event only once it has a later revision. Putting and deleting this makes one."""
 
 _READS: Final = ("/Status", "/status", "/MemberList", "/member/list")
 """How the paths end with which etcd's clients discover a cluster."""
 
 
 class Injector(Interceptor):
-    def __init__(self, cluster: LocalCluster, store: Client, case: Case | None) -> None:
-        """`store` bypasses the client links."""
+    def __init__(
+        self,
+        cluster: LocalCluster,
+        store: Client,
+        case: Case | None,
+        hold_s: float,
+        stalls_s: Sequence[float],
+    ) -> None:
+        """`store` bypasses the client links. `stalls_s`: stalls of the test's event loop to reproduce."""
         self.cluster = cluster
         self._store = store
         self._case = case
-        self.events: list[Event] = []
+        self._hold_s = hold_s
+        self._planned_stalls_s = iter(stalls_s)
+        self.stalls_s: list[float] = []
+        """For each `with without_faults()` on an event loop: how long it waited for the fault."""
+        self.events = Events()
         self.injected_at: Event | None = None
+        self.omission = ""
+        """Why the fault could not be injected."""
+        self.fault: Fault | None = None
         self.has_lasting_effects = False
         """Whether emptying the store would not be enough for another run."""
         self.is_armed = False
         """Whether the test function is running. Its fixtures meet no faults."""
-        self._counts: Counter[tuple[str, bytes]] = Counter()
+        nodes = cluster._members()
+        self._timeline = Timeline(
+            {port: node.name for node in nodes for port in (node.client_port, node.coordinator_port)}
+        )
+        self._first_revision = max(cluster._recorder.start_revision, 1) + 1
+        """Of this run's changes that the store has not compacted."""
         self._named_leases: WeakKeyDictionary[Conversation, set[int]] = WeakKeyDictionary()
         self._has_granted_lease = False
         self._unanswerable: dict[Exchange, Event] = {}
-        self._late: LateRequest | None = None
         self._lasting: asyncio.Task[None] | None = None
         """Ends a fault that lasts for some time."""
 
@@ -49,15 +74,33 @@ class Injector(Interceptor):
         self._unanswerable.clear()
         if self._lasting is not None:
             self._lasting.cancel()
-            await self.wait_for_fault()
+            await asyncio.wait([self._lasting])
             if not self._lasting.cancelled():
                 self._lasting.result()
-            elif self._late is None:  # the test's teardown needs a leader
+            elif self._case and self._case.kind == "isolated leader":  # the test's teardown needs a leader
                 await control.wait_until_caught_up(self.cluster._members())
 
-    async def wait_for_fault(self) -> None:
-        if self._lasting is not None:
+    async def timeline(self) -> list[str]:
+        """Return what has happened so far. The store's changes are missing if they cannot be read."""
+        changes = None
+        with suppress(ClientError, TimeoutError):
+            revisions = range(self._first_revision, self._first_revision + EVENTS_MAX)
+            changes = await verdict.read_changes(self._store, revisions)
+        return self._timeline.render(changes or {})
+
+    async def pause(self, *, blocks_loop: bool) -> None:
+        if blocks_loop:
+            await asyncio.sleep(next(self._planned_stalls_s, 0))
+        began_s, waited_s = time.monotonic(), 0.0
+        if self._lasting is not None and not self._lasting.done():
             await asyncio.wait([self._lasting])
+            waited_s = round(time.monotonic() - began_s, 1)
+        if blocks_loop:
+            self.stalls_s.append(waited_s)
+        self.events.pauses += 1
+
+    async def resume(self) -> None:
+        self.events.resume()
 
     async def before_request(self, exchange: Exchange) -> None:
         request = exchange.request
@@ -65,54 +108,103 @@ class Injector(Interceptor):
         named = self._named_leases.setdefault(exchange.conversation, set())
         if request.is_grpc:
             named |= request.leases
-        if self._late is not None:
-            self._late.before_request(exchange)
-        if not self.is_armed or self.exemptions or not is_searched(request):
+        if self.fault is not None:
+            await self.fault.before_request(exchange)
+        if not self.is_armed:
             return
-        keys = keys_of(request)
-        self._counts.update((request.operation, key) for key in keys)
-        event = Event(request, {key: self._counts[request.operation, key] for key in keys})
-        if self._case is None:
-            leases = await leases_of_client(self._store, named)
+        is_own = request.message in list(self.cluster._recorder.exempt.values())
+        event = self.events.at_request(exchange.sent, is_own=is_own)
+        if event is not None or is_searched(request):
+            self._timeline.request(exchange)
+        if event is not None and self._case is None:
+            leases = await self._leases(event, exchange)
             if leases is not None:
                 event = event._replace(lease_ttl_s=sum(lease.ttl_s for lease in leases))
             elif self._has_granted_lease:
                 event = event._replace(lease_ttl_s=None)
-        if len(self.events) < EVENTS_MAX:
-            self.events.append(event)
-        if self._case is not None and self._case.is_at(event):
-            await self._inject(event, exchange)
+        await self._reach(event, exchange)
 
     async def before_response(self, exchange: Exchange) -> None:
         if event := self._unanswerable.pop(exchange, None):
             self.injected_at = event
             exchange.conversation.reset()
         self._has_granted_lease |= exchange.request.operation == "lease_grant"
-        if self._late is not None:
-            await self._late.before_response(exchange)
 
-    async def _inject(self, event: Event, exchange: Exchange) -> None:
-        assert self._case is not None
-        self.cluster._note(f"{self._case.kind} at {event.request}")
-        match self._case.kind:
+    async def before_message(self, exchange: Exchange, response: Response) -> None:
+        if self.is_armed and response.has_events:
+            await self._reach(self.events.at_watch_event(exchange.sent), exchange)
+
+    async def after_message(self, exchange: Exchange, response: Response) -> None:
+        if self.is_armed and self._case is not None:
+            self._timeline.response(exchange, response)
+        if self.fault is not None:
+            await self.fault.after_message(response)
+
+    async def _leases(self, event: Event, exchange: Exchange) -> list[LeaseStatus] | None:
+        """Return the leases that would expire if this request were held. None if access is refused."""
+        if event.source == "request":
+            return await leases_of_client(self._store, self._named_leases[exchange.conversation])
+        leases = await leases_of_client(self._store, event.request.leases)
+        return leases and [lease for lease in leases if lease.id in event.request.leases]
+
+    async def _reach(self, event: Event | None, exchange: Exchange) -> None:
+        if event is not None:
+            self.events.note(event)
+            if self._case is not None and self._case.is_at(event):
+                await self._inject(self._case, event, exchange)
+
+    async def _inject(self, case: Case, event: Event, exchange: Exchange) -> None:
+        text = f"{case.kind} at {event.request}"
+        self.cluster._note(text)
+        self._timeline.note(text)
+        match case.kind:
             case "lost response":
                 self._unanswerable[exchange] = event
-            case "lost request":
+            case "lost request" | "lost renewal":
+                self._timeline.note("the connection is closed, and the node does not get the request")
                 self.injected_at = event
                 exchange.conversation.reset()
-            case "late request":
-                leases = await leases_of_client(self._store, self._named_leases[exchange.conversation])
-                if leases and self.is_armed:
-                    self._late = LateRequest(self._store, exchange, leases)
-                    self._start(event, self._late.run())
+            case "broken watch":
+                self.injected_at = event
+                exchange.conversation.reset()
+            case "compacted watch":
+                await asyncio.wait([self._start(event, self._compact())])
+                if self.is_armed and not self.omission:
+                    exchange.conversation.reset()
+            case "late request" | "expired lease":
+                leases = await self._leases(event, exchange)
+                if leases and self.is_armed and not self.events.pauses:
+                    late = LateRequest if case.kind == "late request" else ExpiredLease
+                    self.fault = late(self._store, exchange, leases, self._timeline)
+                    self._start(event, self.fault.run())
+            case "slow request" | "abandoned write":
+                slow = SlowRequest if case.kind == "slow request" else AbandonedWrite
+                self.fault = slow(exchange, self._hold_s, self._timeline)
+                self._start(event, self.fault.run())
             case "isolated leader":
                 is_isolated = asyncio.Event()
                 self._start(event, self._isolate_leader(is_isolated))
                 await is_isolated.wait()
 
-    def _start(self, event: Event, fault: Coroutine[Any, Any, None]) -> None:
+    def _start(self, event: Event, fault: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         self.injected_at = event
         self._lasting = asyncio.create_task(fault)
+        return self._lasting
+
+    async def _compact(self) -> None:
+        """Compact all events so far, at whichever node the watch resumes."""
+        self.has_lasting_effects = True
+        try:
+            await self._store.put(SCRATCH_KEY)
+            revision = (await self._store.delete(SCRATCH_KEY)).header.revision
+            await self._store.compact(revision)
+        except ClientError:
+            self.injected_at, self.omission = None, NO_COMPACTION
+            return
+        self._first_revision = revision + 1
+        self._timeline.note(f"the store is compacted up to revision {revision}")
+        with suppress(ClusterError, TimeoutError):  # the test may have cut off a node
+            await asyncio.wait_for(control.wait_until_caught_up(self.cluster._members()), GRACE_S)
 
     async def _isolate_leader(self, is_isolated: asyncio.Event) -> None:
         cluster = self.cluster
@@ -121,12 +213,15 @@ class Injector(Interceptor):
             leader = await control.confirmed_leader(members, control.TIMEOUT_S)
             # This blocks the loop for a moment. In a thread, it could outlast a cancellation.
             cluster.isolate(cluster.nodes[members.index(leader)])
+            self._timeline.note(f"{leader.name} is cut off from the other nodes")
             is_isolated.set()
-            await control.confirmed_leader(members, control.TIMEOUT_S)
+            leader = await control.confirmed_leader(members, control.TIMEOUT_S)
+            self._timeline.note(f"{leader.name} is the new leader")
             await asyncio.sleep(GRACE_S)
         finally:
             is_isolated.set()
             cluster._heal_peer_links()
+        self._timeline.note("the network heals")
         await control.wait_until_caught_up(members)
 
 

@@ -8,6 +8,8 @@ That is the holder of a lock, so the next in line keeps its own lease long enoug
 
 Once one has expired, the request arrives at the worst moment: just after another write to one of its keys.
 If there is none, it arrives `GRACE_S` after the last expiry.
+
+The fault "expired lease" does the same to a renewal, and lets only that lease expire.
 """
 
 from __future__ import annotations
@@ -20,7 +22,10 @@ from contextlib import suppress
 from kvstore.client import Client, ClientError, Compare, Delete, LeaseStatus, RequestRefused, Txn
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.testing.exchanges import Exchange
+from quorumlog_cli.testing.responses import Response
 from quorumlog_cli.testing.search.cases import GRACE_S
+from quorumlog_cli.testing.search.fault import Fault
+from quorumlog_cli.testing.search.timeline import Timeline
 
 GRACE_STEPS = 10
 """`GRACE_S` is split into this many sleeps. A write after each one waits out any stall of the cluster."""
@@ -48,13 +53,17 @@ async def leases_of_client(store: Client, named: Collection[int]) -> list[LeaseS
     return sorted(leases, key=lambda lease: revisions[lease.id])
 
 
-class LateRequest:
-    def __init__(self, store: Client, exchange: Exchange, leases: Sequence[LeaseStatus]) -> None:
+class LateRequest(Fault):
+    def __init__(
+        self, store: Client, exchange: Exchange, leases: Sequence[LeaseStatus], timeline: Timeline
+    ) -> None:
+        self._timeline = timeline
         self._store = store
         self._exchange = exchange
         self._leases = [lease.id for lease in leases]
         self._expiring = self._leases[0]
         self._renewals: list[Exchange] = []
+        self._gone: set[int] = set()
         self._is_held = True
         exchange.hold()
 
@@ -73,14 +82,14 @@ class LateRequest:
                 self._is_held = False
                 self._exchange.conversation.splice.tear()
 
-    def before_request(self, exchange: Exchange) -> None:
+    async def before_request(self, exchange: Exchange) -> None:
         request = exchange.request
         if self._is_held and request.operation == "lease_keep_alive" and self._expiring in request.leases:
             exchange.hold()
             self._renewals.append(exchange)
 
-    async def before_response(self, exchange: Exchange) -> None:
-        own, other = self._exchange.request.written_keys, exchange.request.written_keys
+    async def after_message(self, response: Response) -> None:
+        own, other = self._exchange.request.written_keys, response.request.written_keys
         is_overtaken = self._is_held and any(a.overlaps(b) for a in own for b in other)
         if is_overtaken and not await self._exists(self._leases[0]):
             await self._deliver()
@@ -99,15 +108,36 @@ class LateRequest:
 
     async def _exists(self, lease_id: int) -> bool:
         with suppress(ClientError):
-            return await self._store.lease_status(lease_id) is not None
-        return True
+            if await self._store.lease_status(lease_id) is None and lease_id not in self._gone:
+                self._gone.add(lease_id)
+                self._timeline.note(f"the lease {lease_id:x}, whose renewals were held, is gone")
+        return lease_id not in self._gone
 
     async def _deliver(self) -> None:
         if self._is_held:
             self._is_held = False
             self._release_renewals()
-            await self._exchange.deliver()
+            self._timeline.arrival(self._exchange, await self._exchange.deliver())
 
     def _release_renewals(self) -> None:
         while self._renewals:
             self._renewals.pop().release()
+
+
+class ExpiredLease(LateRequest):
+    """Its request is a renewal."""
+
+    _is_revoked = False
+
+    async def run(self) -> None:
+        try:
+            await super().run()
+        finally:
+            if self._is_revoked or not self._gone:
+                self.remark = "let no lease expire, since it was revoked or the test ended first"
+
+    async def before_request(self, exchange: Exchange) -> None:
+        request = exchange.request
+        if request.operation == "lease_revoke" and self._expiring in request.leases and not self._gone:
+            self._is_revoked = True
+        await super().before_request(exchange)

@@ -25,6 +25,7 @@ from quorumlog_cli.testing.search.cases import Case
 from quorumlog_cli.testing.search.injector import Injector
 from quorumlog_cli.testing.search.nodes import SharedNodes
 from quorumlog_cli.testing.search.search import Options, Run, Search
+from quorumlog_cli.testing.search.timer import restarted_timer
 from quorumlog_cli.testing.warnings import FaultNotInjected
 
 Reports: TypeAlias = list[pytest.TestReport]
@@ -39,6 +40,10 @@ _HINT: Final = (
     "`with quorumlog_cluster.without_faults():`. If the application may raise this error, catch it, or name "
     "it in the marker's `raises`."
 )
+_STALL_HINT: Final = (
+    "`with without_faults()` blocked the test's event loop for {:.1f} s, which may have contributed. "
+    "Use `async with`."
+)
 _NOT_REPEATABLE: Final = (
     "The test passed at first, but fails without a fault when it is repeated. Keep its state in "
     "function-scoped fixtures. If it depends on revision numbers, pass share_nodes=False to the marker."
@@ -50,7 +55,9 @@ class _Progress:
     """What is known of the run in progress."""
 
     case: Case | None = None
+    stalls_s: Sequence[float] = ()
     injector: Injector | None = None
+    timeline: Sequence[str] = ()
     error: BaseException | None = None
     has_timed_out: bool = False
 
@@ -58,27 +65,35 @@ class _Progress:
 class PytestRuns:
     """The runs of one test. The plugin calls `cluster`, `calling` and `note` during each."""
 
-    def __init__(self, item: pytest.Item, options: Options) -> None:
+    def __init__(self, item: pytest.Item, options: Options, timer: Any) -> None:
+        """`timer`: the settings of pytest-timeout, if that limits the test with its fixtures."""
+        self._timer = timer
         self._item = item
         self._options = options
         self._nodes = SharedNodes(options.user, options.password)
         self._is_first = True
         self._now = _Progress()
 
+    @property
+    def has_time_limit(self) -> bool:
+        """Whether `timeout_s` applies to the run in progress."""
+        return not self._is_first or self._now.case is not None
+
     def search(self, only: Case | None, nextitem: pytest.Item | None) -> Reports:
         """Make all runs, and return the reports that stand for them."""
         began_s = time.monotonic()
         search = Search(self._options, self._run)
+        keeps_going = self._item.config.getoption("quorumlog_keep_going")
         with closing(self._nodes):
-            run = search.everywhere() if only is None else search.only(only)
+            run = search.everywhere(keeps_going=keeps_going) if only is None else search.only(only)
         reports, lines = run.report, search.summary(names_cases=self._item.config.getoption("verbose") > 0)
         if search.allows(run):
             reports[1] = self._report("call", lambda: None)
         if run.error is None or search.allows(run):
             if shortfall := search.shortfall():
                 reports[1] = self._warned(shortfall) or reports[1]
-        elif run.injected_at is not None or search.fails_without_fault:
-            lines[:0] = self._explain(run, search.fails_without_fault)
+        elif search.failures or search.unrepeatable:
+            lines[:0] = self._explain(run, search)
         else:
             lines = []
         main = next((report for report in reports if not report.passed), None) or reports[1]
@@ -90,8 +105,10 @@ class PytestRuns:
 
     def cluster(self, start: Callable[[], AbstractContextManager[LocalCluster]]) -> LocalCluster:
         """Return the cluster for this run."""
-        cluster = self._nodes.take(start)
-        cluster._interceptor = self._now.injector = Injector(cluster, self._nodes.store, self._now.case)
+        cluster, now = self._nodes.take(start), self._now
+        hold_s = min(self._options.hold_s, self._options.timeout_s / 2)
+        now.injector = Injector(cluster, self._nodes.store, now.case, hold_s, now.stalls_s)
+        cluster._interceptor = now.injector
         return cluster
 
     @contextmanager
@@ -104,7 +121,7 @@ class PytestRuns:
             )
         injector.is_armed = True
         try:
-            with nullcontext() if self._is_first and self._now.case is None else self._time_limit():
+            with self._time_limit() if self.has_time_limit else nullcontext():
                 yield
         finally:
             injector.cluster._run(injector.end())
@@ -112,28 +129,48 @@ class PytestRuns:
     def note(self, call: pytest.CallInfo[None]) -> None:
         """Take the outcome of the setup, the call or the teardown."""
         if self._now.error is None and call.excinfo is not None:
-            self._now.error = call.excinfo.value
+            self._fail(call.excinfo.value)
 
-    def _run(self, case: Case | None) -> Run[Reports]:
+    def _fail(self, error: BaseException) -> None:
+        now = self._now
+        now.error = error
+        if now.injector is not None and now.injector.injected_at is not None:
+            now.timeline = now.injector.cluster._run(now.injector.timeline())
+
+    def _run(self, case: Case | None, stalls_s: Sequence[float]) -> Run[Reports]:
         item = self._item
-        self._now = now = _Progress(case)
+        self._now = now = _Progress(case, stalls_s)
         item._report_sections.clear()
         if not self._is_first and isinstance(item.parent, pytest.Class):  # a method gets a new instance
             vars(item).pop("_instance", None)  # older versions of pytest keep it only in the bound method
             vars(item)["_obj"] = None
-        # With its parent as the next item, only the test's own fixtures are torn down.
-        reports = runtestprotocol(item, log=False, nextitem=cast(pytest.Item, item.parent))
+        # The time that a fault takes must not count against the limit of pytest-timeout.
+        with restarted_timer(item, self._timer, self._options.timeout_s if self.has_time_limit else 0):
+            # With its parent as the next item, only the test's own fixtures are torn down.
+            reports = runtestprotocol(item, log=False, nextitem=cast(pytest.Item, item.parent))
         self._is_first = False
         for report in reports:  # a plugin for soft assertions fails a test without an exception
             if now.error is None and report.failed and not report.longreprtext.startswith("[XPASS"):
-                now.error = AssertionError(report.longreprtext)
+                self._fail(AssertionError(report.longreprtext))
         injector = now.injector
         if injector is None:
             return Run(reports, case, (), None, now.error, 0)
-        if injector.has_lasting_effects or not self._options.share_nodes:
+        if injector.has_lasting_effects or now.has_timed_out or not self._options.share_nodes:
             self._nodes.close()
-        size = len(injector.cluster.nodes)
-        return Run(reports, case, injector.events, injector.injected_at, now.error, size, now.has_timed_out)
+        return Run(
+            reports,
+            case,
+            injector.events.noted,
+            injector.injected_at,
+            now.error,
+            size=len(injector.cluster.nodes),
+            has_timed_out=now.has_timed_out,
+            timeline=now.timeline,
+            hidden=injector.events.hidden,
+            stalls_s=injector.stalls_s,
+            omission=injector.omission,
+            remark=injector.fault.remark if injector.fault else "",
+        )
 
     @contextmanager
     def _time_limit(self) -> Iterator[None]:
@@ -165,23 +202,28 @@ class PytestRuns:
             watcher.join()
             signal.signal(_INTERRUPT, previous)
 
-    def _explain(self, run: Run[Reports], fails_without_fault: bool) -> Sequence[str]:
-        """Add the fault and the trace to the report of a failed case. Return the lines for the summary."""
-        item, error = self._item, run.error
-        is_assertion = isinstance(error, AssertionError | pytest.fail.Exception)
-        what = shown(("" if is_assertion else f"{type(error).__name__}: ") + str(error).partition("\n")[0])
-        if run.case is None or run.injected_at is None or fails_without_fault:
-            lines = details = [f"without a fault: {what}", _NOT_REPEATABLE]
-        else:
-            option = f"--quorumlog-case={run.case}"
-            lines = [f"{run.case.kind} at {run.injected_at.request}: {what}. To run only this case: {option}"]
-            lines += [] if is_assertion else [_HINT]
-            path = os.path.relpath(item.path, item.config.invocation_params.dir)
+    def _explain(self, run: Run[Reports], search: Search[Reports]) -> Sequence[str]:
+        """Add each failed case and its timeline to the report of `run`. Return the lines for the summary."""
+        item = self._item
+        path = os.path.relpath(item.path, item.config.invocation_params.dir)
+        lines: list[str] = []
+        details: list[str] = []
+        for each in search.failures:
+            assert each.case is not None and each.injected_at is not None
+            option = f"--quorumlog-case={each.case}"
+            fault = f"{each.case.kind} at {each.injected_at.request}"
+            lines.append(f"{fault}: {_error_text(each)}. To run only this case: {option}")
             command = shlex.join(["pytest", f"{path}::{item.nodeid.partition('::')[2]}", option])
-            details = [*lines, "", "The requests of the failing run:", *run.trace, "", command]
+            details += [lines[-1], "", *each.timeline, "", command, ""]
+        notes = [] if all(map(_is_assertion, search.failures)) else [_HINT]
+        if stall_s := max((sum(each.stalls_s) for each in search.failures), default=0):
+            notes.append(_STALL_HINT.format(stall_s))
+        if search.unrepeatable:
+            notes += [f"without a fault: {_error_text(search.unrepeatable)}", _NOT_REPEATABLE]
+        lines += notes
         failure: Any = next((report.longrepr for report in run.report if report.failed), None)
         if hasattr(failure, "addsection"):
-            failure.addsection("quorumlog fault search", "\n".join(details))
+            failure.addsection("quorumlog fault search", "\n".join([*details, *notes]).rstrip())
             if failure.reprcrash is not None:
                 failure.reprcrash.message = lines[0]
         return lines
@@ -190,7 +232,8 @@ class PytestRuns:
         """Do what the runs have left out, since none of them knew that it was the last."""
         item = self._item
         capture: Any = item.config.pluginmanager.getplugin("capturemanager")
-        with capture.item_capture("teardown", item) if capture else nullcontext():
+        capturing = capture.item_capture("teardown", item) if capture else nullcontext()
+        with restarted_timer(item, self._timer), capturing:
             return self._report("teardown", partial(item.session._setupstate.teardown_exact, nextitem))
 
     def _warned(self, text: str) -> pytest.TestReport | None:
@@ -205,3 +248,12 @@ class PytestRuns:
     def _report(self, when: Any, action: Callable[[], None]) -> pytest.TestReport:
         call = pytest.CallInfo.from_call(action, when, reraise=(pytest.exit.Exception, KeyboardInterrupt))
         return pytest.TestReport.from_item_and_call(self._item, call)
+
+
+def _is_assertion(run: Run[Reports]) -> bool:
+    return isinstance(run.error, AssertionError | pytest.fail.Exception)
+
+
+def _error_text(run: Run[Reports]) -> str:
+    name = "" if _is_assertion(run) else f"{type(run.error).__name__}: "
+    return shown(name + str(run.error).partition("\n")[0])

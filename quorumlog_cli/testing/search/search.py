@@ -4,26 +4,45 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
 from kvstore.checking.describe import shown
-from quorumlog_cli.testing.search.cases import LEASES_HIDDEN, TTL_TOO_LONG, Case, Event, cases_at
+from quorumlog_cli.testing.requests import listed
+from quorumlog_cli.testing.search.cases import (
+    DEFAULT_KINDS,
+    KINDS,
+    KINDS_BY_NAME,
+    LEASES_HIDDEN,
+    NO_COMPACTION,
+    TTL_TOO_LONG,
+    Case,
+    Event,
+    Kind,
+    cases_at,
+    why_no_case,
+)
+from quorumlog_cli.testing.search.events import Hidden
+from quorumlog_cli.testing.verdict import Inconclusive
 
 Report = TypeVar("Report")
 
-LINES_BEFORE_MAX: Final = 20
-LINES_AFTER_MAX: Final = 20
-"""Lines of a trace to show before and after its fault."""
+STALL_FACTOR: Final = 1.5
+"""A stall is reproduced with this margin. Depending on when a lease was last renewed, a stall costs it after
+two thirds of its TTL, or only after all of it."""
 
 _NO_BUDGET: Final = "the budget was spent"
 _NOT_REACHED: Final = "the fault did not occur, since the requests differed from those of the first run"
 _AFTER_FAILURE: Final = "an earlier case had failed"
+_STALLED: Final = "`with without_faults()` blocked the event loop, which fails the test even without a fault"
+_UNCHECKABLE: Final = "assert_linearizable needed the history that the fault had compacted"
 _REMEDIES: Final = {
     _NO_BUDGET: "raise budget_s, or shorten the test",
     TTL_TOO_LONG: "use leases of a few seconds, or raise timeout_s",
     LEASES_HIDDEN: "pass root's user and password to the marker, so that it can see the leases",
+    NO_COMPACTION: "with authentication, pass root's user and password to the marker, so that it can compact",
+    _STALLED: "use `async with` for without_faults(), so that it does not block the event loop",
 }
 """For the reasons to leave out a case that deserve a warning."""
 
@@ -38,9 +57,11 @@ class Options:
     share_nodes: bool = True
     user: str = ""
     password: str = field(default="", repr=False)
+    faults: str | Collection[str] | None = None
+    hold_s: float = 8.0
 
     def __post_init__(self) -> None:
-        for name in "budget_s", "timeout_s":
+        for name in "budget_s", "timeout_s", "hold_s":
             value = getattr(self, name)
             if not isinstance(value, int | float) or not value > 0:
                 raise ValueError(f"{name} must be a positive number of seconds, not {value!r}")
@@ -49,6 +70,18 @@ class Options:
         kinds: tuple[Any, ...] = self.raises if isinstance(self.raises, tuple) else (self.raises,)
         if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
             raise ValueError(f"raises must be an exception class, or a tuple of them, not {self.raises!r}")
+        names = list(self.faults) if isinstance(self.faults, list | tuple | set | frozenset) else []
+        if self.faults not in (None, "all") and not (names and set(map(str, names)) <= KINDS_BY_NAME.keys()):
+            raise ValueError(
+                f'faults must be "all" or a list with some of {", ".join(KINDS_BY_NAME)}, not {self.faults!r}'
+            )
+
+    @property
+    def kinds(self) -> Sequence[Kind]:
+        """The faults to inject, in the order of the search."""
+        if self.faults is None:
+            return DEFAULT_KINDS
+        return [kind for name, kind in KINDS_BY_NAME.items() if self.faults == "all" or name in self.faults]
 
 
 @dataclass(frozen=True)
@@ -63,60 +96,63 @@ class Run(Generic[Report]):
     size: int
     """The number of nodes."""
     has_timed_out: bool = False
-
-    @property
-    def trace(self) -> list[str]:
-        """Its requests around the fault."""
-        lines = [f"    {event.request}" for event in self.events]
-        at = next((index for index, each in enumerate(self.events) if each is self.injected_at), len(lines))
-        if self.case is not None and at < len(lines):
-            lines[at] += f"  <-- {self.case.kind}"
-        first, end = max(0, at - LINES_BEFORE_MAX), at + 1 + LINES_AFTER_MAX
-        return [*["    ..."] * (first > 0), *lines[first:end], *["    ..."] * (end < len(lines))]
+    timeline: Sequence[str] = ()
+    """Only if it has failed after a fault."""
+    hidden: Sequence[Hidden] = ()
+    stalls_s: Sequence[float] = ()
+    """For each `with without_faults()` on an event loop: how long it waited for the fault."""
+    omission: str = ""
+    """Why the fault could not be injected."""
+    remark: str = ""
+    """Why the fault has had less effect than its name suggests."""
 
 
 class Search(Generic[Report]):
-    def __init__(self, options: Options, run: Callable[[Case | None], Run[Report]]) -> None:
+    def __init__(self, options: Options, run: Callable[[Case | None, Sequence[float]], Run[Report]]) -> None:
+        """`run` takes a case, and the stalls of the test's event loop that it is to reproduce."""
         self._options = options
         self._run = run
         self._began_s = time.monotonic()
         self._cases_run = 0
         self._raised: Counter[str] = Counter()
+        self._remarks: Counter[str] = Counter()
         self._left_out: dict[str, list[Case]] = {}
-        self.fails_without_fault = False
-        """Whether the test passed at first, but fails when it is merely repeated."""
+        self._unused_kinds: dict[str, list[Kind]] = {}
+        self._hidden: Sequence[Hidden] = ()
+        self.failures: list[Run[Report]] = []
+        """The runs that have failed because of their faults."""
+        self.unrepeatable: Run[Report] | None = None
+        """A run that shows that the test passes at first, but fails when it is merely repeated."""
 
-    def everywhere(self) -> Run[Report]:
-        """Return the run that has failed, or else the first one."""
-        first = self._run(None)
+    def everywhere(self, *, keeps_going: bool = False) -> Run[Report]:
+        """Return the first run that has failed, or else the first of all."""
+        first, options = self._run(None, ()), self._options
         if first.error is not None:
             return first
-        again = self._run(None)
+        again = self._run(None, ())
         if again.error is not None:
-            self.fails_without_fault = True
+            self.unrepeatable = again
             return again
-        failed = None
-        cases = cases_at(first.events, again.events, size=first.size, timeout_s=self._options.timeout_s)
-        for case, reason in cases:
-            if not reason and failed is not None:
+        self._note_gaps(first)
+        for case, reason in cases_at(
+            first.events, again.events, size=first.size, timeout_s=options.timeout_s, kinds=options.kinds
+        ):
+            if not reason and (self.unrepeatable or (self.failures and not keeps_going)):
                 reason = _AFTER_FAILURE
-            elif not reason and time.monotonic() - self._began_s > self._options.budget_s:
+            elif not reason and time.monotonic() - self._began_s > options.budget_s:
                 reason = _NO_BUDGET
-            if reason:
+            if reason := reason or self._try(case):
                 self._left_out.setdefault(reason, []).append(case)
-            elif self._has_failed(run := self._run(case)):
-                failed = run
-        if failed is None:
-            return first
-        if failed.injected_at is None:
-            self.fails_without_fault = True
-        elif not failed.has_timed_out:  # otherwise its threads may still be running
-            self.fails_without_fault = self._run(None).error is not None
-        return failed
+        return self.failures[0] if self.failures else self.unrepeatable or first
 
     def only(self, case: Case) -> Run[Report]:
-        run = self._run(case)
-        self._has_failed(run)
+        run = self._run(case, ())
+        if run.injected_at is None and run.error is None:
+            self._left_out[run.omission or _NOT_REACHED] = [case]
+        else:
+            self._count(run)
+        if run.injected_at is not None and run.error is not None and not self.allows(run):
+            self.failures.append(run)
         return run
 
     def allows(self, run: Run[Report]) -> bool:
@@ -126,17 +162,42 @@ class Search(Generic[Report]):
             run.injected_at is not None and not is_assertion and isinstance(run.error, self._options.raises)
         )
 
-    def _has_failed(self, run: Run[Report]) -> bool:
-        """Count the run of a case."""
-        assert run.case is not None
+    def _note_gaps(self, first: Run[Report]) -> None:
+        """Note the kinds of faults and the requests that get no cases."""
+        self._hidden = first.hidden
+        for kind in KINDS:
+            if kind not in self._options.kinds:
+                self._unused_kinds.setdefault('the marker lacks faults="all"', []).append(kind)
+            elif not any(event.suits(kind) for event in first.events):
+                self._unused_kinds.setdefault(why_no_case(kind), []).append(kind)
+
+    def _try(self, case: Case) -> str:
+        """Run a case. If it fails, check that its fault is the cause. Return why it does not count, or ""."""
+        run = self._run(case, ())
         if run.injected_at is None and run.error is None:
-            self._left_out.setdefault(_NOT_REACHED, []).append(run.case)
-        else:
-            self._cases_run += 1
+            return run.omission or _NOT_REACHED
+        if case.kind == "compacted watch" and run.injected_at and isinstance(run.error, Inconclusive):
+            return _UNCHECKABLE
+        if run.error is not None and not self.allows(run):
+            # After a timeout, the run's threads may still be running, and fail a repetition.
+            if run.injected_at is None or (not run.has_timed_out and self._fails_without_fault(())):
+                self.unrepeatable = run
+            elif any(run.stalls_s) and self._fails_without_fault(run.stalls_s):
+                return _STALLED
+            else:
+                self.failures.append(run)
+        self._count(run)
+        return ""
+
+    def _fails_without_fault(self, stalls_s: Sequence[float]) -> bool:
+        return self._run(None, [STALL_FACTOR * each for each in stalls_s]).error is not None
+
+    def _count(self, run: Run[Report]) -> None:
+        self._cases_run += 1
         if self.allows(run):
             self._raised[type(run.error).__name__] += 1
-            return False
-        return run.error is not None
+        elif run.remark and run.error is None:
+            self._remarks[run.remark] += 1
 
     def summary(self, *, names_cases: bool) -> list[str]:
         """Return how many cases ran, and which were left out and why."""
@@ -145,10 +206,19 @@ class Search(Generic[Report]):
         lines = [f"{_cases(self._cases_run)} ran in {took_s:.1f} s, {left_out} left out"]
         for name, count in self._raised.items():
             lines.append(f"{count} ended early with {shown(name)}, which `raises` allows")
+        lines += [f"{count} {remark}" for remark, count in self._remarks.items()]
         for reason, cases in self._left_out.items():
             kinds = Counter(case.kind for case in cases)
             which = map(str, cases) if names_cases else (f"{kind} ({n})" for kind, n in kinds.items())
             lines.append(f"left out because {reason}: {', '.join(which)}")
+        for reason, unused in self._unused_kinds.items():
+            lines.append(f"not tried because {reason}: {', '.join(unused)}")
+        if self._hidden:
+            requests = Counter(
+                str(each.request) if names_cases else each.request.operation for each in self._hidden
+            )
+            hidden = ", ".join(f"{request} ({count})" for request, count in requests.items())
+            lines.append(f"requests left out because of without_faults(): {hidden}")
         return lines
 
     def shortfall(self) -> str:
@@ -164,6 +234,13 @@ class Search(Generic[Report]):
             )
         if self._cases_run == self._raised.total():
             return "every case ended early with an error that `raises` allows: catch it, and assert something"
+        writes = dict.fromkeys(str(each.request) for each in self._hidden if each.may_be_application)
+        # A warning can fail a test, and one that relies on the default faults must keep passing.
+        if writes and self._options.faults is not None:
+            return (
+                f"without_faults() hid writes from the search: {listed(list(writes))}. Wait for the "
+                "application before the block, and make the test's own writes with quorumlog_cluster.client()"
+            )
         return ""
 
 

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from quorumlog_cli.testing.search.cases import DEFAULT_KINDS, KINDS
+
 pytestmark = [pytest.mark.slow, pytest.mark.ours]
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -98,3 +100,37 @@ def test_one_option_makes_them_failures(run):
     output = run("silence.py", "--quorumlog-strict")
     assert "2 failed, 3 passed in" in output, output
     assert outcomes(output)["missed"] == outcomes(output)["stale"] == "FAILED"
+
+
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in DEFAULT_KINDS])
+def test_each_further_fault_finds_a_bug_and_passes_its_fix(run, kind):
+    output = run("kinds.py", "-k", kind.replace(" ", "_"), "--quorumlog-strict")
+    assert re.search(rf"\[faulty\]\n  {kind} at .*: assert", output) and "1 failed, 1 passed" in output, (
+        output
+    )
+    assert re.search(rf" s  FAULT +{kind} at ", output), output
+
+
+@pytest.mark.parametrize("recipe", ["lock", "election", "watch", "registration"])
+def test_our_own_client_passes_all_faults(run, recipe):
+    output = run("recipes.py", "-k", f"test_{recipe}")
+    assert "1 passed" in output and "cases ran" in output, output
+
+
+def test_one_option_lists_all_failures_with_their_timelines(run):
+    output = run("habits.py", "-k", "test_raises", "--quorumlog-keep-going")
+    cases = re.findall(r"--quorumlog-case=(\S+)", summary(output, "raises"))
+    assert cases == ["put:a:1:lost-response", "put:a:1:lost-request"], output
+    assert len(re.findall(r'store +revision \d+: put "a"\n.*NOT RECEIVED', output)) == 1, output
+
+
+def test_without_faults_neither_hides_a_worker_in_silence_nor_gets_a_fault_blamed(run):
+    output = run("blocks.py")
+    assert "3 passed, 2 warnings" in output and 'hid writes from the search: put "payment".' in output, output
+    assert "blocked the event loop" in summary(output, "with"), output
+    assert "1 case ran" in summary(output, "async_with"), output
+
+
+def test_each_run_has_a_new_timer_of_pytest_timeout_with_time_for_its_fault(run, tmp_path):
+    output = run("timed.py", "-p", "no:timeout", "-p", "timed")
+    assert (tmp_path / "timers").read_text().split() == ["5", "65", "65", "65"], output

@@ -1,0 +1,88 @@
+"""Numbers the traffic of a run at which faults can be injected, and notes what `without_faults` hides.
+
+How often a client renews a lease or probes a node depends on time, not on the test. So only the first renewal
+of each lease counts, and no probe does.
+
+`without_faults` hides all requests, but only the events of watches that were opened within it. An event
+follows its write at an unknown time, so otherwise chance would decide whether it gets a case.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final, NamedTuple
+from weakref import WeakSet
+
+from quorumlog_cli.testing.connections import Sent
+from quorumlog_cli.testing.requests import Request
+from quorumlog_cli.testing.search.cases import Event, Source, is_searched, keys_of
+
+EVENTS_MAX: Final = 10_000
+"""No budget reaches further, and each event keeps its request in memory."""
+
+
+class Hidden(NamedTuple):
+    """A request that got no case because of `without_faults`."""
+
+    request: Request
+    may_be_application: bool
+    """Whether it is a write after the test's setup, which the block is not known to have made itself."""
+
+
+class Events:
+    def __init__(self) -> None:
+        self.noted: list[Event] = []
+        self.pauses = 0
+        """How many blocks of `without_faults` are open."""
+        self._hidden: list[Hidden] = []
+        self._hidden_renewals: dict[frozenset[int], Hidden] = {}
+        self._hidden_watches: WeakSet[Sent] = WeakSet()
+        self._renewed: set[int] = set()
+        self._counts: Counter[tuple[Source, str, bytes]] = Counter()
+
+    @property
+    def hidden(self) -> list[Hidden]:
+        renewals = [each for leases, each in self._hidden_renewals.items() if not leases <= self._renewed]
+        return [*self._hidden, *renewals]
+
+    def resume(self) -> None:
+        self.pauses -= 1
+        if not self.pauses:
+            self._hidden_watches.clear()
+
+    def at_request(self, sent: Sent, *, is_own: bool) -> Event | None:
+        """Count a request if it gets cases. `is_own`: a block of `without_faults` has made it itself."""
+        request = sent.request
+        if request.operation == "lease_keep_alive":
+            return self._at_renewal(request)
+        if not is_searched(request):
+            return None
+        if not self.pauses:
+            return self._count(request, "request")
+        if request.operation == "watch":
+            self._hidden_watches.add(sent)
+        if len(self._hidden) < EVENTS_MAX:
+            is_after_setup = any(source == "request" for source, _, _ in self._counts)
+            self._hidden.append(Hidden(request, is_after_setup and bool(request.written_keys) and not is_own))
+        return None
+
+    def at_watch_event(self, watch: Sent) -> Event | None:
+        """Count a response with events, if it gets cases."""
+        return None if watch in self._hidden_watches else self._count(watch.request, "watch event")
+
+    def note(self, event: Event) -> None:
+        if len(self.noted) < EVENTS_MAX:
+            self.noted.append(event)
+
+    def _at_renewal(self, request: Request) -> Event | None:
+        if self.pauses:
+            self._hidden_renewals[frozenset(request.leases)] = Hidden(request, may_be_application=False)
+        elif not request.leases <= self._renewed:
+            self._renewed |= request.leases
+            return self._count(request, "renewal")
+        return None
+
+    def _count(self, request: Request, source: Source) -> Event:
+        names = {key: (source, request.operation, key) for key in keys_of(request)}
+        self._counts.update(names.values())
+        return Event(request, {key: self._counts[name] for key, name in names.items()}, source=source)

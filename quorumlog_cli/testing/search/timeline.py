@@ -1,0 +1,144 @@
+"""The timeline of a run: requests, what clients were told, the fault, and the changes of the store.
+
+It shows keys and revisions, but no values.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from kvstore.checking.describe import data_text
+from quorumlog_cli.testing.connections import Sent
+from quorumlog_cli.testing.exchanges import Conversation, Exchange
+from quorumlog_cli.testing.requests import listed
+from quorumlog_cli.testing.responses import Response
+from quorumlog_cli.testing.verdict import Changes
+
+LINES_MAX: Final = 50_000
+"""Enough for each request that can get a case, and its response. Later lines are dropped."""
+CONTEXT_LINES: Final = 14
+"""Lines to show before and after each step of the fault."""
+LAST_LINES: Final = 4
+REPEATS_SHOWN: Final = 3
+"""Of a line that recurs, as when a client polls."""
+
+_FAULT: Final = "FAULT"
+
+
+@dataclass
+class Line:
+    at_s: float | None
+    who: str
+    text: str
+    revision: int = 0
+    """The changes of the store up to this revision came before this line."""
+    is_write: bool = False
+    """Whether this line has made that revision, which is therefore shown after it."""
+
+    def __str__(self) -> str:
+        when = "" if self.at_s is None else f"{self.at_s:.2f} s"
+        return f"{when:>9}  {self.who:<19}  {self.text}"
+
+
+class Timeline:
+    def __init__(self, nodes: Mapping[int, str]) -> None:
+        """`nodes`: their names by port."""
+        self._nodes = nodes
+        self._lines: list[Line] = []
+        self._began_s = 0.0
+        self._numbers = itertools.count(1)
+        self._names: WeakKeyDictionary[Conversation, str] = WeakKeyDictionary()
+        self._unanswered: WeakKeyDictionary[Sent, Line] = WeakKeyDictionary()
+
+    def request(self, exchange: Exchange) -> None:
+        request, text = exchange.request, str(exchange.request)
+        if request.operation == "watch" and (start := request.message.create_request.start_revision):
+            text += f" from revision {start}"
+        self._unanswered[exchange.sent] = self._add(self._name(exchange), text)
+
+    def response(self, exchange: Exchange, response: Response) -> None:
+        """Add the response to a request of the timeline, or one that tells of a watch or of a lost lease."""
+        line = self._unanswered.pop(exchange.sent, None)
+        if line is None and not _is_news(response):
+            return
+        if line is not None and line is self._lines[-1]:
+            line.is_write = bool(response.written_keys) or exchange.request.operation == "lease_revoke"
+        else:
+            line = self._add(self._name(exchange), f"({exchange.request})")
+        line.text += f" -> {response}"
+        line.revision = response.revision
+        if exchange.conversation.splice.is_torn:
+            line.text += ": NOT RECEIVED, the connection is closed"
+
+    def arrival(self, exchange: Exchange, response: Response | None) -> None:
+        """Add that a held request was delivered, with the response if its client had given up."""
+        line = self._add(_FAULT, f"the held {exchange.request} arrives")
+        if response is not None:
+            line.text += f" -> {response}: NOT RECEIVED"
+            line.revision, line.is_write = response.revision, bool(response.written_keys)
+
+    def note(self, text: str) -> None:
+        """Add a step of the fault."""
+        self._add(_FAULT, text)
+
+    def render(self, changes: Changes) -> list[str]:
+        """Return the lines around the fault and the last ones, with these changes of the store among them."""
+        lines = list(_without_repeats(list(self._with_changes(changes))))
+        kept = set(range(len(lines) - LAST_LINES, len(lines)))
+        for index, line in enumerate(lines):
+            if line.who == _FAULT:
+                kept.update(range(index - CONTEXT_LINES, index + CONTEXT_LINES + 1))
+        shown: list[Line] = []
+        for is_kept, indices in itertools.groupby(range(len(lines)), kept.__contains__):
+            shown += [lines[index] for index in indices] if is_kept else [Line(None, "", "...")]
+        return list(map(str, shown))
+
+    def _with_changes(self, changes: Changes) -> Iterator[Line]:
+        revisions = sorted(changes, reverse=True)
+
+        def up_to(revision: int) -> Iterator[Line]:
+            while revisions and revisions[-1] <= revision:
+                events = [f"{each.kind.lower()} {data_text(each.kv.key)}" for each in changes[revisions[-1]]]
+                yield Line(None, "store", f"revision {revisions.pop()}: {listed(events)}")
+
+        for line in self._lines:
+            yield from up_to(line.revision - line.is_write)
+            yield line
+            yield from up_to(line.revision)
+        yield from up_to(max(changes, default=0))
+
+    def _name(self, exchange: Exchange) -> str:
+        conversation = exchange.conversation
+        if conversation not in self._names:
+            node = self._nodes[conversation.node_port]
+            self._names[conversation] = f"connection {next(self._numbers)} to {node}"
+        return self._names[conversation]
+
+    def _add(self, who: str, text: str) -> Line:
+        self._began_s = self._began_s or time.monotonic()
+        line = Line(time.monotonic() - self._began_s, who, text)
+        if len(self._lines) < LINES_MAX:
+            self._lines.append(line)
+        return line
+
+
+def _is_news(response: Response) -> bool:
+    match response.request.operation:
+        case "watch":
+            return response.message is None or response.has_events or response.message.canceled
+        case "lease_keep_alive":
+            return response.message is None or not response.message.TTL
+    return False
+
+
+def _without_repeats(lines: Sequence[Line]) -> Iterator[Line]:
+    for _, group in itertools.groupby(lines, lambda line: line.text):
+        equal = list(group)
+        yield from equal[:REPEATS_SHOWN]
+        if more := equal[REPEATS_SHOWN:]:
+            yield Line(more[-1].at_s, "", f"and {len(more)} more like this")

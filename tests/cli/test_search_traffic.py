@@ -1,0 +1,139 @@
+"""Which traffic of a run gets cases, when a held request arrives, and what the timeline shows."""
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from kvstore.pb import rpc_pb2
+from quorumlog_cli.testing.connections import Sent
+from quorumlog_cli.testing.requests import Request
+from quorumlog_cli.testing.responses import Response
+from quorumlog_cli.testing.search import slow
+from quorumlog_cli.testing.search.events import Events
+from quorumlog_cli.testing.search.timeline import Timeline
+
+
+def request(method, **fields):
+    return Request("", f"/s/{method}", getattr(rpc_pb2, f"{method}Request")(**fields).SerializeToString())
+
+
+def sent(request):
+    return Sent(request, 1, b"")
+
+
+def exchange(request, port=1):
+    conversation = Mock(node_port=port, splice=Mock(is_torn=False))
+    return Mock(request=request, conversation=conversation, is_awaited=True, deliver=AsyncMock())
+
+
+def response(request, revision=0):
+    return Response(request, rpc_pb2.PutResponse(header={"revision": revision}).SerializeToString())
+
+
+PUT, GET = request("Put", key=b"a", value=b"secret"), request("Range", key=b"a")
+WATCH = request("Watch", create_request={"key": b"a"})
+
+
+def test_only_the_first_renewal_of_each_lease_gets_cases():
+    events = Events()
+    found = [events.at_request(sent(request("LeaseKeepAlive", ID=n)), is_own=False) for n in (7, 7, 3, 7)]
+    assert [event and event.numbers[b""] for event in found] == [1, None, 2, None]
+
+
+def test_a_block_hides_only_the_events_of_its_own_watches_and_only_while_it_lasts():
+    events, older, own = Events(), sent(WATCH), sent(WATCH)
+    events.at_request(older, is_own=False)
+    events.pauses += 1
+    assert not events.at_request(own, is_own=False) and not events.at_watch_event(own)
+    assert events.at_watch_event(older).numbers[b"a"] == 1
+    events.resume()
+    assert events.at_watch_event(own).numbers[b"a"] == 2
+
+
+def test_a_hidden_write_may_be_the_applications_unless_it_is_setup_or_the_blocks_own():
+    events = Events()
+    for events.pauses, each, is_own in (1, PUT, 0), (0, GET, 0), (1, GET, 0), (1, PUT, 1), (1, PUT, 0):
+        events.at_request(sent(each), is_own=is_own)
+    assert [each.may_be_application for each in events.hidden] == [False, False, False, True]
+
+
+@pytest.mark.parametrize("held", [PUT, GET, WATCH], ids=str)
+async def test_only_a_write_that_takes_effect_overtakes_a_slow_request(held):
+    fault = slow.SlowRequest(own := exchange(held), 1000, Mock())
+    failed_txn = request("Txn", success=[{"request_put": {"key": b"a"}}])
+    for other in GET, request("Put", key=b"b"), failed_txn:
+        await fault.after_message(response(other))
+    await fault.after_message(Response(PUT, b"", "no leader"))
+    own.deliver.assert_not_called()
+    await fault.after_message(response(PUT))
+    await fault.run()
+    own.deliver.assert_awaited_once()
+
+
+async def test_a_slow_write_arrives_before_what_its_client_does_about_the_timeout():
+    fault = slow.SlowRequest(own := exchange(PUT), 1000, Mock())
+    await fault.before_request(exchange(GET))
+    own.deliver.assert_not_called()
+    own.is_awaited = False
+    await fault.before_request(exchange(GET))
+    own.deliver.assert_awaited_once()
+
+
+async def test_a_slow_read_is_slow_at_the_other_nodes_too():
+    fault = slow.SlowRequest(exchange(GET), 1000, Mock())
+    others = exchange(GET, port=2), exchange(GET), exchange(PUT, port=2)
+    for other in others:
+        await fault.before_request(other)
+    await fault.after_message(response(PUT))
+    assert [(each.hold.call_count, each.release.call_count) for each in others] == [(1, 1), (0, 0), (0, 0)]
+
+
+@pytest.mark.parametrize("kind", [slow.SlowRequest, slow.AbandonedWrite])
+async def test_a_patient_client_gets_its_response_and_the_summary_says_so(kind):
+    fault = kind(own := exchange(PUT), 0.001, Mock())
+    await fault.run()
+    assert own.deliver.await_count == 1 and "hold_s" in fault.remark
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+async def test_an_abandoned_write_arrives_after_its_retry_or_never(monkeypatch, is_retried):
+    monkeypatch.setattr(slow, "GRACE_S", 0)
+    fault = slow.AbandonedWrite(own := exchange(PUT), 1000, Mock())
+    await fault.after_message(response(PUT))
+    own.is_awaited = False
+    await fault.before_request(exchange(PUT))
+    own.deliver.assert_not_called()
+    if is_retried:
+        await fault.after_message(response(PUT))
+    await fault.run()
+    assert own.deliver.await_count == is_retried
+
+
+def test_the_timeline_has_requests_the_fault_responses_and_changes_but_no_values():
+    timeline, first, retry = Timeline({1: "n1"}), exchange(PUT), exchange(PUT)
+    timeline.request(first)
+    timeline.note("lost response")
+    first.conversation.splice.is_torn = True
+    timeline.response(first, response(PUT, 2))
+    timeline.request(retry)
+    timeline.response(retry, response(PUT, 3))
+    changes = {revision: [Mock(kind="PUT", kv=Mock(key=b"a"))] for revision in (2, 3)}
+    assert [" ".join(line[9:].split()) for line in timeline.render(changes)] == [
+        'connection 1 to n1 put "a"',
+        "FAULT lost response",
+        'store revision 2: put "a"',
+        'connection 1 to n1 (put "a") -> ok, revision 2: NOT RECEIVED, the connection is closed',
+        'connection 2 to n1 put "a" -> ok, revision 3',
+        'store revision 3: put "a"',
+    ]
+
+
+def test_the_timeline_of_a_long_run_is_short():
+    timeline, put, get = Timeline({1: "n1"}), exchange(PUT), exchange(GET)
+    for each in [put, get] * 50:
+        timeline.request(each)
+    timeline.note("the fault")
+    for each in [get] * 50 + [put, get] * 50:
+        timeline.request(each)
+    text = "\n".join(timeline.render({}))
+    assert text.count("\n") < 40 and "the fault" in text and "and 47 more" in text
