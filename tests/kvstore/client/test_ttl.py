@@ -9,6 +9,8 @@ import pytest
 
 from kvstore.client import Client, Compare, OutcomeUnknown, Put, RequestRefused, Txn, Unavailable
 from kvstore.client import connection as wire
+from tests.support.cluster.cluster import LocalCluster
+from tests.support.users import APP_PASSWORD, etcdctl, require_login
 
 TTL_S = 3600
 
@@ -148,3 +150,19 @@ async def test_a_put_whose_lease_is_in_doubt_is_not_applied(client, key) -> None
     client._calls.write = grant
     with pytest.raises(Unavailable, match="nothing was applied"):
         await put(client, key)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["etcd", "quorumlog"])
+async def test_a_rewrite_needs_only_the_permission_to_write(tmp_path, kind: str) -> None:
+    with LocalCluster(tmp_path, kind=kind, size=1) as cluster:
+        cluster.start()
+        await cluster.wait_healthy()
+        endpoint = cluster.members[0].endpoint
+        require_login(endpoint)
+        etcdctl(endpoint, "role", "grant-permission", "app", "write", "inbox")
+        async with Client(endpoint, user="app", password=APP_PASSWORD, timeout_s=60) as client:
+            assert await put(client, "app/k") == await put(client, "app/k")
+            for value in ("first", "second"):
+                await client.put("inbox", value, ttl_s=TTL_S)
+        assert etcdctl(endpoint, "get", "inbox") == "inbox\nsecond\n"
