@@ -120,10 +120,10 @@ async def test_that_also_holds_after_the_leader_has_moved_away(sender) -> None:
 
 
 @each_sender
-@pytest.mark.parametrize("round_s", [NEAR_S, FAR_S])
+@pytest.mark.parametrize(("round_s", "work_s"), [(NEAR_S, 0.0015), (FAR_S, 0.0015), (NEAR_S, 0.006)])
 @virtually
-async def test_batches_stay_large_if_the_cpu_is_the_limit(sender, round_s: float) -> None:
-    write = sender(store := HeldStore(round_s, work_s=0.0015))
+async def test_batches_stay_large_if_the_cpu_is_the_limit(sender, round_s: float, work_s: float) -> None:
+    write = sender(store := HeldStore(round_s, work_s))
     await write()
     await durations_s(write, 120, 8, 0.02)
     assert mean(size for at_s, size in store.batches.items() if 0.5 < at_s / now_s() < 0.8) >= 25

@@ -7,9 +7,9 @@ is split in two:
     base time        what a round takes without load
     queueing delay   the rest. It grows when a CPU on the way is the limit
 
-If the base time is long, batches are *pipelined*: they follow each other at the interval of the queueing
-delay. So they are frequent while the cluster keeps up, and large when it does not. If the base time is short,
-a batch waits until the previous one has ended or is overdue.
+If the base time is long, and is most of a round, batches are *pipelined*: they follow each other at the
+interval of the queueing delay, so they grow with the load. Otherwise a batch waits until the previous one has
+ended or is overdue.
 
 A round that is quicker than the base time lowers it at once. It rises only as far as all recent rounds were
 slower than their writes can explain, so that sustained load is not mistaken for distance.
@@ -33,6 +33,8 @@ PIPELINED_ROUND_S_MIN: Final = 2 * INTERVAL_S_MIN
 """A shorter round has no room for a second batch."""
 WORK_PER_WRITE_S: Final = 0.002
 """About the CPU time that a slow machine needs for a write."""
+LIGHT_LOAD_WRITES_MAX: Final = 32
+"""More writes in flight can explain any delay, since a throttled machine may be much slower still."""
 RECENT_ROUNDS: Final = 8
 """The queueing delay is the median of this many rounds, so that an outlier changes little."""
 
@@ -43,7 +45,7 @@ class Round(NamedTuple):
     sent_s: float
     writes: int
     work_s: float
-    """How long a slow machine needs for its writes, and for those that were already in flight."""
+    """How much of its duration the writes in flight can explain, including its own."""
 
 
 class Pacer:
@@ -59,16 +61,17 @@ class Pacer:
 
     @property
     def is_pipelining(self) -> bool:
-        return self._base_s >= PIPELINED_ROUND_S_MIN
+        return self._base_s >= max(PIPELINED_ROUND_S_MIN, self._queueing_s)
 
     def wait_s(self, now_s: float) -> float:
         """Return how much longer the next batch may wait for the last one; infinity at the limit."""
         if self.in_flight_batches >= IN_FLIGHT_BATCHES_MAX:
             return inf
-        interval_s = PIPELINED_ROUND_S_MIN + self._in_flight_writes * WORK_PER_WRITE_S  # then it is overdue
         if self.is_pipelining:
-            interval_s = min(interval_s, self._queueing_s)
-        interval_s = max(interval_s, INTERVAL_S_MIN, self._base_s / BATCHES_PER_ROUND_MAX)
+            interval_s = max(self._queueing_s, INTERVAL_S_MIN, self._base_s / BATCHES_PER_ROUND_MAX)
+        else:  # until it is overdue
+            usual_s = max(self._base_s + self._queueing_s, INTERVAL_S_MIN)
+            interval_s = 2 * usual_s + self._in_flight_writes * WORK_PER_WRITE_S
         return round(max(self._last_sent_s + interval_s - now_s, 0.0), 3)  # timers count milliseconds
 
     def begin(self, now_s: float, writes: int) -> Round:
@@ -76,7 +79,8 @@ class Pacer:
         self.in_flight_batches += 1
         self._in_flight_writes += writes
         self._last_sent_s = now_s
-        return Round(now_s, writes, self._in_flight_writes * WORK_PER_WRITE_S)
+        is_light = self._in_flight_writes <= LIGHT_LOAD_WRITES_MAX
+        return Round(now_s, writes, self._in_flight_writes * WORK_PER_WRITE_S if is_light else inf)
 
     def end(self, now_s: float, ended: Round, *, was_replicated: bool) -> None:
         """Record that a batch has ended. Its time counts only if it `was_replicated`: an error may come at
