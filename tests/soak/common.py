@@ -94,6 +94,7 @@ async def in_parts(
             line = await part(number, lasts_s)
         except (AssertionError, grpc.aio.AioRpcError, ClientError) as error:
             command = f"python -m tests.soak.{module} --seed {arguments.seed} --{unit} {number}"
+            command += " --distant" * getattr(arguments, "distant", False)
             if judge is not None:
                 save_history(judge.history, judge.evidence)
             raise AssertionError(f"part {number}: {error}\nREPRODUCE: {command}") from error

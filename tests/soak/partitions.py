@@ -15,6 +15,7 @@ hash.
 
     python -m tests.soak.partitions                       an hour
     python -m tests.soak.partitions --minutes 3 --seed 2
+    python -m tests.soak.partitions --distant             three voters, far apart (topology.py)
 
 The seed decides the actions, and the machine their timing. Exit status 1 at the first violation. The data
 and the history of that part are then kept. Needs nft (nftables), and root or unprivileged user
@@ -37,6 +38,7 @@ from typing import Any, Final
 from quorumlog_cli.history.rpc import Rpc
 from raft.testing.faults import partitions as shapes
 from tests.soak import common
+from tests.soak.topology import Topology
 from tests.support.cluster.changing_members import ChangingCluster
 from tests.support.cluster.cut_trial import CutTrial, KeptLoad, cut_cluster
 from tests.support.cluster.cuts import Link, apart, one_way
@@ -44,7 +46,6 @@ from tests.support.cluster.netns import Namespaces, enter
 from tests.support.cluster.trial import LOADED_WRITES, Fault, longest_s, write_ends_ns
 from tests.support.cluster.wires import missing
 
-SIZE: Final = 5
 CUT_S: Final = (0.5, 8.0)
 BETWEEN_S: Final = (0.0, 3.0)
 FLAP_S: Final = 0.05
@@ -72,9 +73,10 @@ class Counts:
 
 
 class Partitions(CutTrial):
-    def __init__(self, cluster: ChangingCluster, networks: Namespaces, seed: int) -> None:
+    def __init__(self, cluster: ChangingCluster, networks: Namespaces, seed: int, topology: Topology) -> None:
         super().__init__(cluster, networks)
         self._seed = seed
+        self._topology = topology
         self._rng = random.Random(seed)
         self._load: KeptLoad | None = None
         self.counts = Counts()
@@ -85,7 +87,7 @@ class Partitions(CutTrial):
         before = Counter(self.counts.shapes)
         refused = self.judged.refused
         self._load = load = self.load(rng)
-        async with load:
+        async with load, self._topology.changing_links(self.cluster):
             end_s = time.monotonic() + lasts_s
             while time.monotonic() < end_s:
                 await self._next()
@@ -131,18 +133,18 @@ class Partitions(CutTrial):
         return await self.cluster.leader(timeout_s=60.0)
 
     async def _halves(self) -> None:
-        """Two members and three members. The leader may be on either side."""
+        """Two members and the rest. The leader may be on either side."""
         order = self._shuffled()
-        await self._plain("2/3", apart([set(order[:2]), set(order[2:])]))
+        await self._plain("halves", apart([set(order[:2]), set(order[2:])]))
 
     async def _alone(self) -> None:
         """One member alone, usually the leader."""
         alone = await self._leader() if self._rng.random() < 0.6 else self._rng.choice(self.nodes)
-        await self._plain("1/4", apart([{alone}, set(self.nodes) - {alone}]))
+        await self._plain("alone", apart([{alone}, set(self.nodes) - {alone}]))
 
     async def _no_majority(self) -> None:
         order = self._shuffled()
-        await self._hold("1/2/2", apart([{order[0]}, set(order[1:3]), set(order[3:])]))
+        await self._hold("no majority", apart([set(order[first::3]) for first in range(3)]))
 
     async def _one_way(self) -> None:
         """One or two members are not heard or do not hear others. The leader is usually one of them."""
@@ -240,17 +242,23 @@ def figures_of(trial: Partitions) -> dict[str, Any]:
 
 
 async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
+    topology = Topology(arguments)
     with cut_cluster(
-        directory, size=SIZE, make=lambda cluster, networks: Partitions(cluster, networks, arguments.seed)
+        directory,
+        size=topology.size,
+        flags=topology.flags,
+        make=lambda cluster, networks: Partitions(cluster, networks, arguments.seed, topology),
     ) as trial:
         await trial.begin()
-        return await common.in_parts("partitions", arguments, trial.part, trial.judge) | figures_of(trial)
+        figures = await common.in_parts("partitions", arguments, trial.part, trial.judge)
+        return figures | figures_of(trial) | topology.counts
 
 
 def main() -> int:
     parser = common.parser_of("partitions", __doc__)
     parser.add_argument("--minutes", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)
+    Topology.add_option(parser)
     arguments = parser.parse_args()
     if lacking := missing():
         parser.error(lacking)

@@ -11,6 +11,7 @@ killed, stopped or removed, and its memory must not grow.
 
     python -m tests.soak.storm                       an hour
     python -m tests.soak.storm --minutes 3 --seed 2
+    python -m tests.soak.storm --distant             three voters, far apart (topology.py)
 
 The seed decides the actions, and the machine their timing. Exit status 1 at the first violation. The data
 and the history of that part are then kept. Needs root or unprivileged user namespaces.
@@ -35,6 +36,7 @@ from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
 from tests.soak import common
 from tests.soak.common import MB, Memory, say
+from tests.soak.topology import Topology
 from tests.support.cluster import faults
 from tests.support.cluster.changing_members import ChangingCluster
 from tests.support.cluster.cluster import patiently
@@ -50,11 +52,11 @@ from tests.support.cluster.trial import (
 )
 from tests.support.cluster.workload import BulkyLoad
 
-SIZE: Final = 5
 SIZE_MAX: Final = 7
 SIZE_MIN: Final = 3
 
 VETERAN: Final = 0
+LIVES_SHOWN: Final = 5
 
 STRUCK_S: Final = (0.2, 5.0)
 BETWEEN_S: Final = (0.0, 2.0)
@@ -103,9 +105,10 @@ class Lives:
 
 
 class Storm(Trial):
-    def __init__(self, cluster: ChangingCluster, networks: Namespaces, seed: int) -> None:
+    def __init__(self, cluster: ChangingCluster, networks: Namespaces, seed: int, topology: Topology) -> None:
         super().__init__(cluster, networks)
         self._seed = seed
+        self._topology = topology
         self._rng = random.Random(seed)
         self._load: BulkyLoad | None = None
         self._learners: list[int] = []
@@ -118,7 +121,8 @@ class Storm(Trial):
         self._rng = random.Random(f"{self._seed}/{number}")
         before = Counter(self.happened)
         self._load = load = self.load(self._rng)
-        async with load:
+        load.moves_on = not self._topology.is_distant  # or clients would gather at the healthiest member
+        async with load, self._topology.changing_links(self._cluster):
             end_s = time.monotonic() + lasts_s
             while time.monotonic() < end_s:
                 await self._next()
@@ -161,7 +165,7 @@ class Storm(Trial):
             (1.5, self._change_under_fault),
         ]
         [happens] = rng.choices([thing for _, thing in things], [weight for weight, _ in things])
-        await happens()
+        await (self._change() if self._has_extra_voter() else happens())
         await asyncio.sleep(rng.uniform(*BETWEEN_S))
 
     def _mortals(self) -> list[int]:
@@ -173,6 +177,10 @@ class Storm(Trial):
 
     def _voters(self) -> list[int]:
         return [index for index in self._cluster.present if index not in self._learners]
+
+    def _has_extra_voter(self) -> bool:
+        """A distant cluster returns to three voters at once."""
+        return self._topology.is_distant and len(self._voters()) > self._topology.size
 
     async def _harm(self) -> None:
         """Inject a fault into one member, or into as many as a majority can spare."""
@@ -215,8 +223,11 @@ class Storm(Trial):
             may += [self._promote] * 2
         elif len(voters) < SIZE_MAX:
             may += [self._add_learner, self._add_voter]
-        if len(voters) > (SIZE_MIN if rng.random() < 0.2 else SIZE - 1):
-            may += [self._remove] * (2 if len(voters) > SIZE else 1)
+        size = self._topology.size
+        if self._has_extra_voter():
+            may = [self._remove]
+        elif len(voters) > SIZE_MIN and (rng.random() < 0.2 or len(voters) >= size):
+            may += [self._remove] * (2 if len(voters) > size else 1)
         struck = struck or Fault("none", -1)
         striking = asyncio.create_task(self.strike(struck, rng.uniform(0, 0.5), rng.uniform(*STRUCK_S)))
         try:
@@ -259,7 +270,7 @@ class Storm(Trial):
 def figures_of(storm: Storm, cluster: ChangingCluster) -> dict[str, Any]:
     growths = storm.lives.growths()
     figures: dict[str, Any] = {f"happened:_{name}": count for name, count in sorted(storm.happened.items())}
-    for name, parts_lived, warm, end in growths[:SIZE]:
+    for name, parts_lived, warm, end in growths[:LIVES_SHOWN]:
         figures[f"memory_of_{name},_{parts_lived}_parts"] = (
             f"{warm / MB:.0f} MB when warm, {end / MB:.0f} MB then"
         )
@@ -283,16 +294,24 @@ def verify_memory(storm: Storm) -> None:
 
 
 async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
-    with changing_cluster(directory, seed=arguments.seed, size=SIZE, heartbeat_ms=100, election_ms=1000) as (
+    topology = Topology(arguments)
+    with changing_cluster(
+        directory,
+        seed=arguments.seed,
+        size=topology.size,
+        flags=topology.flags,
+        heartbeat_ms=100,
+        election_ms=1000,
+    ) as (
         cluster,
         networks,
     ):
-        storm = Storm(cluster, networks, arguments.seed)
+        storm = Storm(cluster, networks, arguments.seed, topology)
         cluster.start()
         await cluster.wait_healthy()
         await cluster.learn_ids()
         figures = await common.in_parts("storm", arguments, storm.part, storm.judge)
-        figures |= figures_of(storm, cluster)
+        figures |= figures_of(storm, cluster) | topology.counts
         try:
             verify_memory(storm)
         except AssertionError:
@@ -305,6 +324,7 @@ def main() -> int:
     parser = common.parser_of("storm", __doc__)
     parser.add_argument("--minutes", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)
+    Topology.add_option(parser)
     arguments = parser.parse_args()
     if lacking := missing():
         parser.error(lacking)

@@ -121,7 +121,9 @@ async def test_transactions_continue_after_a_restart_of_all_nodes(tmp_path: Path
 
 
 async def test_watches_and_locks_keep_their_promises_while_members_fail(tmp_path: Path) -> None:
-    figures = await watch_and_lock.soak(argparse.Namespace(minutes=0.25, seed=1), tmp_path / "data")
+    figures = await watch_and_lock.soak(
+        argparse.Namespace(minutes=0.25, seed=1, distant=False), tmp_path / "data"
+    )
     assert figures["violations"] == 0
     assert figures["events"] and figures["renewals"] and figures["guarded writes"]
 
@@ -130,3 +132,8 @@ async def test_a_short_run_of_partitions(tmp_path: Path) -> None:
     figures = await figures_of(tmp_path, "partitions", "--minutes", "0.15", "--seed", "2")
     assert any(name.startswith("cut:") for name in figures)
     assert figures["writes_acknowledged"] >= 50
+
+
+async def test_three_distant_voters(tmp_path: Path) -> None:
+    figures = await figures_of(tmp_path, "partitions", "--distant", "--minutes", "0.15")
+    assert figures["delays_set"] >= 6 and figures["writes_acknowledged"] >= 50

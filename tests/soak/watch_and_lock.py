@@ -16,6 +16,7 @@ store (kvstore.checking.changes), with which all the rest is compared:
 
     python -m tests.soak.watch_and_lock                       an hour
     python -m tests.soak.watch_and_lock --minutes 3 --seed 2
+    python -m tests.soak.watch_and_lock --distant             three voters, far apart (topology.py)
 
 The seed decides the actions, and the machine their timing. Exit status 1 at the first violation. The data are
 then kept.
@@ -38,6 +39,7 @@ from typing import Any, Final, TypeVar
 from kvstore.client import Client, ClientError, Put, Txn, prefix_range
 from tests.soak import common
 from tests.soak.common import say
+from tests.soak.topology import Topology
 from tests.soak.watch_and_lock_clients import Candidate, Holder, Locker, Watch, Writer
 from tests.soak.watch_and_lock_judge import DATA, LEASED, LOCKS, Judge, Told, compare
 from tests.support.cluster import faults
@@ -48,9 +50,6 @@ from tests.support.cluster.links import FAULT_INJECTION
 
 T = TypeVar("T")
 
-SIZE: Final = 5
-STRUCK_MAX: Final = 2
-"""At the same time, so that a majority goes on."""
 STRUCK_S: Final = (0.1, 6.0)
 BETWEEN_S: Final = (0.0, 3.0)
 COMPACT_S: Final = (0.5, 10.0)
@@ -62,18 +61,18 @@ WORKERS: Final = (Writer, Writer, Writer, Holder, Holder, Holder, *[Locker] * 4,
 
 
 class Faults:
-    """Strikes one or two members at a time."""
+    """Strikes as many members at a time as a majority can spare."""
 
     def __init__(self, cluster: LocalCluster, random_: random.Random, counts: Counter[str]) -> None:
         self._cluster = cluster
         self._random = random_
         self._counts = counts
-        self._unharmed = set(range(SIZE))
+        self._unharmed = set(range(len(cluster.members)))
 
     async def run(self, seconds: float) -> None:
         """Return when all members run again."""
         end_s = time.monotonic() + seconds
-        await asyncio.gather(*(self._strike_until(end_s) for _ in range(STRUCK_MAX)))
+        await asyncio.gather(*(self._strike_until(end_s) for _ in range(len(self._cluster.members) // 2)))
 
     async def _strike_until(self, end_s: float) -> None:
         cluster = self._cluster
@@ -109,9 +108,10 @@ class Faults:
 
 
 class Run:
-    def __init__(self, cluster: LocalCluster, seed: int) -> None:
+    def __init__(self, cluster: LocalCluster, seed: int, topology: Topology) -> None:
         self._cluster = cluster
         self._seed = seed
+        self._topology = topology
         self._random = random.Random(seed)
         self.told = Told()
         self.judge = Judge()
@@ -149,7 +149,8 @@ class Run:
         tasks = {asyncio.create_task(worker.run()): worker for worker in workers}
         compacting = asyncio.create_task(self._compact())
         try:
-            await Faults(self._cluster, random.Random(name), self.told.counts).run(seconds)
+            async with self._topology.changing_links(self._cluster):
+                await Faults(self._cluster, random.Random(name), self.told.counts).run(seconds)
             await self._cluster.wait_healthy()
             await self._wait_for_work()
             for worker in workers:
@@ -222,11 +223,12 @@ async def _answer(call: Callable[[], Awaitable[T]], what: str) -> T:
 
 
 async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
+    topology = Topology(arguments)
     flags = [*SMALL_LOG, *FAULT_INJECTION]
-    with LocalCluster(directory, size=SIZE, extra_args=flags) as cluster:
+    with LocalCluster(directory, size=topology.size, extra_args=flags) as cluster:
         cluster.start()
         await cluster.wait_healthy()
-        run = Run(cluster, arguments.seed)
+        run = Run(cluster, arguments.seed, topology)
         return {
             **await run.go(arguments),
             "revisions": run.judge.past.revision,
@@ -234,6 +236,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
                 member.log_path.read_bytes().count(b"now, by a snapshot") for member in cluster.members
             ),
             **dict(sorted(run.told.counts.items())),
+            **topology.counts,
             "violations": 0,
         }
 
@@ -242,6 +245,7 @@ def main() -> int:
     parser = common.parser_of("watch_and_lock", __doc__)
     parser.add_argument("--minutes", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)
+    Topology.add_option(parser)
     arguments = parser.parse_args()
     return common.run(arguments, "watch-and-lock", lambda directory: soak(arguments, directory))
 

@@ -1,17 +1,24 @@
-"""A rolling upgrade from the latest release and back, under workflows and exactly-once writes."""
+"""A rolling upgrade from the latest release and back, under workflows, exactly-once writes and plain load."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from contextlib import suppress
+from itertools import permutations, product
 from pathlib import Path
 
 import pytest
 
-from kvstore.client import Client
+from kvstore.client import Client, ClientError
 from quorumlog._protocol.entries import CALL_KINDS
 from tests.compatibility.upgrades.shop import KINDS, Shop
-from tests.support.cluster.judge import verify_equal_members
-from tests.support.releases import RELEASES
+from tests.compatibility.upgrades.two_releases import TwoReleases
+from tests.support.cluster import links
+from tests.support.cluster.cluster import wait_until
+from tests.support.cluster.judge import verify, verify_equal_members
+from tests.support.cluster.workload import Workload
+from tests.support.releases import RELEASES, python_arguments
 
 pytestmark = pytest.mark.slow
 
@@ -59,3 +66,45 @@ async def test_a_rolling_upgrade_may_be_undone(tmp_path: Path) -> None:
         await shop.verify()
         journals = await shop.journals()
         assert any(entry["kind"] in CALL_KINDS for entries in journals.values() for entry in entries)
+
+
+async def lead(cluster: TwoReleases, index: int) -> None:
+    async def leads() -> bool:
+        leader = await cluster.leader()
+        async with Client(cluster.endpoints) as client:
+            with suppress(ClientError):  # an election may interfere
+                target = (await client.status(cluster.endpoints[index])).header.member_id
+                await client.move_leader(cluster.endpoints[leader], target)
+        return leader == index
+
+    await wait_until(leads, f"member {index} leads")
+
+
+async def wait_writes_everywhere(cluster: TwoReleases, load: Workload) -> None:
+    first = len(load.history.operations)
+
+    async def have_written() -> bool:
+        writes = Counter(each.node for each in load.history.operations[first:] if each.is_applied_write)
+        return all(writes[member.name] >= 10 for member in cluster.members)
+
+    await wait_until(have_written, "every member acknowledges writes")
+
+
+async def test_a_rolling_upgrade_and_downgrade_are_linearizable(tmp_path: Path) -> None:
+    """Each member has clients and unequal delays. In each mixture, both releases lead in turn."""
+    RELEASES[-1].unpack(tmp_path / "old")
+    old = python_arguments(tmp_path / "old", "quorumlog")
+    with TwoReleases(tmp_path / "cluster", old, extra_args=links.FAULT_INJECTION) as cluster:
+        cluster.start()
+        await cluster.wait_ready(0, 1, 2)
+        load = Workload(cluster)
+        load.moves_on = False
+        async with load:
+            for is_new, index in product((True, False), range(3)):
+                await cluster.roll(index, is_new=is_new)
+                for link, delay_ms in zip(permutations(range(3), 2), (1, 10, 30, 2, 5, 20), strict=True):
+                    await links.change(cluster, link, delay_ms=delay_ms)
+                for leader in (0, 2):
+                    await lead(cluster, leader)
+                    await wait_writes_everywhere(cluster, load)
+        await verify(cluster, load.history)

@@ -41,6 +41,13 @@ async def isolate(cluster: LocalCluster, index: int) -> None:
     await _tell(cluster, {index: {"op": "set", "links": [{"peers": "all", "cut": True}]}})
 
 
+async def change(cluster: LocalCluster, link: Link, **rule: object) -> None:
+    """Set `cut`, `delay_ms` or `loss_percent` for one link, at its sender."""
+    sender, to = link
+    rule = {"peers": [cluster.members[to].peer_url], "direction": "out", **rule}
+    await _tell(cluster, {sender: {"op": "set", "links": [rule]}})
+
+
 async def heal(cluster: LocalCluster, *indices: int) -> None:
     """Restore all links of these members, or of all that run."""
     await _tell(cluster, {index: {"op": "heal"} for index in indices or cluster.running()})

@@ -47,7 +47,7 @@ class Fault:
 
 @contextmanager
 def changing_cluster(
-    directory: Path, *, seed: int, size: int, heartbeat_ms: int, election_ms: int
+    directory: Path, *, seed: int, size: int, heartbeat_ms: int, election_ms: int, flags: Sequence[str] = ()
 ) -> Iterator[tuple[ChangingCluster, Namespaces]]:
     """Make a cluster in which each member has its own network. It is not started."""
     with Namespaces(directory / "networks") as networks:
@@ -64,7 +64,7 @@ def changing_cluster(
             size=size,
             heartbeat_ms=heartbeat_ms,
             election_ms=election_ms,
-            extra_args=[*SMALL_LOG, "--insecure"],
+            extra_args=[*SMALL_LOG, "--insecure", *flags],
             place=place,
         ) as cluster:
             yield cluster, networks
