@@ -31,6 +31,7 @@
     auth.py           etcdserverpb.Auth: logging in, users and roles
     access.py         authenticates and authorizes a caller
     guards.py         does so for every call, by the rules in access_rules.py
+    propagation.py    waits until the other members enforce authentication, or an alarm
     grpc_server.py    listens for clients, and gives each request to direct.py or dispatch.py
     gateway.py        does the same for JSON over HTTP, with gateway_parser.py and gateway_json.py
     http.py           the limits of the HTTP server, for the gateway and for probes
