@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from kvstore.client import Client, RequestRefused, Unavailable
+from tests.cli.helpers import quorumlog
 from tests.compatibility.upgrades.two_releases import TwoReleases
 from tests.support.cluster.cluster import wait_until
 from tests.support.releases import python_arguments, since
@@ -51,6 +53,8 @@ class Cluster(TwoReleases):
 
 async def test_an_upgrade_may_be_undone_until_the_operator_ends_it(tmp_path: Path) -> None:
     since("0.7.0")[0].unpack(tmp_path / "old")
+    (metadata := tmp_path / "old" / "quorumlog.dist-info").mkdir()  # or it would report the installed version
+    (metadata / "METADATA").write_text("Name: quorumlog\nVersion: 0.7.0\n")
     with Cluster(tmp_path / "cluster", python_arguments(tmp_path / "old", "quorumlog")) as cluster:
         cluster.start()
         await cluster.wait_ready(0, 1, 2)
@@ -61,13 +65,17 @@ async def test_an_upgrade_may_be_undone_until_the_operator_ends_it(tmp_path: Pat
             await client.auth.enable()
 
         await cluster.roll(0, 1, is_new=True)
+        command = "storage", "upgrade", "--timeout=60s", f"--user=root:{PASSWORD}"
+        done = await asyncio.to_thread(quorumlog, *command, endpoints=",".join(cluster.endpoints))
+        assert done.status == 0 and f"{cluster.endpoints[2]} runs release 0.7.0" in done.stderr
         async with cluster.client(0) as root:
-            with pytest.raises(RequestRefused, match="n3 must be upgraded"):
-                await root.storage_upgrade()
+            assert await root.storage_upgrade() == 5
         await cluster.verify()
         await cluster.roll(2, is_new=True)
         async with cluster.client(0) as root:
-            await root.auth.enable()  # this ends no upgrade
+            await root.auth.disable()
+        async with Client(cluster.endpoints, timeout_s=60) as client:
+            await client.auth.enable()  # this ends no upgrade
         await cluster.verify()
         await cluster.roll(0, 1, 2, is_new=False)
         await cluster.verify()
