@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
 from kvstore.client.errors import RequestRefused
-from kvstore.client.errors import revision_in as revision_in
 from kvstore.client.results import AckReport, Header, header_from
 from kvstore.pb import ack_pb2
 

@@ -135,7 +135,8 @@ class AppliedWithFault(ClientError):
     def revision(self) -> int:
         """The store's revision after the put, delete or txn; 0 if the server did not report it. If the write
         changed nothing, this is the revision of an earlier write."""
-        return revision_in(self.message)
+        found = re.search(r"\brevision (\d{1,19})\)", self.message)
+        return int(found[1]) if found else 0
 
     def _explain(self, reason: str) -> str:
         return f"applied, but: {reason}"
@@ -151,12 +152,6 @@ class PolicyUnmet(AppliedWithFault):
 
     def _explain(self, reason: str) -> str:
         return f"{reason}; it is applied, do not retry it"
-
-
-def revision_in(text: str) -> int:
-    """Return the revision of an applied write, from the message of its error; 0 if it has none."""
-    found = re.search(r"\brevision (\d{1,19})\)", text)
-    return int(found[1]) if found else 0
 
 
 def _reason(text: str, code: str, endpoint: str) -> str:

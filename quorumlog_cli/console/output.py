@@ -246,9 +246,7 @@ def _ack_json(ack: AckReport | None) -> dict[str, Any]:
 def unmet_json(error: PolicyUnmet) -> dict[str, Any]:
     """Return the JSON of a write that is done, but did not meet the ack policy. There is no normal
     response."""
-    from kvstore.client.acks import revision_in
-
-    return {"header": _without_zeros({"revision": revision_in(error.message)}), **_ack_json(error.ack)}
+    return {"header": _without_zeros({"revision": error.revision}), **_ack_json(error.ack)}
 
 
 def range_json(result: RangeResult) -> dict[str, Any]:

@@ -21,7 +21,6 @@ from kvstore.client import (
     RequestRefused,
     Txn,
 )
-from kvstore.client.acks import revision_in
 from kvstore.client.errors import is_too_large
 from kvstore.client.probe import probe
 from kvstore.client.results import AckReport
@@ -156,7 +155,7 @@ class Importer:
                 result = await self._client.txn(Txn(success=puts), repair=self._repair)
                 revision, ack = result.header.revision, result.ack
         except PolicyUnmet as error:  # committed all the same
-            revision, ack, self.has_failed_policy = revision_in(error.message), error.ack, True
+            revision, ack, self.has_failed_policy = error.revision, error.ack, True
         if ack is not None and ack.met != "yes":
             self.unmet = ack
         self.first_revision, self.last_revision = self.first_revision or revision, revision

@@ -14,8 +14,9 @@ from typing import Any, Final, cast
 
 from kvstore.checking.history import Operation, PutResult, Range, Request, is_answer_known
 from kvstore.client import Client, ClientError, SyncClient
-from kvstore.client.acks import leader_ack_from, revision_in
+from kvstore.client.acks import leader_ack_from
 from kvstore.client.connection import SPARED_TRAILER, Method
+from kvstore.client.errors import AppliedWithFault
 from kvstore.client.failover import Failover
 from quorumlog_cli.history.messages import KeyRequest, Unsupported, request_from, result_from
 from quorumlog_cli.testing import without_faults
@@ -101,7 +102,7 @@ class Recorder:
             return self._operations[-1]
 
     def _failed(self, operation: Operation, error: ClientError) -> None:
-        revision = revision_in(error.message) if error.applied == "yes" else 0
+        revision = error.revision if isinstance(error, AppliedWithFault) else 0
         if error.applied == "no":
             self._end(operation, outcome="fail", error=str(error))
         elif revision:

@@ -29,7 +29,6 @@ from kvstore.client import (
     Unavailable,
     WatchEvent,
 )
-from kvstore.client.acks import revision_in
 from kvstore.pb import election_pb2, lock_pb2
 from quorumlog_cli.history.rpc import Rpc
 from tests.soak.watch_and_lock_judge import DATA, ELECTIONS, GUARDED, LEASED, LOCKS, Read, Told, Turn
@@ -168,7 +167,7 @@ class Worker:
             raise
         except PolicyUnmet as error:
             if compare is None:
-                self.told.written += (Change(revision_in(error.message), key, value) for key in keys)
+                self.told.written += (Change(error.revision, key, value) for key in keys)
             self.told.counts["writes that missed the ack policy"] += 1
             raise
         except ClientError:
