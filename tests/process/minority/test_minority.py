@@ -19,7 +19,8 @@ from tests.process.minority.case import Case
 pytestmark = pytest.mark.slow
 
 TABLES = [store_calls, service_calls]
-PROCESSES_MAX = 6
+PROCESSES_MAX = 3
+"""More commands at once would take the processors from the other rows."""
 SNAPSHOT_BYTES_PER_S = 65536
 
 
