@@ -81,6 +81,8 @@ class Walker:
         if self._has_changed and self._faults and self._chance(self.swarm.ambush):
             self._has_changed = False
             self._happen(self._random.choice(self._faults))
+        elif self._has_changed and self._last.leads and "disconnect" in self._events and self._chance(0.15):
+            self._break_connection(self._last)
         elif self._in_flight and not self._chance(self.swarm.haste):
             self._transmit()
         elif self._last.is_batching and self._chance(0.4):
@@ -169,6 +171,15 @@ class Walker:
         self._cuts = self._random.choice((outgoing | incoming, outgoing | incoming, outgoing, incoming))
         if first.leads and self._chance(0.7):
             self._take(Event(first.node_id, "write"))  # the next leader will have to replace it
+
+    def _break_connection(self, leader: Member) -> None:
+        """Lose what is in flight between `leader` and the member that lags most. That one is then probed, and
+        may have more than the leader knows."""
+        progress = leader.core.leadership.progress
+        peer = min(progress, key=lambda node_id: progress[node_id].match_index)
+        link = {leader.node_id, peer}
+        self._in_flight = [one for one in self._in_flight if {one.packet.sender, one.packet.to} != link]
+        self._take(Event(leader.node_id, f"disconnect {peer}"))
 
     def _reconnect(self) -> None:
         """End the cuts. A leader may notice that a connection was broken, and then probes that member."""
