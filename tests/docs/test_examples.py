@@ -58,9 +58,10 @@ def test_a_missing_pip_line_is_found() -> None:
 
 
 def test_a_page_runs_every_example() -> None:
-    """The programs in docs/examples have tests of their own, and may need only the runtime dependencies."""
+    """The programs in docs/examples have tests of their own, and may need only the runtime dependencies.
+    tests/process/search runs the classic bugs."""
     run = {word for page in PAGES for command in page.commands() for word in command.words}
-    others = set(EXAMPLES) - run
+    others = {path for path in EXAMPLES if not path.startswith("examples/classic_bugs/")} - run
     assert not [path for path in others if path.startswith("examples/")]
     assert {name for path in others for name in imports_of(path, EXAMPLES)} <= importable_modules()
 
