@@ -1,5 +1,6 @@
 """Which traffic of a run gets cases, when a held request arrives, and what the timeline shows."""
 
+import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -93,6 +94,14 @@ async def test_a_patient_client_gets_its_response_and_the_summary_says_so(kind):
     fault = kind(own := exchange(PUT), 0.001, Mock())
     await fault.run()
     assert own.deliver.await_count == 1 and "hold_s" in fault.remark
+
+
+async def test_a_request_that_is_still_held_at_the_end_is_released_and_noted():
+    fault = slow.SlowRequest(own := exchange(PUT), 1000, timeline := Mock())
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await fault.run()
+    assert own.release.called and "the test ends" in timeline.note.call_args.args[0]
 
 
 @pytest.mark.parametrize("is_retried", [False, True])

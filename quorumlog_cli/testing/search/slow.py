@@ -45,6 +45,10 @@ class SlowRequest(Fault):
                     )
                     await self._deliver()
             await self._finish()
+        except asyncio.CancelledError:
+            if self._is_held:
+                self._timeline.note(f"the test ends without a response to the held {self._exchange.request}")
+            raise
         finally:
             if self._stop_holding():
                 self._exchange.release()
