@@ -613,8 +613,7 @@ class Check:
     def config(self) -> ServeConfig | None:
         """Return the settings, or None if there is an error."""
         values, faults = self._values, self._faults
-        name = self._name()
-        addresses = self._addresses()
+        name, addresses = self._name(), self._addresses()
         listen_client, listen_metrics = addresses.client_listen(), addresses.metrics_listen()
         listen_peer = addresses.peer_listen()
         advertise_peer = addresses.peer_advertised(listen_peer)

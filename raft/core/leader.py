@@ -132,19 +132,7 @@ class Leadership:
         self.noop_index: LogIndex = log.last_index + 1
         """Index of the no-op entry that begins this term. Once it is committed, everything
         before it is, and reads may begin (known bug 36)."""
-        # Figure 2, State on leaders: nextIndex[] and matchIndex[], reinitialized after each election.
-        self.progress: dict[NodeId, Progress] = {
-            member: Progress(
-                log.last_index + 1, Inflights(config.inflight_messages_max, config.inflight_bytes_max)
-            )
-            for member in self._members
-        }
-        if config.node_id in self.progress:
-            own = self.progress[config.node_id]
-            own.become_replicate()
-            # Only what is durable counts: a crash could take back the rest, also here (known bug 14).
-            own.match_index = log.stable_index
-            own.next_index = log.last_index + 1
+        self.progress = self._initial_progress()
         self.reads = ReadRounds()
         self.snapshots_wanted: list[NodeId] = []
         """Members found since the last Ready that need entries which the log no longer has."""
@@ -181,6 +169,19 @@ class Leadership:
         """Something changed since the last `replicate`."""
         self.is_coalescing = False
         """Whether new entries are batched while a small append is in flight (`Raft.set_coalescing`)."""
+
+    def _initial_progress(self) -> dict[NodeId, Progress]:
+        """Figure 2, State on leaders: nextIndex[] and matchIndex[], reinitialized after each election."""
+        config, next_index = self._config, self._log.last_index + 1
+        progress = {
+            member: Progress(next_index, Inflights(config.inflight_messages_max, config.inflight_bytes_max))
+            for member in self._members
+        }
+        if own := progress.get(config.node_id):
+            own.become_replicate()
+            # Only what is durable counts: a crash could take back the rest, also here (known bug 14).
+            own.match_index, own.next_index = self._log.stable_index, next_index
+        return progress
 
     # --- Commands -------------------------------------------------------------------------------------------
 

@@ -24,8 +24,8 @@ from quorumlog_cli.testing.cluster import LocalCluster
 from quorumlog_cli.testing.search.cases import Case
 from quorumlog_cli.testing.search.injector import Injector
 from quorumlog_cli.testing.search.nodes import SharedNodes
+from quorumlog_cli.testing.search.pytest_timer import restarted_timer
 from quorumlog_cli.testing.search.search import Options, Run, Search
-from quorumlog_cli.testing.search.timer import restarted_timer
 from quorumlog_cli.testing.warnings import FaultNotInjected
 
 Reports: TypeAlias = list[pytest.TestReport]
