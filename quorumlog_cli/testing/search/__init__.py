@@ -9,7 +9,7 @@ All runs share the nodes, whose store is emptied in between. If a run has change
 or the store cannot be emptied, the next one gets new nodes.
 
 pytest_runs  repeats a test within pytest, with new fixtures each time, and reports it once
-timer        restarts the timer of pytest-timeout for each run
+pytest_timer restarts the timer of pytest-timeout for each run
 search       the order of the runs, the budget, and the summary
 nodes        the cluster that the runs share
 injector     follows the traffic of one run, and injects its fault
