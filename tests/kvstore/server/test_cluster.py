@@ -429,6 +429,7 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
         ("/quorumlogpb.Sessions/Open", b""),
         ("/quorumlogpb.Sessions/Enable", b""),
         ("/quorumlogpb.Storage/Upgrade", b""),
+        ("/quorumlogpb.History/Readable", b""),
         ("/quorumlogpb.Ack/Set", ack_pb2.AckSetRequest()),
         ("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsRequest()),
         ("/quorumlogpb.Ack/ConfirmWrite", ack_pb2.ConfirmWriteRequest(term=1, index=1)),
@@ -456,7 +457,7 @@ def test_every_method_is_tried_as_a_learner(three: LocalServer) -> None:
         *("MoveLeader", "Snapshot", "Get", "Set", "SetLabels", "ConfirmWrite"),
         *("LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"),
         *("Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"),
-        *("Open", "Enable", "Upgrade", "Estimate"),
+        *("Open", "Enable", "Upgrade", "Estimate", "Readable"),
         *("RangeStream", "Watch", "Authenticate", *AUTH_METHODS),
     }
 
