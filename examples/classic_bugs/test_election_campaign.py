@@ -34,7 +34,7 @@ def fixed_campaign(client, key):
             return candidates.header.revision
 
 
-@pytest.mark.quorumlog_everywhere(faults="all")
+@pytest.mark.quorumlog_everywhere(faults="all", budget_s=600)
 @pytest.mark.parametrize("campaign", [buggy_campaign, fixed_campaign])
 def test_the_winner_is_a_candidate(quorumlog_cluster, campaign):
     observer = quorumlog_cluster.client(timeout_s=30)
