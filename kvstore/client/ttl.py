@@ -150,7 +150,8 @@ class TtlLeases:
         if not found.kvs or not wanted.owns(lease_id := found.kvs[0].lease):
             return 0
         status = await self._status(lease_id, keys=True)
-        return lease_id if list(status.keys) == [wanted.key] else 0
+        # An import keeps the id, but grants the TTL in its file, which may have been edited.
+        return lease_id if status.grantedTTL >= wanted.ttl_s and list(status.keys) == [wanted.key] else 0
 
     async def _selected_puts(self) -> Iterator[Put]:
         """Return the puts that the txn would execute now."""

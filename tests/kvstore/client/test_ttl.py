@@ -58,6 +58,14 @@ async def test_rewrites_by_any_client_renew_one_lease(client, endpoint, key, new
     assert (status.ttl_s, status.keys) == (TTL_S, (key.encode(),))
 
 
+async def test_a_lease_that_was_granted_again_with_a_shorter_ttl_is_not_reused(client, key) -> None:
+    lease = await put(client, key)
+    await client.lease_revoke(lease)
+    await client.lease_grant(TTL_S // 2, lease_id=lease)  # as the import of an edited export does
+    await client.put(key, "imported", lease=lease)
+    assert (await client.lease_status(await put(client, key))).ttl_s == TTL_S
+
+
 @pytest.mark.parametrize("ttl_s", [TTL_S, 600])
 async def test_a_rewrite_can_be_undone(history_endpoint: str, key: str, ttl_s: int) -> None:
     async with Client(history_endpoint, timeout_s=60) as client:
