@@ -96,6 +96,7 @@ class Leadership:
         "membership",
         "noop_index",
         "offered_index",
+        "overdue_index",
         "progress",
         "reads",
         "reason",
@@ -169,6 +170,8 @@ class Leadership:
         """Something changed since the last `replicate`."""
         self.is_coalescing = False
         """Whether new entries are batched while a small append is in flight (`Raft.set_coalescing`)."""
+        self.overdue_index: LogIndex = 0
+        """Entries up to here have been batched for long enough."""
 
     def _initial_progress(self) -> dict[NodeId, Progress]:
         """Figure 2, State on leaders: nextIndex[] and matchIndex[], reinitialized after each election."""
@@ -265,7 +268,7 @@ class Leadership:
                 return False
         is_replicating = progress.flow is Flow.REPLICATE
         if self.is_coalescing and is_replicating and not even_if_empty:
-            if 0 < progress.inflights.bytes < SMALL_BYTES_MAX:
+            if 0 < progress.inflights.bytes < SMALL_BYTES_MAX and prev_index >= self.overdue_index:
                 return False
         full = is_replicating and progress.inflights.is_full
         bytes_max = self._config.append_bytes_max

@@ -1119,6 +1119,12 @@ class Raft:
         if self.leadership is not None:
             self.leadership.is_coalescing = is_on
 
+    def entries_overdue(self, index: LogIndex) -> None:
+        """Send the entries up to `index` now, if coalescing still holds them back."""
+        if self.leadership is not None:
+            self.leadership.overdue_index = index
+            self.leadership.has_changed = True
+
     @property
     def commit_broadcast_pending(self) -> bool:
         """Whether this leader has not told others of a commit yet (Config.delays_commits)."""

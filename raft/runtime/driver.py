@@ -316,7 +316,7 @@ class Driver:
 
     def _report_conditions(self) -> None:
         """Report the event loop's load and the disk's latency to the core, and retry the proposal backlog."""
-        self._core.set_coalescing(self._ticker.is_loop_busy)
+        self._deferred.report_load(self._ticker.busy_delay_s)
         self._core.report_delay(min(int(self.writer.durations.lately_s * 1000), DELAY_MS_MAX))
         self.proposals.retry_backlog()
         if self._core.holds_votes:

@@ -29,8 +29,9 @@ class Ticker:
         self._average_delay_s = 0.0
 
     @property
-    def is_loop_busy(self) -> bool:
-        return self._average_delay_s > BUSY_DELAY_S
+    def busy_delay_s(self) -> float:
+        """How late ticks are on average if the loop is busy, and otherwise 0."""
+        return self._average_delay_s if self._average_delay_s > BUSY_DELAY_S else 0.0
 
     def start(self) -> None:
         self._schedule(self._loop.time() + self._interval_s)

@@ -119,3 +119,20 @@ def test_under_load_a_read_takes_one_round_trip(round_trip_s):
         assert 0.99 * round_trip_s < min(waits_s) <= max(waits_s) < round_trip_s + 3 * ROUND_DELAY_S
 
     run_virtually(main())
+
+
+def test_a_busy_leader_batches_entries_but_does_not_wait_for_a_distant_member():
+    async def scenario():
+        leader = Leader()
+        leader.deferred.report_load(0.002)
+        for _ in range(20):
+            leader.node.core.propose([b"x"])
+            leader.settle()
+            leader.deferred.appended()
+            await asyncio.sleep(0.001)
+        await asyncio.sleep(0.012)
+        sizes = [len(append.entries) for append in of_kind(AppendEntries, leader.sent) if append.to == 2]
+        assert sum(sizes) == 20
+        assert len(sizes) <= 5
+
+    run_virtually(scenario())
