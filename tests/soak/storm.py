@@ -61,9 +61,11 @@ LIVES_SHOWN: Final = 5
 STRUCK_S: Final = (0.2, 5.0)
 BETWEEN_S: Final = (0.0, 2.0)
 
-WARM_PARTS: Final = 3
-"""After this number of parts, the caches of a process are full, and its memory is compared from then on.
-The smallest value of this number of parts counts, both then and at the end, because the last requests may
+WARM_WRITES: Final = 12_000
+"""About this many writes fill the 64 MiB of entries that a process caches. Its memory is compared from
+then on."""
+COMPARED_PARTS: Final = 3
+"""The smallest value of this many parts counts, both then and at the end, because the last requests may
 still hold memory."""
 TRIM_BYTES: Final = 262_144
 """Without this setting, glibc keeps freed memory at the end of each arena, up to twice the size of the
@@ -76,21 +78,25 @@ GROWTH_MB_MIN: Final = 20
 
 
 class Lives:
-    """The memory of each process at the end of each part. A restart begins a new life."""
+    """The memory of each warm process at the end of each part. A restart begins a new life."""
 
     def __init__(self) -> None:
         self._of: dict[int, list[int]] = {}
+        self._writes: Counter[int] = Counter()
         self.names: dict[int, str] = {}
 
-    def look(self, cluster: ChangingCluster) -> tuple[int, int]:
-        """Measure all members. Return the highest value and that of the first member, in bytes."""
+    def look(self, cluster: ChangingCluster, writes: int) -> tuple[int, int]:
+        """Measure all members after a part with so many writes. Return the highest value and that of the
+        first member, in bytes."""
         now = {}
         for index in cluster.present:
             member = cluster.members[index]
             now[member.pid] = Memory.of(member).anonymous
             self.names[member.pid] = member.name
         for pid, size in now.items():
-            self._of.setdefault(pid, []).append(size)
+            self._writes[pid] += writes if pid in self._writes else 0  # it may have missed most of this part
+            if self._writes[pid] >= WARM_WRITES:
+                self._of.setdefault(pid, []).append(size)
         return max(now.values()), now[cluster.members[VETERAN].pid]
 
     def growths(self) -> list[tuple[str, int, int, int]]:
@@ -98,8 +104,8 @@ class Lives:
         the end."""
         found = []
         for pid, sizes in self._of.items():
-            if len(sizes) >= 3 * WARM_PARTS:
-                warm, end = sizes[WARM_PARTS : 2 * WARM_PARTS], sizes[-WARM_PARTS:]
+            if len(sizes) >= 2 * COMPARED_PARTS:
+                warm, end = sizes[:COMPARED_PARTS], sizes[-COMPARED_PARTS:]
                 found.append((self.names[pid], len(sizes), min(warm), min(end)))
         return sorted(found, key=lambda one: -one[1])
 
@@ -136,7 +142,7 @@ class Storm(Trial):
             # Only voters compact.
             async with Rpc(self._cluster.members[self._rng.choice(self._voters())].endpoint) as rpc:
                 await self._compact(rpc)
-        most, veteran = self.lives.look(self._cluster)
+        most, veteran = self.lives.look(self._cluster, load.acknowledged)
         what = ", ".join(f"{count} {name}" for name, count in sorted((self.happened - before).items()))
         return (
             f"{len(self._cluster.present)} members, {load.acknowledged} writes, "
