@@ -123,6 +123,9 @@ class Clients:
     async def _watch(self, channel: Any) -> Any:
         """Return a stream that watches all keys, once the member has confirmed it."""
         key, end = prefix_range(b"bench/")
+        # etcd refuses a watch whose token this member has not applied yet. A read waits for that.
+        read = pb.RangeRequest(key=key).SerializeToString()
+        await unary(channel, "/etcdserverpb.KV/Range")(read, timeout=TIMEOUT_S, metadata=self._metadata)
         stream = channel.stream_stream(
             "/etcdserverpb.Watch/Watch", pb.WatchRequest.SerializeToString, pb.WatchResponse.FromString
         )(metadata=self._metadata)
