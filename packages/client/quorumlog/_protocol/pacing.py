@@ -7,8 +7,8 @@ is split in two:
     base time        what a round takes without load
     queueing delay   the rest. It grows when a CPU on the way is the limit
 
-If the base time is long, and is most of a round, batches are *pipelined*: they follow each other at the
-interval of the queueing delay, so they grow with the load. Otherwise a batch waits until the previous one has
+If the base time is long, and is most of a round, batches are *pipelined*: they follow each other after
+half of the queueing delay, so they grow with the load. Otherwise a batch waits until the previous one has
 ended or is overdue.
 
 A round that is quicker than the base time lowers it at once. It rises only as far as all recent rounds were
@@ -68,7 +68,7 @@ class Pacer:
         if self.in_flight_batches >= IN_FLIGHT_BATCHES_MAX:
             return inf
         if self.is_pipelining:
-            interval_s = max(self._queueing_s, INTERVAL_S_MIN, self._base_s / BATCHES_PER_ROUND_MAX)
+            interval_s = max(self._queueing_s / 2, INTERVAL_S_MIN, self._base_s / BATCHES_PER_ROUND_MAX)
         else:  # until it is overdue
             usual_s = max(self._base_s + self._queueing_s, INTERVAL_S_MIN)
             interval_s = 2 * usual_s + self._in_flight_writes * WORK_PER_WRITE_S
