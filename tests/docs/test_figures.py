@@ -35,6 +35,7 @@ def test_the_headlines(page: str, heading: str) -> None:
         *([ms for each in measures for ms in cells(f"{each}, ms")[at].split(" / ")] for at in (0, 2)),
         [ms for each in measures for ms in cells(f"{each} at 1,000/s, ms")[:2]],
         [pause[column].removesuffix(" ms") for column in (0, 2) for pause in pauses],
+        *([ms for cell in cells(f"{trip} ms, put")[2:] for ms in cell.split(" / ")] for trip in (0, 2, 30)),
         [
             *(str(of(ratios_of_workloads())) for of in (median, min)),
             str(truediv(*map(float, cells("a backup under load, MiB/s")[1::-1]))),
