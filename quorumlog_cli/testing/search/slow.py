@@ -38,8 +38,9 @@ class SlowRequest(Fault):
         end_s = time.monotonic() + self._hold_s
         try:
             while self._is_held and not self._is_given_up():
-                await asyncio.sleep(POLL_S)
-                if self._is_held and self._exchange.is_awaited and time.monotonic() > end_s:
+                if time.monotonic() <= end_s:
+                    await asyncio.sleep(POLL_S)
+                else:
                     self.remark = (
                         f"caused no timeout, since the client waited for over {self._hold_s:g} s (hold_s)"
                     )
