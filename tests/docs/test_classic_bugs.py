@@ -8,8 +8,6 @@ import pytest
 
 from tests.support import ROOT
 
-pytestmark = pytest.mark.ours
-
 FOLDER = ROOT / "examples" / "classic_bugs"
 
 SYMPTOMS = {
