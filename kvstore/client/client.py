@@ -172,8 +172,9 @@ class Client:
         """Set `key` to `value`. See Put for the options.
 
         With `ttl_s`, the key is deleted after that many seconds, unless it is put again. It gets a lease of
-        its own, so this excludes `lease` and `ignore_lease`. A later put with the same TTL renews and reuses
-        that lease. The timeout applies to each of up to five requests. The server may raise a very short TTL.
+        its own, so this excludes `lease` and `ignore_lease`. Later puts with the same TTL alternate between
+        two leases. The timeout applies to each request, and a rewrite takes four. The server may raise a very
+        short TTL.
 
         `ack` asks for semi-sync acknowledgements beyond a majority (see AckWish). `repair` allows the write
         to change the coordinator's records, which are otherwise reserved. `delete` and `txn` take both too.
@@ -183,7 +184,7 @@ class Client:
             request = operation.to_request()
             response, report, _ = await self._write_keys(wire.PUT, request, ack, repair, timeout_s)
         else:
-            leases = TtlLeases(self, self._calls, Txn().then(operation), repair=repair, timeout_s=timeout_s)
+            leases = TtlLeases(self._calls, Txn().then(operation), timeout_s)
             async with leases.acquired():
                 request = leases.leased_put(operation).to_request()
                 response, report, _ = await self._write_keys(wire.PUT, request, ack, repair, timeout_s)
@@ -363,7 +364,7 @@ class Client:
         if not isinstance(txn, Txn):
             raise TypeError(f"a transaction is a Txn, not {type(txn).__name__}")
         if has_ttl(txn):
-            leases = TtlLeases(self, self._calls, txn, repair=repair, timeout_s=timeout_s)
+            leases = TtlLeases(self._calls, txn, timeout_s)
             async with leases.acquired():
                 result = await self.txn(leases.leased_txn(txn), ack=ack, repair=repair, timeout_s=timeout_s)
             await leases.revoke_unused(result)

@@ -1,14 +1,15 @@
-"""Finds the leases for puts with a TTL, so that rewriting a key leaves no lease behind.
+"""Finds the leases for puts with a TTL, so that a key has at most two however often it is rewritten.
 
-A put renews and reuses its key's lease if an earlier put has made that lease for this key and this TTL, which
-the id shows, and if no other key is attached to it. Otherwise it gets a new lease.
+The first put grants a lease whose id shows that it was made for this key and this TTL. Rewrites then
+alternate between that lease and a *spare*, whose id follows from it. A put leaves alone the lease that it
+finds on the key. So a put that fails does not extend the life of the old value, an undo restores that value
+with its own deadline, and a caller may revoke its lease after the put.
 
-A lease that a key has had is never revoked. etcd's API cannot revoke a lease only if it is empty, so that
-could delete a key that somebody has just attached. And an undo needs the former lease.
+A put revokes only a lease that nobody else can know. etcd's API cannot revoke a lease only if it is empty, so
+revoking a spare could delete the key that another client has just attached to it.
 
-The renewal precedes the write, so no key expires early, wherever the client dies. It also extends the life of
-the old value, so it is sent only if the server would accept the write, and the comparisons select the put.
-A crash leaves at most a renewed lease, or a new one without keys, which expires.
+The grant or renewal precedes the write, so no key expires early, wherever the client dies. A crash leaves at
+most a lease without keys, which expires.
 """
 
 from __future__ import annotations
@@ -24,15 +25,13 @@ from kvstore.client import connection as wire
 from kvstore.client.arguments import build, check_seconds, to_bytes
 from kvstore.client.errors import LEASE_NOT_FOUND_TEXT, ClientError, PolicyUnmet, RequestRefused, Unavailable
 from kvstore.client.failover import Failover
-from kvstore.client.interface import BasicClient
 from kvstore.client.operations import Operation, Put, Range, Txn
-from kvstore.client.probe import probe
 from kvstore.client.ranges import read_page
 from kvstore.client.results import TxnResult
 from kvstore.pb import rpc_pb2
 
 _HASH_BITS: Final = 32
-_NONCES: Final = range(1, 2**30)
+_NONCES: Final = range(2, 2**30)
 """A lease id is a nonce followed by a hash. With 62 bits, it is below those of `kvstore.lock_leases`."""
 
 _LATE_TEXT: Final = "the TTL ended before the put arrived"
@@ -60,6 +59,10 @@ class _KeyTtl(NamedTuple):
     def owns(self, lease_id: int) -> bool:
         return lease_id == self.lease_id(lease_id >> _HASH_BITS)
 
+    def spare_of(self, lease_id: int) -> int:
+        """Return the other lease of the pair. Their nonces differ in the last bit."""
+        return self.lease_id((lease_id >> _HASH_BITS) ^ 1)
+
 
 def has_ttl(txn: Txn) -> bool:
     return any(put.ttl_s is not None for put in _puts(txn))
@@ -68,16 +71,13 @@ def has_ttl(txn: Txn) -> bool:
 class TtlLeases:
     """The leases for the puts with a TTL in one write. A single put is given as a txn of its own."""
 
-    def __init__(
-        self, client: BasicClient, calls: Failover, txn: Txn, *, repair: bool, timeout_s: float | None
-    ) -> None:
-        self._client = client
+    def __init__(self, calls: Failover, txn: Txn, timeout_s: float | None) -> None:
         self._calls = calls
         self._txn = txn
-        self._repair = repair
         self._timeout_s = timeout_s
         self._leases = dict.fromkeys(_key_ttls(_puts(txn)), 0)
-        self._granted: list[_KeyTtl] = []
+        self._new: list[_KeyTtl] = []
+        """The puts that have got the first lease of a new pair."""
         self.leased_txn(txn).to_request()  # an invalid argument must raise before any lease is granted
 
     @asynccontextmanager
@@ -87,14 +87,14 @@ class TtlLeases:
             await self._acquire()
             yield
         except RequestRefused as error:
-            await self._revoke(self._granted)
+            await self._revoke(self._new)
             if error.message != LEASE_NOT_FOUND_TEXT or await self._may_lack_named_lease():
                 raise
             raise Unavailable(
                 _LATE_TEXT, code="UNAVAILABLE", endpoint=error.endpoint, is_write=True
             ) from None
         except Unavailable:
-            for each in self._granted:
+            for each in self._new:
                 self._calls.write_soon(wire.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=self._leases[each]))
             raise
 
@@ -115,15 +115,17 @@ class TtlLeases:
     async def revoke_unused(self, result: TxnResult) -> None:
         """Revoke the new leases of the branches that were not executed."""
         used = set(_key_ttls(_executed_puts(self._txn, result)))
-        await self._revoke(each for each in self._granted if each not in used)
+        await self._revoke(each for each in self._new if each not in used)
 
     async def _acquire(self) -> None:
         try:
-            with suppress(RequestRefused):  # the write decides: its user may only lack the permission to read
-                await self._reuse()
-            for each, lease_id in self._leases.items():
-                if not lease_id:
-                    await self._grant(each)
+            for each in self._leases:
+                with suppress(RequestRefused):  # the user may only lack the permission to read
+                    self._leases[each] = await self._acquire_spare(each)
+                if not self._leases[each]:
+                    self._leases[each] = each.lease_id(secrets.choice(_NONCES))
+                    await self._grant(self._leases[each], each.ttl_s)
+                    self._new.append(each)
         except RequestRefused:
             raise
         except ClientError as error:  # the caller asks about the write, which was not sent
@@ -131,42 +133,28 @@ class TtlLeases:
                 error.message, code=error.code, endpoint=error.endpoint, is_write=True
             ) from error
 
-    async def _reuse(self) -> None:
-        found = {each: lease_id for each in self._leases if (lease_id := await self._reusable_lease(each))}
-        if not found:
-            return
-        await probe(
-            self._client, [self.leased_txn(self._txn)], repair=self._repair, timeout_s=self._timeout_s
-        )
-        for each in _key_ttls(await self._selected_puts()):
-            if each in found:
-                request = rpc_pb2.LeaseKeepAliveRequest(ID=found[each])
-                if (await self._calls.read(wire.LEASE_KEEP_ALIVE, request, self._timeout_s)).TTL > 0:
-                    self._leases[each] = found[each]
-
-    async def _reusable_lease(self, wanted: _KeyTtl) -> int:
-        """Return the key's lease if it was made for this TTL and has no other key; otherwise 0."""
+    async def _acquire_spare(self, wanted: _KeyTtl) -> int:
+        """Grant or renew the spare of the key's lease, and return it; 0 if the put needs a new pair."""
         found = await read_page(self._calls, Range(wanted.key, keys_only=True), self._timeout_s)
-        if not found.kvs or not wanted.owns(lease_id := found.kvs[0].lease):
+        if not found.kvs or not wanted.owns(found.kvs[0].lease):
             return 0
-        status = await self._status(lease_id, keys=True)
+        spare = wanted.spare_of(found.kvs[0].lease)
+        status = await self._status(spare, keys=True)
+        if status.TTL < 0:
+            with suppress(RequestRefused):  # a concurrent put has granted it
+                await self._grant(spare, wanted.ttl_s)
+                return spare
         # An import keeps the id, but grants the TTL in its file, which may have been edited.
-        return lease_id if status.grantedTTL >= wanted.ttl_s and list(status.keys) == [wanted.key] else 0
+        elif status.grantedTTL < wanted.ttl_s or any(key != wanted.key for key in status.keys):
+            return 0
+        request = rpc_pb2.LeaseKeepAliveRequest(ID=spare)
+        renewed = await self._calls.read(wire.LEASE_KEEP_ALIVE, request, self._timeout_s)
+        return spare if renewed.TTL > 0 else 0
 
-    async def _selected_puts(self) -> Iterator[Put]:
-        """Return the puts that the txn would execute now."""
-        comparisons = _only_comparisons(self._txn)
-        if comparisons == Txn() and not self._txn.failure:
-            return _puts(self._txn)
-        return _executed_puts(self._txn, await self._client.txn(comparisons, timeout_s=self._timeout_s))
-
-    async def _grant(self, wanted: _KeyTtl) -> None:
-        lease_id = wanted.lease_id(secrets.choice(_NONCES))
-        request = build(rpc_pb2.LeaseGrantRequest, TTL=wanted.ttl_s, ID=lease_id)
+    async def _grant(self, lease_id: int, ttl_s: int) -> None:
+        request = build(rpc_pb2.LeaseGrantRequest, TTL=ttl_s, ID=lease_id)
         with suppress(PolicyUnmet):  # granted all the same. The write reports on the policy
             await self._calls.write(wire.LEASE_GRANT, request, self._timeout_s)
-        self._leases[wanted] = lease_id
-        self._granted.append(wanted)
 
     async def _revoke(self, unused: Iterable[_KeyTtl]) -> None:
         with suppress(ClientError):  # then the rest expires
@@ -199,15 +187,6 @@ def _puts(txn: Txn) -> Iterator[Put]:
             yield operation
         elif isinstance(operation, Txn):
             yield from _puts(operation)
-
-
-def _only_comparisons(txn: Txn) -> Txn:
-    """Return `txn` without any operation but its nested txns."""
-    success, failure = (
-        tuple(_only_comparisons(each) for each in branch if isinstance(each, Txn))
-        for branch in (txn.success, txn.failure)
-    )
-    return Txn(txn.compare, success, failure)
 
 
 def _executed_puts(txn: Txn, result: TxnResult) -> Iterator[Put]:

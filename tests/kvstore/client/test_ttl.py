@@ -49,20 +49,37 @@ async def put(client: Client, key: str, value: str = "v", ttl_s: int = TTL_S) ->
     return (await client.get(key)).lease
 
 
-async def test_rewrites_by_any_client_renew_one_lease(client, endpoint, key, new_leases, renewed) -> None:
+async def test_rewrites_by_any_client_alternate_between_two_leases(
+    client, endpoint, key, new_leases, renewed
+) -> None:
     async with Client(endpoint, timeout_s=60) as other:
-        lease = await put(other, key)
-    await asyncio.gather(*(put(client, key) for _ in range(5)))
-    assert await new_leases() == {lease} and renewed == [lease] * 5
-    status = await client.lease_status(lease, keys=True)
+        first, second = await put(other, key), await put(other, key)
+    assert [await put(client, key) for _ in range(3)] == renewed == [first, second, first]
+    assert await new_leases() == {first, second} and first != second
+    status = await client.lease_status(first, keys=True)
     assert (status.ttl_s, status.keys) == (TTL_S, (key.encode(),))
+
+
+async def test_concurrent_rewrites_share_the_two_leases(client, key, new_leases) -> None:
+    await put(client, key)
+    for _ in range(3):
+        await asyncio.gather(*(put(client, key) for _ in range(5)))
+    assert len(await new_leases()) == 2
+
+
+async def test_a_program_may_revoke_the_lease_of_the_previous_value(client, key, new_leases) -> None:
+    await put(client, key)
+    for value in (b"a", b"b", b"c"):
+        done = await client.put(key, value, ttl_s=TTL_S, prev_kv=True)
+        await client.lease_revoke(done.prev_kv.lease)
+        assert (await client.get(key)).value == value and len(await new_leases()) == 1
 
 
 async def test_a_lease_that_was_granted_again_with_a_shorter_ttl_is_not_reused(client, key) -> None:
     lease = await put(client, key)
+    await put(client, key)
     await client.lease_revoke(lease)
     await client.lease_grant(TTL_S // 2, lease_id=lease)  # as the import of an edited export does
-    await client.put(key, "imported", lease=lease)
     assert (await client.lease_status(await put(client, key))).ttl_s == TTL_S
 
 
@@ -81,20 +98,21 @@ async def test_the_leases_of_others_are_neither_renewed_nor_revoked(client, key,
     await client.put(key, lease=granted)
     shared = await put(client, key)
     await client.put(key + "other", lease=shared)
+    await put(client, key)
     assert await put(client, key) not in (granted, shared)
     assert await client.get(key + "other") and await client.lease_status(granted) and not renewed
 
 
-async def test_a_refused_put_leaves_no_lease_and_renews_none(client, key, new_leases, renewed) -> None:
+async def test_a_refused_put_leaves_no_lease_and_keeps_the_deadline(client, key, new_leases, renewed) -> None:
     with pytest.raises(RequestRefused, match="key not found"):
         await client.put(key, ttl_s=TTL_S, ignore_value=True)
-    lease = await put(client, key)
+    spare, lease = await put(client, key), await put(client, key)
     with pytest.raises(RequestRefused, match="too large"):
         await put(client, key, "v" * 1_600_000)
     for wrong in ({"ttl_s": 0}, {"ttl_s": 1.5}, {"lease": 1}, {"ignore_lease": True}, {"value": 1}):
         with pytest.raises((ValueError, TypeError), match=next(iter(wrong))):
             await client.put(key, **{"ttl_s": 99} | wrong)
-    assert await new_leases() == {lease} and not renewed
+    assert await new_leases() == {spare, lease} and lease not in renewed
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
@@ -105,11 +123,24 @@ async def test_only_the_executed_branch_of_a_txn_counts(client, key, new_leases,
     create = Txn().when(Compare("VERSION", key, "=", 0)).then(Put(key, "first", ttl_s=TTL_S))
     await execute(create.otherwise(Put(key + "other", ttl_s=TTL_S)))
     lease = (await client.get(key)).lease
+    assert await new_leases() == {lease}
     await execute(create)
-    assert await new_leases() == {lease} and not renewed
     await execute(create.otherwise(Put(key, "second", ttl_s=TTL_S)))
-    assert await new_leases() == {lease} and renewed == [lease]
-    assert (await client.get(key)).value == b"second"
+    found = await client.get(key)
+    assert found.value == b"second" and await new_leases() == {lease, found.lease} and lease not in renewed
+
+
+async def test_a_failed_txn_keeps_the_spare_that_another_put_has_taken(client, endpoint, key) -> None:
+    async def overtaken(*arguments):
+        await put(other, key, "other")
+        return await write(*arguments)
+
+    await put(client, key)
+    write, client._write_keys = client._write_keys, overtaken
+    async with Client(endpoint, timeout_s=60) as other:
+        txn = Txn().when(Compare("VERSION", key, "=", 1)).then(Put(key, "late", ttl_s=TTL_S))
+        assert not (await client.txn(txn)).succeeded
+    assert (await client.get(key)).value == b"other"
 
 
 async def test_a_lease_that_ends_before_its_renewal_is_replaced(client, key) -> None:
@@ -119,7 +150,7 @@ async def test_a_lease_that_ends_before_its_renewal_is_replaced(client, key) -> 
         return await read(method, request, *rest)
 
     read, client._calls.read = client._calls.read, expiring
-    assert await put(client, key) != await put(client, key)
+    assert len({await put(client, key) for _ in range(3)}) == 3
 
 
 async def test_a_late_put_blames_only_a_lease_that_the_caller_has_named(client, key, new_leases) -> None:
@@ -170,7 +201,7 @@ async def test_a_rewrite_needs_only_the_permission_to_write(tmp_path, kind: str)
         require_login(endpoint)
         etcdctl(endpoint, "role", "grant-permission", "app", "write", "inbox")
         async with Client(endpoint, user="app", password=APP_PASSWORD, timeout_s=60) as client:
-            assert await put(client, "app/k") == await put(client, "app/k")
+            assert len({await put(client, "app/k") for _ in range(4)}) == 2
             for value in ("first", "second"):
                 await client.put("inbox", value, ttl_s=TTL_S)
         assert etcdctl(endpoint, "get", "inbox") == "inbox\nsecond\n"
