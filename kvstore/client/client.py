@@ -173,8 +173,8 @@ class Client:
 
         With `ttl_s`, the key is deleted after that many seconds, unless it is put again. It gets a lease of
         its own, so this excludes `lease` and `ignore_lease`. Later puts with the same TTL alternate between
-        two leases. The timeout applies to each request, and a rewrite takes four. The server may raise a very
-        short TTL.
+        two leases. The timeout applies to each request, of which a rewrite takes up to five. The server may
+        raise a very short TTL.
 
         `ack` asks for semi-sync acknowledgements beyond a majority (see AckWish). `repair` allows the write
         to change the coordinator's records, which are otherwise reserved. `delete` and `txn` take both too.

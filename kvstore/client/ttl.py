@@ -1,9 +1,12 @@
 """Finds the leases for puts with a TTL, so that a key has at most two however often it is rewritten.
 
-The first put grants a lease whose id shows that it was made for this key and this TTL. Rewrites then
-alternate between that lease and a *spare*, whose id follows from it. A put leaves alone the lease that it
-finds on the key. So a put that fails does not extend the life of the old value, an undo restores that value
-with its own deadline, and a caller may revoke its lease after the put.
+The first put grants a lease whose id shows that it was made for this key and this TTL. A rewrite leaves alone
+the lease that it finds on the key. So a put that fails does not extend the life of the old value, an undo
+restores that value with its own deadline, and a caller may revoke its lease after the put.
+
+Instead, a rewrite takes a *spare*. The ids for a key form a sequence, and the spare is the previous or the
+next one in it: a live one is renewed, or else the next one is granted. So rewrites alternate between two
+leases. If a caller always revokes the previous one, they move on to new ids, which no delayed revoke can hit.
 
 A put revokes only a lease that nobody else can know. etcd's API cannot revoke a lease only if it is empty, so
 revoking a spare could delete the key that another client has just attached to it.
@@ -19,22 +22,34 @@ import secrets
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
 from kvstore.client import connection as wire
 from kvstore.client.arguments import build, check_seconds, to_bytes
-from kvstore.client.errors import LEASE_NOT_FOUND_TEXT, ClientError, PolicyUnmet, RequestRefused, Unavailable
+from kvstore.client.errors import (
+    LEASE_NOT_FOUND_TEXT,
+    ClientError,
+    Fault,
+    PolicyUnmet,
+    RequestRefused,
+    Unavailable,
+)
 from kvstore.client.failover import Failover
 from kvstore.client.operations import Operation, Put, Range, Txn
-from kvstore.client.ranges import read_page
 from kvstore.client.results import TxnResult
 from kvstore.pb import rpc_pb2
 
 _HASH_BITS: Final = 32
-_NONCES: Final = range(2, 2**30)
-"""A lease id is a nonce followed by a hash. With 62 bits, it is below those of `kvstore.lock_leases`."""
+_SEQUENCE_NUMBERS: Final = 2**30
+"""A lease id is a sequence number followed by a hash. With 62 bits, it is below `kvstore.lock_leases`."""
 
 _LATE_TEXT: Final = "the TTL ended before the put arrived"
+
+
+class _LatePut(Unavailable, RequestRefused):
+    """A put arrived after its lease had ended. Programs written for 0.7.0 catch this as RequestRefused."""
+
+    fault: ClassVar[Fault] = "cluster"
 
 
 class _KeyTtl(NamedTuple):
@@ -52,16 +67,15 @@ class _KeyTtl(NamedTuple):
         check_seconds("ttl_s", put.ttl_s)
         return cls(to_bytes("key", put.key), put.ttl_s)
 
-    def lease_id(self, nonce: int) -> int:
-        digest = hashlib.blake2b(b"%d %d %b" % (nonce, self.ttl_s, self.key), digest_size=_HASH_BITS // 8)
-        return nonce << _HASH_BITS | int.from_bytes(digest.digest())
+    def lease_id(self, number: int) -> int:
+        number %= _SEQUENCE_NUMBERS
+        digest = hashlib.blake2b(b"%d %d %b" % (number, self.ttl_s, self.key), digest_size=_HASH_BITS // 8)
+        return number << _HASH_BITS | int.from_bytes(digest.digest())
 
-    def owns(self, lease_id: int) -> bool:
-        return lease_id == self.lease_id(lease_id >> _HASH_BITS)
-
-    def spare_of(self, lease_id: int) -> int:
-        """Return the other lease of the pair. Their nonces differ in the last bit."""
-        return self.lease_id((lease_id >> _HASH_BITS) ^ 1)
+    def number_of(self, lease_id: int) -> int | None:
+        """Return the sequence number of a lease; None if it was not made for this key and this TTL."""
+        number = lease_id >> _HASH_BITS
+        return number if lease_id == self.lease_id(number) else None
 
 
 def has_ttl(txn: Txn) -> bool:
@@ -77,7 +91,7 @@ class TtlLeases:
         self._timeout_s = timeout_s
         self._leases = dict.fromkeys(_key_ttls(_puts(txn)), 0)
         self._new: list[_KeyTtl] = []
-        """The puts that have got the first lease of a new pair."""
+        """The puts that have got the first lease of a new sequence."""
         self.leased_txn(txn).to_request()  # an invalid argument must raise before any lease is granted
 
     @asynccontextmanager
@@ -90,9 +104,7 @@ class TtlLeases:
             await self._revoke(self._new)
             if error.message != LEASE_NOT_FOUND_TEXT or await self._may_lack_named_lease():
                 raise
-            raise Unavailable(
-                _LATE_TEXT, code="UNAVAILABLE", endpoint=error.endpoint, is_write=True
-            ) from None
+            raise _LatePut(_LATE_TEXT, code="UNAVAILABLE", endpoint=error.endpoint, is_write=True) from None
         except Unavailable:
             for each in self._new:
                 self._calls.write_soon(wire.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=self._leases[each]))
@@ -123,7 +135,7 @@ class TtlLeases:
                 with suppress(RequestRefused):  # the user may only lack the permission to read
                     self._leases[each] = await self._acquire_spare(each)
                 if not self._leases[each]:
-                    self._leases[each] = each.lease_id(secrets.choice(_NONCES))
+                    self._leases[each] = each.lease_id(secrets.randbelow(_SEQUENCE_NUMBERS))
                     await self._grant(self._leases[each], each.ttl_s)
                     self._new.append(each)
         except RequestRefused:
@@ -134,22 +146,29 @@ class TtlLeases:
             ) from error
 
     async def _acquire_spare(self, wanted: _KeyTtl) -> int:
-        """Grant or renew the spare of the key's lease, and return it; 0 if the put needs a new pair."""
-        found = await read_page(self._calls, Range(wanted.key, keys_only=True), self._timeout_s)
-        if not found.kvs or not wanted.owns(found.kvs[0].lease):
+        """Renew or grant a spare, and return it. Return 0 if the put has to begin a new sequence."""
+        lookup = Range(wanted.key, keys_only=True).to_request()
+        found = await self._calls.read(wire.RANGE, lookup, self._timeout_s, wire.LEASE_LOOKUP)
+        if not found.kvs or (number := wanted.number_of(found.kvs[0].lease)) is None:
             return 0
-        spare = wanted.spare_of(found.kvs[0].lease)
-        status = await self._status(spare, keys=True)
-        if status.TTL < 0:
-            with suppress(RequestRefused):  # a concurrent put has granted it
-                await self._grant(spare, wanted.ttl_s)
+        previous, following = wanted.lease_id(number - 1), wanted.lease_id(number + 1)
+        for spare in (previous, following):
+            if await self._renew(spare, wanted):
                 return spare
+        try:
+            await self._grant(following, wanted.ttl_s)
+        except RequestRefused:  # a concurrent put may have granted it
+            return following if await self._renew(following, wanted) else 0
+        return following
+
+    async def _renew(self, lease_id: int, wanted: _KeyTtl) -> bool:
+        """Renew a lease if it exists, lasts long enough, and has no other key. Return whether it was."""
+        status = await self._status(lease_id, keys=True)
         # An import keeps the id, but grants the TTL in its file, which may have been edited.
-        elif status.grantedTTL < wanted.ttl_s or any(key != wanted.key for key in status.keys):
-            return 0
-        request = rpc_pb2.LeaseKeepAliveRequest(ID=spare)
-        renewed = await self._calls.read(wire.LEASE_KEEP_ALIVE, request, self._timeout_s)
-        return spare if renewed.TTL > 0 else 0
+        if status.grantedTTL < wanted.ttl_s or any(key != wanted.key for key in status.keys):
+            return False
+        request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
+        return (await self._calls.read(wire.LEASE_KEEP_ALIVE, request, self._timeout_s)).TTL > 0
 
     async def _grant(self, lease_id: int, ttl_s: int) -> None:
         request = build(rpc_pb2.LeaseGrantRequest, TTL=ttl_s, ID=lease_id)

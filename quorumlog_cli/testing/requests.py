@@ -80,6 +80,8 @@ class Request:
     """That of HTTP/1.1, or "" for gRPC."""
     path: str
     body: bytes
+    is_lease_lookup: bool = False
+    """Whether it is the read by which the Python client prepares a put with a TTL."""
 
     @property
     def is_grpc(self) -> bool:
@@ -93,9 +95,9 @@ class Request:
 
     @property
     def is_probe(self) -> bool:
-        """Whether clients send such a request on their own, to check a node or to open a session."""
+        """Whether clients send such a request on their own: to check a node, or for a session or a lease."""
         if self.is_grpc:
-            return not self.body and self.operation == OTHER
+            return self.is_lease_lookup or (not self.body and self.operation == OTHER)
         return (self.method, self.path) == ("GET", "/v1/ready")
 
     @property

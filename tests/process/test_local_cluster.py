@@ -119,6 +119,13 @@ class TestFaults:
             cluster.heal()
             assert isinstance(put.exception(), OutcomeUnknown)
 
+    def test_a_put_with_a_ttl_loses_its_own_response(self, cluster, key):
+        cluster.lose_response(key=key)
+        client = cluster.client(exactly_once=False, timeout_s=TIMEOUT_S)
+        with pytest.raises(OutcomeUnknown):
+            client.put(key, "x", ttl_s=600)
+        assert client.get(key).version == 1
+
     async def test_a_session_hides_a_lost_response(self, cluster, key):
         lost = cluster.lose_response()
         async with cluster.async_client(timeout_s=TIMEOUT_S) as client:

@@ -69,10 +69,14 @@ async def test_concurrent_rewrites_share_the_two_leases(client, key, new_leases)
 
 async def test_a_program_may_revoke_the_lease_of_the_previous_value(client, key, new_leases) -> None:
     await put(client, key)
+    revoked = []
     for value in (b"a", b"b", b"c"):
         done = await client.put(key, value, ttl_s=TTL_S, prev_kv=True)
         await client.lease_revoke(done.prev_kv.lease)
-        assert (await client.get(key)).value == value and len(await new_leases()) == 1
+        revoked.append(done.prev_kv.lease)
+        found = await client.get(key)
+        assert found.value == value and await new_leases() == {found.lease}
+        assert found.lease not in revoked, "a delayed copy of a revoke would delete the key"
 
 
 async def test_a_lease_that_was_granted_again_with_a_shorter_ttl_is_not_reused(client, key) -> None:
@@ -162,8 +166,9 @@ async def test_a_late_put_blames_only_a_lease_that_the_caller_has_named(client, 
     named = await client.lease_grant(TTL_S)
     txn = Txn().then(Put(key, ttl_s=TTL_S), Put(key + "other", lease=named))
     write, client._write_keys = client._write_keys, late
-    with pytest.raises(Unavailable, match="nothing was applied: the TTL ended"):
+    with pytest.raises(Unavailable, match="nothing was applied: the TTL ended") as caught:
         await put(client, key)
+    assert isinstance(caught.value, RequestRefused) and caught.value.retryable
     with pytest.raises(Unavailable, match="the TTL ended"):
         await client.txn(txn)
     await client.lease_revoke(named)
