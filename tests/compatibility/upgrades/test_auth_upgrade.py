@@ -38,6 +38,16 @@ class Cluster(TwoReleases):
 
         await wait_until(all_answer, "all members answer", poll_s=0.2)
 
+    async def enable_auth(self) -> None:
+        """A member refuses this until it has connected to all others, which may be after they are ready."""
+        async with Client([self.endpoints[0]], timeout_s=60) as client:
+
+            async def reaches_all() -> bool:
+                return not (await client.status(client.endpoints[0])).unreached
+
+            await wait_until(reaches_all, "the first member reaches the others")
+            await client.auth.enable()
+
     async def verify(self) -> None:
         """Each member obeys a grant and a revocation that another has acknowledged, and has every write."""
         for index in range(3):
@@ -62,7 +72,7 @@ async def test_an_upgrade_may_be_undone_until_the_operator_ends_it(tmp_path: Pat
             await client.auth.user_add("root", PASSWORD)
             await client.auth.user_add("app", PASSWORD)
             await client.auth.user_grant_role("root", "root")
-            await client.auth.enable()
+        await cluster.enable_auth()
 
         await cluster.roll(0, 1, is_new=True)
         command = "storage", "upgrade", "--timeout=60s", f"--user=root:{PASSWORD}"
@@ -74,8 +84,7 @@ async def test_an_upgrade_may_be_undone_until_the_operator_ends_it(tmp_path: Pat
         await cluster.roll(2, is_new=True)
         async with cluster.client(0) as root:
             await root.auth.disable()
-        async with Client(cluster.endpoints, timeout_s=60) as client:
-            await client.auth.enable()  # this ends no upgrade
+        await cluster.enable_auth()  # this ends no upgrade
         await cluster.verify()
         await cluster.roll(0, 1, 2, is_new=False)
         await cluster.verify()
