@@ -96,6 +96,9 @@ def test_lost_renewal(quorumlog_cluster, client, is_fixed):
 @searched("expired-lease")
 def test_expired_lease(quorumlog_cluster, client, is_fixed):
     client.put("other", lease=client.lease_grant(1000))
-    client.put("leader", lease=(lease_id := client.lease_grant(4)))
-    leads = renew(quorumlog_cluster, lease_id) or not is_fixed
+    revision = client.put("leader", lease=(lease_id := client.lease_grant(4))).header.revision
+    if not (is_renewed := renew(quorumlog_cluster, lease_id)):
+        # The held renewal may fail just before the lease expires.
+        next(iter(client.watch("leader", start_revision=revision + 1)))
+    leads = is_renewed or not is_fixed
     assert bool(leads) == bool(client.get("leader")) and client.get("other")
