@@ -1,4 +1,4 @@
-"""Finds the leases for puts with a TTL, so that a key has at most two however often it is rewritten.
+"""Finds the leases for puts with a TTL, so that rewrites with the same TTL need only two.
 
 The first put grants a lease whose id shows that it was made for this key and this TTL. A rewrite leaves alone
 the lease that it finds on the key. So a put that fails does not extend the life of the old value, an undo
