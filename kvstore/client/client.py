@@ -172,9 +172,9 @@ class Client:
         """Set `key` to `value`. See Put for the options.
 
         With `ttl_s`, the key is deleted after that many seconds, unless it is put again. It gets a lease of
-        its own, so this excludes `lease` and `ignore_lease`. Later puts with the same TTL alternate between
-        two leases. The timeout applies to each request, of which a rewrite takes up to five. The server may
-        raise a very short TTL.
+        its own, so this excludes `lease` and `ignore_lease`, and takes two requests. The server may raise a
+        very short TTL. Each put leaves its lease until that expires, so use `lease_keep_alive` for a key that
+        you extend often.
 
         `ack` asks for semi-sync acknowledgements beyond a majority (see AckWish). `repair` allows the write
         to change the coordinator's records, which are otherwise reserved. `delete` and `txn` take both too.
@@ -185,7 +185,7 @@ class Client:
             response, report, _ = await self._write_keys(wire.PUT, request, ack, repair, timeout_s)
         else:
             leases = TtlLeases(self._calls, Txn().then(operation), timeout_s)
-            async with leases.acquired():
+            async with leases.granted():
                 request = leases.leased_put(operation).to_request()
                 response, report, _ = await self._write_keys(wire.PUT, request, ack, repair, timeout_s)
         return results.put_from(response, report)
@@ -365,7 +365,7 @@ class Client:
             raise TypeError(f"a transaction is a Txn, not {type(txn).__name__}")
         if has_ttl(txn):
             leases = TtlLeases(self._calls, txn, timeout_s)
-            async with leases.acquired():
+            async with leases.granted():
                 result = await self.txn(leases.leased_txn(txn), ack=ack, repair=repair, timeout_s=timeout_s)
             await leases.revoke_unused(result)
             return result

@@ -164,9 +164,6 @@ REPAIR: Final[Metadata] = (("x-repair", "true"),)
 """Allows a write to change reserved keys (kvstore.server.reserved)."""
 RETRY: Final[Metadata] = (("quorumlog-retry", "true"),)
 """Says that an earlier attempt of an idempotent write may have been applied."""
-LEASE_LOOKUP_KEY: Final = "quorumlog-lease-lookup"
-LEASE_LOOKUP: Final[Metadata] = (*REQUIRE_LEADER, (LEASE_LOOKUP_KEY, "true"))
-"""Marks the read before a put with a TTL, so that a test's fault for that key hits the put instead."""
 SPARED_TRAILER: Final = "quorumlog-spared"
 """Names the reserved prefix that a delete has left out."""
 SESSION_KEY: Final = "quorumlog-session"

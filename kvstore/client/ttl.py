@@ -1,24 +1,14 @@
-"""Finds the leases for puts with a TTL, so that rewrites with the same TTL need only two.
+"""Grants the leases for puts with a TTL.
 
-The first put grants a lease whose id shows that it was made for this key and this TTL. A rewrite leaves alone
-the lease that it finds on the key. So a put that fails does not extend the life of the old value, an undo
-restores that value with its own deadline, and a caller may revoke its lease after the put.
+Each put gets a new lease, and leaves alone the one that it finds on the key, which expires in its own time.
+Reusing that lease would let a caller who has kept its id delete a newer value. Revoking it would keep an undo
+or an import from restoring the old value, and delete any other key that has been attached to it.
 
-Instead, a rewrite takes a *spare*. The ids for a key form a sequence, and the spare is the previous or the
-next one in it: a live one is renewed, or else the next one is granted. So rewrites alternate between two
-leases. If a caller always revokes the previous one, they move on to new ids, which no delayed revoke can hit.
-
-A put revokes only a lease that nobody else can know. etcd's API cannot revoke a lease only if it is empty, so
-revoking a spare could delete the key that another client has just attached to it.
-
-The grant or renewal precedes the write, so no key expires early, wherever the client dies. A crash leaves at
-most a lease without keys, which expires.
+The grant precedes the write. A crash between the two leaves a lease without keys, which expires.
 """
 
 from __future__ import annotations
 
-import hashlib
-import secrets
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -35,13 +25,10 @@ from kvstore.client.errors import (
     Unavailable,
 )
 from kvstore.client.failover import Failover
-from kvstore.client.operations import Operation, Put, Range, Txn
+from kvstore.client.operations import Operation, Put, Txn
 from kvstore.client.results import TxnResult
+from kvstore.lock_leases import new_lease
 from kvstore.pb import rpc_pb2
-
-_HASH_BITS: Final = 32
-_SEQUENCE_NUMBERS: Final = 2**30
-"""A lease id is a sequence number followed by a hash. With 62 bits, it is below `kvstore.lock_leases`."""
 
 _LATE_TEXT: Final = "the TTL ended before the put arrived"
 
@@ -67,16 +54,6 @@ class _KeyTtl(NamedTuple):
         check_seconds("ttl_s", put.ttl_s)
         return cls(to_bytes("key", put.key), put.ttl_s)
 
-    def lease_id(self, number: int) -> int:
-        number %= _SEQUENCE_NUMBERS
-        digest = hashlib.blake2b(b"%d %d %b" % (number, self.ttl_s, self.key), digest_size=_HASH_BITS // 8)
-        return number << _HASH_BITS | int.from_bytes(digest.digest())
-
-    def number_of(self, lease_id: int) -> int | None:
-        """Return the sequence number of a lease; None if it was not made for this key and this TTL."""
-        number = lease_id >> _HASH_BITS
-        return number if lease_id == self.lease_id(number) else None
-
 
 def has_ttl(txn: Txn) -> bool:
     return any(put.ttl_s is not None for put in _puts(txn))
@@ -89,24 +66,23 @@ class TtlLeases:
         self._calls = calls
         self._txn = txn
         self._timeout_s = timeout_s
-        self._leases = dict.fromkeys(_key_ttls(_puts(txn)), 0)
-        self._new: list[_KeyTtl] = []
-        """The puts that have got the first lease of a new sequence."""
+        self._leases = {each: new_lease() for each in _key_ttls(_puts(txn))}
+        self._granted: list[_KeyTtl] = []
         self.leased_txn(txn).to_request()  # an invalid argument must raise before any lease is granted
 
     @asynccontextmanager
-    async def acquired(self) -> AsyncGenerator[None, None]:
-        """Renew or grant the leases for the write in the block. Revoke the new ones if it is not applied."""
+    async def granted(self) -> AsyncGenerator[None, None]:
+        """Grant the leases for the write in the block, and revoke them if it is not applied."""
         try:
-            await self._acquire()
+            await self._grant()
             yield
         except RequestRefused as error:
-            await self._revoke(self._new)
+            await self._revoke(self._granted)
             if error.message != LEASE_NOT_FOUND_TEXT or await self._may_lack_named_lease():
                 raise
             raise _LatePut(_LATE_TEXT, code="UNAVAILABLE", endpoint=error.endpoint, is_write=True) from None
         except Unavailable:
-            for each in self._new:
+            for each in self._granted:
                 self._calls.write_soon(wire.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=self._leases[each]))
             raise
 
@@ -125,55 +101,23 @@ class TtlLeases:
         return Txn(txn.compare, tuple(map(leased, txn.success)), tuple(map(leased, txn.failure)))
 
     async def revoke_unused(self, result: TxnResult) -> None:
-        """Revoke the new leases of the branches that were not executed."""
+        """Revoke the leases of the branches that were not executed."""
         used = set(_key_ttls(_executed_puts(self._txn, result)))
-        await self._revoke(each for each in self._new if each not in used)
+        await self._revoke(each for each in self._granted if each not in used)
 
-    async def _acquire(self) -> None:
+    async def _grant(self) -> None:
         try:
-            for each in self._leases:
-                with suppress(RequestRefused):  # the user may only lack the permission to read
-                    self._leases[each] = await self._acquire_spare(each)
-                if not self._leases[each]:
-                    self._leases[each] = each.lease_id(secrets.randbelow(_SEQUENCE_NUMBERS))
-                    await self._grant(self._leases[each], each.ttl_s)
-                    self._new.append(each)
+            for each, lease_id in self._leases.items():
+                request = build(rpc_pb2.LeaseGrantRequest, TTL=each.ttl_s, ID=lease_id)
+                with suppress(PolicyUnmet):  # granted all the same. The write reports on the policy
+                    await self._calls.write(wire.LEASE_GRANT, request, self._timeout_s)
+                self._granted.append(each)
         except RequestRefused:
             raise
         except ClientError as error:  # the caller asks about the write, which was not sent
             raise Unavailable(
                 error.message, code=error.code, endpoint=error.endpoint, is_write=True
             ) from error
-
-    async def _acquire_spare(self, wanted: _KeyTtl) -> int:
-        """Renew or grant a spare, and return it. Return 0 if the put has to begin a new sequence."""
-        lookup = Range(wanted.key, keys_only=True).to_request()
-        found = await self._calls.read(wire.RANGE, lookup, self._timeout_s, wire.LEASE_LOOKUP)
-        if not found.kvs or (number := wanted.number_of(found.kvs[0].lease)) is None:
-            return 0
-        previous, following = wanted.lease_id(number - 1), wanted.lease_id(number + 1)
-        for spare in (previous, following):
-            if await self._renew(spare, wanted):
-                return spare
-        try:
-            await self._grant(following, wanted.ttl_s)
-        except RequestRefused:  # a concurrent put may have granted it
-            return following if await self._renew(following, wanted) else 0
-        return following
-
-    async def _renew(self, lease_id: int, wanted: _KeyTtl) -> bool:
-        """Renew a lease if it exists, lasts long enough, and has no other key. Return whether it was."""
-        status = await self._status(lease_id, keys=True)
-        # An import keeps the id, but grants the TTL in its file, which may have been edited.
-        if status.grantedTTL < wanted.ttl_s or any(key != wanted.key for key in status.keys):
-            return False
-        request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
-        return (await self._calls.read(wire.LEASE_KEEP_ALIVE, request, self._timeout_s)).TTL > 0
-
-    async def _grant(self, lease_id: int, ttl_s: int) -> None:
-        request = build(rpc_pb2.LeaseGrantRequest, TTL=ttl_s, ID=lease_id)
-        with suppress(PolicyUnmet):  # granted all the same. The write reports on the policy
-            await self._calls.write(wire.LEASE_GRANT, request, self._timeout_s)
 
     async def _revoke(self, unused: Iterable[_KeyTtl]) -> None:
         with suppress(ClientError):  # then the rest expires
@@ -191,8 +135,8 @@ class TtlLeases:
             return True
         return any(status.TTL < 0 for status in statuses)
 
-    async def _status(self, lease_id: int, *, keys: bool = False) -> rpc_pb2.LeaseTimeToLiveResponse:
-        request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease_id, keys=keys)
+    async def _status(self, lease_id: int) -> rpc_pb2.LeaseTimeToLiveResponse:
+        request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease_id)
         return await self._calls.read(wire.LEASE_TIME_TO_LIVE, request, self._timeout_s)
 
 

@@ -20,7 +20,6 @@ from urllib.parse import unquote
 import hpack
 import httptools
 
-from kvstore.client.connection import LEASE_LOOKUP_KEY
 from quorumlog_cli.testing.requests import OTHER, Request
 from quorumlog_cli.testing.responses import Response
 
@@ -251,11 +250,9 @@ class _Http2:
         for frame in _take_frames(self._sent):
             if frame.kind == _DATA and (stream := self.streams.get(frame.stream)):
                 stream.content += frame.content
-                metadata = dict(stream.headers)
-                path = metadata.get(b":path", b"").decode(errors="replace")
-                is_lease_lookup = LEASE_LOOKUP_KEY.encode() in metadata
+                path = dict(stream.headers).get(b":path", b"").decode(errors="replace")
                 completed = [
-                    Sent(Request("", path, body, is_lease_lookup), frame.stream, content, stream.headers)
+                    Sent(Request("", path, body), frame.stream, content, stream.headers)
                     for content, body in _take_messages(stream.content)
                 ]
                 stream.add(completed)

@@ -80,8 +80,6 @@ class Request:
     """That of HTTP/1.1, or "" for gRPC."""
     path: str
     body: bytes
-    is_lease_lookup: bool = False
-    """Whether it is the read by which the Python client prepares a put with a TTL."""
 
     @property
     def is_grpc(self) -> bool:
@@ -95,9 +93,9 @@ class Request:
 
     @property
     def is_probe(self) -> bool:
-        """Whether clients send such a request on their own: to check a node, or for a session or a lease."""
+        """Whether clients send such a request on their own, to check a node or to open a session."""
         if self.is_grpc:
-            return self.is_lease_lookup or (not self.body and self.operation == OTHER)
+            return not self.body and self.operation == OTHER
         return (self.method, self.path) == ("GET", "/v1/ready")
 
     @property

@@ -1,14 +1,12 @@
-"""Puts with a TTL, on etcd and on our server: which leases they grant, renew and revoke."""
+"""Puts with a TTL, on etcd and on our server: which leases they grant and revoke."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
 
 from kvstore.client import Client, Compare, OutcomeUnknown, Put, RequestRefused, Txn, Unavailable
-from kvstore.client import connection as wire
 from tests.support.cluster.cluster import LocalCluster
 from tests.support.users import APP_PASSWORD, etcdctl, require_login
 
@@ -32,59 +30,26 @@ async def new_leases(client: Client):
     return find
 
 
-@pytest.fixture
-def renewed(client: Client) -> list[int]:
-    async def recording(method, request, *rest):
-        if method is wire.LEASE_KEEP_ALIVE:
-            found.append(request.ID)
-        return await read(method, request, *rest)
-
-    found, read, client._calls.read = [], client._calls.read, recording
-    return found
-
-
 async def put(client: Client, key: str, value: str = "v", ttl_s: int = TTL_S) -> int:
     """Return the lease that the key gets."""
     await client.put(key, value, ttl_s=ttl_s)
     return (await client.get(key)).lease
 
 
-async def test_rewrites_by_any_client_alternate_between_two_leases(
-    client, endpoint, key, new_leases, renewed
-) -> None:
-    async with Client(endpoint, timeout_s=60) as other:
-        first, second = await put(other, key), await put(other, key)
-    assert [await put(client, key) for _ in range(3)] == renewed == [first, second, first]
-    assert await new_leases() == {first, second} and first != second
-    status = await client.lease_status(first, keys=True)
-    assert (status.ttl_s, status.keys) == (TTL_S, (key.encode(),))
+async def test_the_lease_of_an_earlier_value_can_be_revoked_at_any_time(client, key, new_leases) -> None:
+    earlier = [await put(client, key) for _ in range(4)]
+    lease = await put(client, key, "latest")
+    for each in earlier:
+        await client.lease_revoke(each)
+    assert (await client.get(key)).value == b"latest" and await new_leases() == {lease}
 
 
-async def test_concurrent_rewrites_share_the_two_leases(client, key, new_leases) -> None:
-    await put(client, key)
-    for _ in range(3):
-        await asyncio.gather(*(put(client, key) for _ in range(5)))
-    assert len(await new_leases()) == 2
-
-
-async def test_a_program_may_revoke_the_lease_of_the_previous_value(client, key, new_leases) -> None:
-    await put(client, key)
-    revoked = []
-    for value in (b"a", b"b", b"c"):
-        done = await client.put(key, value, ttl_s=TTL_S, prev_kv=True)
-        await client.lease_revoke(done.prev_kv.lease)
-        revoked.append(done.prev_kv.lease)
-        found = await client.get(key)
-        assert found.value == value and await new_leases() == {found.lease}
-        assert found.lease not in revoked, "a delayed copy of a revoke would delete the key"
-
-
-async def test_a_lease_that_was_granted_again_with_a_shorter_ttl_is_not_reused(client, key) -> None:
+async def test_a_key_is_extended_and_changed_without_a_new_lease(client, key, new_leases) -> None:
     lease = await put(client, key)
-    await put(client, key)
-    await client.lease_revoke(lease)
-    await client.lease_grant(TTL_S // 2, lease_id=lease)  # as the import of an edited export does
-    assert (await client.lease_status(await put(client, key))).ttl_s == TTL_S
+    assert await client.lease_keep_alive(lease) == TTL_S
+    await client.put(key, "changed", ignore_lease=True)
+    found = await client.get(key)
+    assert (found.value, found.lease) == (b"changed", lease) and await new_leases() == {lease}
 
 
 @pytest.mark.parametrize("ttl_s", [TTL_S, 600])
@@ -97,30 +62,20 @@ async def test_a_rewrite_can_be_undone(history_endpoint: str, key: str, ttl_s: i
         assert (found.value, found.lease) == (b"old", lease)
 
 
-async def test_the_leases_of_others_are_neither_renewed_nor_revoked(client, key, renewed) -> None:
-    granted = await client.lease_grant(TTL_S)
-    await client.put(key, lease=granted)
-    shared = await put(client, key)
-    await client.put(key + "other", lease=shared)
-    await put(client, key)
-    assert await put(client, key) not in (granted, shared)
-    assert await client.get(key + "other") and await client.lease_status(granted) and not renewed
-
-
-async def test_a_refused_put_leaves_no_lease_and_keeps_the_deadline(client, key, new_leases, renewed) -> None:
+async def test_a_refused_put_leaves_no_lease(client, key, new_leases) -> None:
     with pytest.raises(RequestRefused, match="key not found"):
         await client.put(key, ttl_s=TTL_S, ignore_value=True)
-    spare, lease = await put(client, key), await put(client, key)
+    lease = await put(client, key)
     with pytest.raises(RequestRefused, match="too large"):
         await put(client, key, "v" * 1_600_000)
     for wrong in ({"ttl_s": 0}, {"ttl_s": 1.5}, {"lease": 1}, {"ignore_lease": True}, {"value": 1}):
         with pytest.raises((ValueError, TypeError), match=next(iter(wrong))):
             await client.put(key, **{"ttl_s": 99} | wrong)
-    assert await new_leases() == {spare, lease} and lease not in renewed
+    assert await new_leases() == {lease}
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
-async def test_only_the_executed_branch_of_a_txn_counts(client, key, new_leases, renewed, is_nested) -> None:
+async def test_only_the_executed_branch_of_a_txn_counts(client, key, new_leases, is_nested) -> None:
     async def execute(txn: Txn) -> None:
         await client.txn(Txn().then(Put(key + "plain"), txn) if is_nested else txn)
 
@@ -131,30 +86,7 @@ async def test_only_the_executed_branch_of_a_txn_counts(client, key, new_leases,
     await execute(create)
     await execute(create.otherwise(Put(key, "second", ttl_s=TTL_S)))
     found = await client.get(key)
-    assert found.value == b"second" and await new_leases() == {lease, found.lease} and lease not in renewed
-
-
-async def test_a_failed_txn_keeps_the_spare_that_another_put_has_taken(client, endpoint, key) -> None:
-    async def overtaken(*arguments):
-        await put(other, key, "other")
-        return await write(*arguments)
-
-    await put(client, key)
-    write, client._write_keys = client._write_keys, overtaken
-    async with Client(endpoint, timeout_s=60) as other:
-        txn = Txn().when(Compare("VERSION", key, "=", 1)).then(Put(key, "late", ttl_s=TTL_S))
-        assert not (await client.txn(txn)).succeeded
-    assert (await client.get(key)).value == b"other"
-
-
-async def test_a_lease_that_ends_before_its_renewal_is_replaced(client, key) -> None:
-    async def expiring(method, request, *rest):
-        if method is wire.LEASE_KEEP_ALIVE:
-            await client.lease_revoke(request.ID)
-        return await read(method, request, *rest)
-
-    read, client._calls.read = client._calls.read, expiring
-    assert len({await put(client, key) for _ in range(3)}) == 3
+    assert found.value == b"second" and await new_leases() == {lease, found.lease}
 
 
 async def test_a_late_put_blames_only_a_lease_that_the_caller_has_named(client, key, new_leases) -> None:
@@ -206,7 +138,6 @@ async def test_a_rewrite_needs_only_the_permission_to_write(tmp_path, kind: str)
         require_login(endpoint)
         etcdctl(endpoint, "role", "grant-permission", "app", "write", "inbox")
         async with Client(endpoint, user="app", password=APP_PASSWORD, timeout_s=60) as client:
-            assert len({await put(client, "app/k") for _ in range(4)}) == 2
             for value in ("first", "second"):
                 await client.put("inbox", value, ttl_s=TTL_S)
         assert etcdctl(endpoint, "get", "inbox") == "inbox\nsecond\n"
