@@ -72,7 +72,7 @@ def run_export(args: argparse.Namespace) -> Exit:
                 if not output.is_terminal:
                     progress.bar("exporting", exported / found.count)
         for lease, status in (await for_each_lease(client.lease_status, sorted(leases - {0}))).items():
-            output.line(formats.lease_line(lease, status.ttl_s if status else 0))
+            output.line(formats.lease_line(lease, status.ttl_s if status else 0, found.header.cluster_id))
         output.line(formats.LAST_LINE)
         if scan.has_hidden:
             complain(_COMMAND, "note: left out the coordinator's records; --include-reserved exports them")

@@ -37,7 +37,7 @@ Up to 128 keys and 1 MiB are written atomically. A larger import that fails midw
 exits with 4. Run it again to finish it.
 
 A key keeps its lease. A lease from another cluster starts with its full TTL; if the file does not have that
-TTL, the import is refused. A key is skipped if the history shows that its lease has ended in this cluster.
+TTL, the import is refused. A key is skipped if its lease has ended in this cluster.
 The coordinator's records are skipped, unless you pass --repair.
 """
 

@@ -5,7 +5,7 @@ An export is JSON Lines, with keys and values as in `quorumlog_cli.console.text_
     {"quorumlog_export":1,"revision":42}
     {"key":"greeting","value":"hello"}
     {"key":"photo","value":{"base64":"/9j/4A=="},"lease":"694d8123abcd"}
-    {"lease":"694d8123abcd","ttl_s":600}
+    {"lease":"694d8123abcd","ttl_s":600,"cluster":"cdf818194e3a8c32"}
     {"end":true}
 
 The first line promises the last, so a truncated export is noticed. There is no count or checksum, which every
@@ -40,14 +40,14 @@ LAST_LINE: Final = '{"end":true}'
 
 _VERSION_FIELD: Final = "quorumlog_export"
 _ENTRY_FIELDS: Final = ("key", "value", "lease")
-_LEASE_FIELDS: Final = ("lease", "ttl_s")
+_LEASE_FIELDS: Final = ("lease", "ttl_s", "cluster")
 _FIRST_LINE_FIELDS: Final = (_VERSION_FIELD, "revision")
 _ETCDCTL_FIELDS: Final = ("header", "kvs", "more", "count")
-_TOP_FIELDS: Final = (*_ENTRY_FIELDS, "ttl_s", *_FIRST_LINE_FIELDS, "end", *_ETCDCTL_FIELDS)
+_TOP_FIELDS: Final = (*_ENTRY_FIELDS, "ttl_s", "cluster", *_FIRST_LINE_FIELDS, "end", *_ETCDCTL_FIELDS)
 _ETCDCTL_ENTRY_FIELDS: Final = (*_ENTRY_FIELDS, "create_revision", "mod_revision", "version")
 _CONSUL_ENTRY_FIELDS: Final = ("key", "flags", "value", "namespace", "partition")
 
-_LEASE: Final = re.compile("-?[0-9a-fA-F]{1,16}")
+_ID: Final = re.compile("-?[0-9a-fA-F]{1,16}")
 _TTL_S_MAX: Final = 9_000_000_000
 """The longest TTL that etcd and quorumlog grant."""
 
@@ -73,6 +73,8 @@ class FileLease:
     """0 if the lease had ended at the time of the export; None if the file does not say."""
     revisions: tuple[int, ...] = ()
     """The revisions at which the source may have had this lease on the first of its keys."""
+    cluster_id: int = 0
+    """The id of the source; 0 if the file does not say."""
 
 
 def first_line(revision: int) -> str:
@@ -84,8 +86,9 @@ def entry_line(kv: KeyValue) -> str:
     return text_json.dumps({"key": kv.key, "value": kv.value, **lease})
 
 
-def lease_line(lease: int, ttl_s: int) -> str:
-    return text_json.dumps({"lease": f"{lease:x}", "ttl_s": ttl_s})
+def lease_line(lease: int, ttl_s: int, cluster_id: int) -> str:
+    """The cluster is named here, and not in the first line, so that 0.7.0 reads an export without leases."""
+    return text_json.dumps({"lease": f"{lease:x}", "ttl_s": ttl_s, "cluster": f"{cluster_id:x}"})
 
 
 class Reader:
@@ -98,6 +101,8 @@ class Reader:
         self._open_exports = 0
         self._revision: object = None
         """The revision in the latest header."""
+        self._cluster_id: object = None
+        """The cluster in the latest header of etcdctl."""
         self.leases: defaultdict[int, FileLease] = defaultdict(FileLease)
         self.notes: set[str] = set()
         """What the user should know about the file, although it is valid."""
@@ -146,7 +151,7 @@ class Reader:
         elif _VERSION_FIELD in fields and fields.keys() <= set(_FIRST_LINE_FIELDS):
             self._open_exports += 1
             self._revision = fields.get("revision")
-        elif fields.keys() == set(_LEASE_FIELDS):
+        elif fields.keys() | {"cluster"} == set(_LEASE_FIELDS):
             self._export_lease(fields)
         elif fields == {"end": True}:
             self._open_exports -= 1
@@ -156,20 +161,21 @@ class Reader:
             self.notes.add("the file has only a part of its range: etcdctl was run with --limit")
 
     def _export_entry(self, fields: dict[str, Any]) -> Entry:
-        lease = self._lease_id(fields)
+        lease = self._id(fields, "lease")
         return self._entry(self._text(fields, "key"), self._text(fields, "value"), lease)
 
     def _export_lease(self, fields: dict[str, Any]) -> None:
         ttl_s = fields["ttl_s"]
         if type(ttl_s) is not int or not 0 <= ttl_s <= _TTL_S_MAX:
             raise self._error(f'"ttl_s" must be a whole number from 0 to {_TTL_S_MAX}')
-        self.leases[self._lease_id(fields)].ttl_s = ttl_s
+        lease = self.leases[self._id(fields, "lease")]
+        lease.ttl_s, lease.cluster_id = ttl_s, self._id(fields, "cluster")
 
-    def _lease_id(self, fields: dict[str, Any]) -> int:
-        lease = fields.get("lease", "0")
-        if not isinstance(lease, str) or not _LEASE.fullmatch(lease):
-            raise self._error('"lease" must be a hexadecimal id in double quotes')
-        return int(lease, 16)
+    def _id(self, fields: dict[str, Any], name: str) -> int:
+        text = fields.get(name, "0")
+        if not isinstance(text, str) or not _ID.fullmatch(text):
+            raise self._error(f'"{name}" must be a hexadecimal id in double quotes')
+        return int(text, 16)
 
     def _etcdctl_header(self) -> None:
         if self._json.peek() != "{":
@@ -178,6 +184,8 @@ class Reader:
         for name in self._json.fields():
             if name == "revision":
                 self._revision = self._json.scalar()
+            elif name == "cluster_id" and self._json.peek().isdigit():
+                self._cluster_id = self._json.scalar()
             else:
                 self._json.skip()
 
@@ -189,6 +197,8 @@ class Reader:
             lease = fields.get("lease", 0)
             if type(lease) is not int:
                 raise self._error('"lease" must be a whole number')
+            if lease and type(self._cluster_id) is int:
+                self.leases[lease].cluster_id = self._cluster_id
             value = self._base64({"value": ""} | fields, "value")  # etcdctl omits an empty value
             yield self._entry(self._base64(fields, "key"), value, lease, fields.get("mod_revision"))
         if has_keys and not has_values:

@@ -3,8 +3,9 @@
 A key keeps its lease: without it, a lock or the address of a dead service would stay forever. A lease keeps
 its id, so keys that shared it still do, and a repeated import adds no lease.
 
-A lease is *local* if the cluster's history has its key with that lease, at the revision of the file. The id
-of the cluster would not prove that, since clusters that were started with the same settings share it.
+A lease is *local* if the cluster's history has its key with that lease, at the revision of the file. If
+that revision is compacted, or the user may not read the key, the id of the cluster decides. It is the weaker
+evidence, since clusters that were started with the same settings share it.
 
     the lease                              the cluster has it    the cluster lacks it
     is local, or ended before the export   use it                skip its keys: they would be gone anyway
@@ -23,6 +24,7 @@ from itertools import islice
 from typing import Final, Literal, TypeVar
 
 from kvstore.client import Client, PolicyUnmet, RequestRefused
+from kvstore.client.errors import FUTURE_REVISION_TEXT
 from quorumlog_cli.exports.formats import Entry, FileLease
 
 _REQUESTS_AT_ONCE: Final = 32
@@ -41,6 +43,7 @@ class ImportLeases:
         self._in_file = in_file
         self._skips_missing = skips_missing
         self._actions: dict[int, _Action] = {0: "use"}
+        self._cluster_id = 0
         self.missing = 0
         """How many leases the import has to grant."""
 
@@ -79,12 +82,22 @@ class ImportLeases:
         return "renew" if exists else "grant"
 
     async def _is_local(self, lease: int, key: bytes) -> bool:
-        for revision in self._in_file[lease].revisions:
-            with suppress(RequestRefused):  # a future or compacted revision, or no permission to read
+        in_file = self._in_file[lease]
+        for revision in in_file.revisions:
+            try:
                 found = await self._client.get(key, revision=revision)
+            except RequestRefused as error:
+                if error.message != FUTURE_REVISION_TEXT and await self._has_cluster_id(in_file.cluster_id):
+                    return True
+            else:
                 if found is not None and found.lease == lease:
                     return True
         return False
+
+    async def _has_cluster_id(self, cluster_id: int) -> bool:
+        if cluster_id and not self._cluster_id:
+            self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
+        return cluster_id != 0 and cluster_id == self._cluster_id
 
     async def _provide(self, lease: int) -> None:
         if self._actions[lease] == "grant" or await self._client.lease_keep_alive(lease) <= 0:

@@ -31,7 +31,7 @@ from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.cluster.cluster import LocalCluster
 from tests.support.etcd import ETCDCTL
 from tests.support.kvstore.replicas import LocalServer
-from tests.support.users import APP, require_login
+from tests.support.users import APP, etcdctl, require_login
 
 DATA = st.binary() | st.text().map(str.encode)
 
@@ -191,6 +191,30 @@ def test_a_key_keeps_its_lease_until_that_ends_in_this_cluster(run, client, key,
     assert (status, out) == (0, "imported 0 keys\n") and "skipped 1 key whose lease" in errors
     assert client.get(key) is None
     assert run("import", file, "--drop-leases")[0] == 0 and client.get(key).lease == 0
+
+
+@pytest.mark.parametrize("command", [("export",), ("get", "-o", "json")])
+def test_a_compacted_cluster_still_knows_its_ended_leases(run, ours, key, file, command) -> None:
+    with SyncClient(ours, timeout_s=60) as client:
+        client.put(key, "v", ttl_s=600)
+        file.write_text(run(*command, key, at=ours)[1])
+        client.lease_revoke(client.get(key).lease)
+        client.compact(client.put("later").header.revision)
+        assert run("import", file, at=ours)[:2] == (0, "imported 0 keys\n") and client.get(key) is None
+
+
+@pytest.mark.parametrize(
+    ("has_same_id", "revision"), [(False, 2), (True, 3), (True, 99)], ids=["compacted", "kept", "future"]
+)
+def test_another_cluster_is_told_by_its_history_or_its_id(run, ours, file, has_same_id, revision) -> None:
+    with SyncClient(ours, timeout_s=60) as client:
+        client.put("other")
+        cluster_id = client.compact(client.put("other").header.revision).cluster_id
+        file.write_text(
+            f'{{"quorumlog_export":1,"revision":{revision}}} {{"key":"k","value":"v","lease":"7"}}'
+            f'{{"lease":"7","ttl_s":600,"cluster":"{cluster_id if has_same_id else 1:x}"}} {{"end":true}}'
+        )
+        assert run("import", file, at=ours)[0] == 0 and client.get("k").lease == 7
 
 
 @pytest.mark.parametrize("is_to_etcd", [False, True])
@@ -353,3 +377,17 @@ def test_a_key_that_the_user_may_not_write(tmp_path: Path, kind: str) -> None:
             )
             assert_one_line(outcome, 1, "nothing was written", "line 201", "permission denied")
         assert ok(quorumlog("ls", "app/", "--user", APP, "--timeout=50", endpoints=endpoint)) == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["etcd", "quorumlog"])
+def test_a_user_who_may_only_write_revives_no_key(tmp_path: Path, kind: str) -> None:
+    with member(tmp_path, kind) as endpoint:
+        require_login(endpoint)
+        etcdctl(endpoint, "role", "grant-permission", "app", "write", "inbox")
+        lease = etcdctl(endpoint, "lease", "grant", "600").split()[1]
+        etcdctl(endpoint, "put", "inbox", "v", "--lease", lease)
+        data = etcdctl(endpoint, "get", "inbox", "-w", "json").encode()
+        etcdctl(endpoint, "lease", "revoke", lease)
+        outcome = quorumlog("import", "--user", APP, "--timeout=50", stdin=data, endpoints=endpoint)
+        assert outcome.text == "imported 0 keys\n"

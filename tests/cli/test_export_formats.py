@@ -114,6 +114,7 @@ def test_a_truncated_export_is_not_completed_by_the_next() -> None:
         (b'{"key":"k","value":"\tsecret"}', "control character as \\t"),
         ('{"key":"k","value":“secret”}'.encode(), "typographic quote"),
         (b'{"lease":"1","ttl_s":-1}', "whole number from 0"),
+        (b'{"lease":"1","ttl_s":60,"cluster":1}', '"cluster" must be a hexadecimal'),
         (b'{"lease":"1","ttl_s":"60"}', "whole number from 0"),
         (b'{"lease":"1","ttl_s":9000000001}', "whole number from 0"),
         (b'{"key":"k","value":"","lease":12}', "hexadecimal"),
