@@ -42,9 +42,10 @@ class Town:
     async def running(self, path: Path) -> AsyncIterator[None]:
         store = Store(str(path))
         async with (
+            # It closes last, since asyncio leaks a connection that is accepted while its server closes.
+            TestServer(self.app()) as service,
             coordinator_on(store, lambda: asyncio.sleep(0, self.ack)) as self.coordinator,
             ApiServer(self.coordinator, SETTINGS) as api,
-            TestServer(self.app()) as service,
         ):
             self.url = str(service.make_url("")).rstrip("/")
             with SyncCoordinator(str(api.make_url("")).rstrip("/")) as self.client:

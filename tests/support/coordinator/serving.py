@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from typing import Any
 
 from aiohttp.test_utils import BaseTestServer
@@ -10,25 +11,28 @@ from aiohttp.web import BaseRunner
 from yarl import URL
 
 from coordinator.api import Settings, build_server
+from ngrpc.listener import Listener
 
 
 class ApiServer(BaseTestServer):
     def __init__(self, coordinator: Any, settings: Settings, *, port: int | None = None) -> None:
         super().__init__(port=port)
         self.api = build_server(coordinator, settings)
-        self._listening: asyncio.Server | None = None
+        self._listening: Listener | None = None
 
     async def start_server(self, loop: asyncio.AbstractEventLoop | None = None, **_: Any) -> None:
         if self._listening is None:
-            loop = asyncio.get_running_loop()
-            self._listening = await loop.create_server(self.api, self.host, self.port or 0)
-            self.port = self._listening.sockets[0].getsockname()[1]
+            bound = socket.create_server((self.host, self.port or 0))
+            self._listening = Listener(bound, self.api, spare_descriptors=0)
+            self.port = bound.getsockname()[1]
             self._root = URL(f"http://{self.host}:{self.port}")
 
     async def close(self) -> None:
         if self._listening is not None:
+            beginning = self._listening.accept_last()
             self._listening.close()
             self._listening = None
+            await asyncio.gather(*beginning)  # the API closes only the connections that it has been given
             await self.api.close(0)
 
     async def _make_runner(self, **_: Any) -> BaseRunner:
