@@ -5,7 +5,8 @@ its id, so keys that shared it still do, and a repeated import adds no lease.
 
 A lease is *local* if the cluster's history has its key with that lease, at the revision of the file. If
 that revision is compacted, or the user may not read the key, the id of the cluster decides. It is the weaker
-evidence, since clusters that were started with the same settings share it.
+evidence, since clusters that were started with the same settings share it. An export of 0.7.0 has neither
+that id nor a TTL. Its lease then counts as local, so that an old backup can still be imported.
 
     the lease                              the cluster has it    the cluster lacks it
     is local, or ended before the export   use it                skip its keys: they would be gone anyway
@@ -87,17 +88,19 @@ class ImportLeases:
             try:
                 found = await self._client.get(key, revision=revision)
             except RequestRefused as error:
-                if error.message != FUTURE_REVISION_TEXT and await self._has_cluster_id(in_file.cluster_id):
+                if error.message != FUTURE_REVISION_TEXT and await self._is_local_by_cluster_id(in_file):
                     return True
             else:
                 if found is not None and found.lease == lease:
                     return True
         return False
 
-    async def _has_cluster_id(self, cluster_id: int) -> bool:
-        if cluster_id and not self._cluster_id:
+    async def _is_local_by_cluster_id(self, in_file: FileLease) -> bool:
+        if not in_file.cluster_id:
+            return in_file.ttl_s is None
+        if not self._cluster_id:
             self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
-        return cluster_id != 0 and cluster_id == self._cluster_id
+        return in_file.cluster_id == self._cluster_id
 
     async def _provide(self, lease: int) -> None:
         if self._actions[lease] == "grant" or await self._client.lease_keep_alive(lease) <= 0:

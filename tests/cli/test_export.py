@@ -203,6 +203,21 @@ def test_a_compacted_cluster_still_knows_its_ended_leases(run, ours, key, file, 
         assert run("import", file, at=ours)[:2] == (0, "imported 0 keys\n") and client.get(key) is None
 
 
+@pytest.mark.parametrize("ttl_line", ["", '{"lease":"7","ttl_s":600}'], ids=["0.7.0", "with a TTL"])
+def test_a_compacted_cluster_imports_a_file_that_names_no_cluster(run, ours, file, ttl_line) -> None:
+    with SyncClient(ours, timeout_s=60) as client:
+        client.put("other")
+        client.compact(client.put("other").header.revision)
+        file.write_text(
+            '{"quorumlog_export":1,"revision":2} {"key":"plain","value":"v"}'
+            f'{{"key":"leased","value":"v","lease":"7"}} {ttl_line} {{"end":true}}'
+        )
+        status, _, errors = run("import", file, at=ours)
+        assert status == 0 and client.get("plain").value == b"v"
+        is_skipped = not ttl_line
+        assert (client.get("leased") is None, "skipped 1 key" in errors) == (is_skipped, is_skipped)
+
+
 @pytest.mark.parametrize(
     ("has_same_id", "revision"), [(False, 2), (True, 3), (True, 99)], ids=["compacted", "kept", "future"]
 )
@@ -249,8 +264,9 @@ def test_only_a_lease_from_another_cluster_is_renewed(run, client, key, file, mo
         assert run("import", file)[0] == 0 and renew.call_count == renewals
 
 
-@pytest.mark.parametrize("revision", [1, 2**60])
-def test_an_unknown_lease_without_a_ttl_prevents_every_write(run, client, key, file, revision) -> None:
+@pytest.mark.parametrize("ahead", [0, 2**60])
+def test_an_unknown_lease_without_a_ttl_prevents_every_write(run, client, key, file, ahead) -> None:
+    revision = client.put("other").header.revision + ahead
     file.write_bytes(
         b'{"quorumlog_export":1,"revision":%d}\n' % revision
         + lines({f"{key}{n}": "v" for n in range(200)})
