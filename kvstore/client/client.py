@@ -476,7 +476,8 @@ class Client:
         `skip_changed`. For example, a key whose value or lease has changed since is never overwritten. A
         deleted key whose lease has ended stays deleted, which is no conflict if the undo only brings deleted
         keys back. Only keys that begin with `prefix` are considered. `dry_run` returns or raises the same,
-        but writes nothing.
+        but writes nothing. etcd and members of 0.7.0 do not say whether the revision has also changed keys
+        that the user may not read, so check the result's `is_restricted` there.
 
         Up to 128 keys and 1.5 MiB are undone atomically. More take several txns, and a failure among them
         raises UndoIncomplete. It is always safe to call this again, which finishes the job. `progress` is

@@ -10,12 +10,12 @@ from kvstore.key_ranges import EVERY_KEY_FROM, KeyRange
 from kvstore.pb.history_pb2 import HistoryReadableRequest
 
 
-async def is_readable(calls: Failover, revision: int, timeout_s: float) -> bool:
-    """Return whether the server confirms that the user may read every key that `revision` has changed. etcd
-    cannot."""
+async def has_unreadable_keys(calls: Failover, revision: int, timeout_s: float) -> bool:
+    """Return whether the server reports that `revision` has changed a key that the user may not read. etcd
+    and members of 0.7.0 cannot report it."""
     request = HistoryReadableRequest(revision=revision)
     try:
-        return (await calls.read(HISTORY_READABLE, request, timeout_s, REQUIRE_LEADER)).readable
+        return not (await calls.read(HISTORY_READABLE, request, timeout_s, REQUIRE_LEADER)).readable
     except RequestRefused as error:
         if error.code != "UNIMPLEMENTED":
             raise

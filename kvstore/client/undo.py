@@ -43,7 +43,7 @@ from kvstore.client.errors import (
 from kvstore.client.failover import Failover
 from kvstore.client.operations import LARGEST_INT64, TXN_OPERATIONS_MAX, Compare, Delete, Put, Txn
 from kvstore.client.probe import probe
-from kvstore.client.readable import is_readable, readable_ranges
+from kvstore.client.readable import has_unreadable_keys, readable_ranges
 from kvstore.client.results import AckReport, KeyValue
 from kvstore.key_ranges import RESERVED_PREFIX, KeyRange, prefix_range
 
@@ -97,7 +97,8 @@ class UndoResult:
     revision: int = 0
     """The revision of the last of them; 0 if nothing was written."""
     is_restricted: bool = False
-    """True if the user may not read all keys. Whatever the revision did to the others is not undone."""
+    """True if the user may not read all keys. Whatever the revision did to the others is not undone. That is
+    a conflict, but etcd and members of 0.7.0 cannot report it, so there the undo may have been partial."""
     ack: AckReport | None = None
     """The acknowledgements of the last txn."""
     first_revision: int = 0
@@ -261,7 +262,7 @@ class Undo:
             return []
         found = await self._narrowed(ranges)
         if self._is_restricted and not self._skip_changed:
-            if not await is_readable(self._calls, self._through, max(self._timeout_s, SCAN_TIMEOUT_S)):
+            if await has_unreadable_keys(self._calls, self._through, max(self._timeout_s, SCAN_TIMEOUT_S)):
                 raise UndoConflict(self._through, UndoResult(is_restricted=True))
         return found
 

@@ -173,7 +173,7 @@ def _print(args: argparse.Namespace, output: Output, result: UndoResult, *, is_r
         if not is_refused:
             output.line(_summary(args, result))
     output.flush()
-    if result.is_restricted and args.skip_changed:
+    if result.is_restricted and not is_refused:
         complain(_COMMAND, "note: only the keys that this user may read were considered")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shlex
 from collections.abc import Iterator
@@ -15,7 +16,9 @@ from kvstore.key_ranges import RESERVED_PREFIX
 from kvstore.mvcc import deletes
 from raft import PolicyUnmet
 from tests.cli.helpers import assert_one_line, ok, quorumlog
+from tests.support.cluster.cluster import LocalCluster
 from tests.support.kvstore.replicas import LocalServer
+from tests.support.users import APP, APP_PASSWORD, require_login
 
 
 @pytest.fixture
@@ -207,3 +210,17 @@ def test_the_user_of_a_certificate_is_told_a_prefix(store: str, arguments: tuple
     done = quorumlog("del", *arguments, endpoints=f"http://{store}", env=certificate)
     assert done.stderr.endswith(f"to undo: quorumlog undo 6 {options} --endpoints=http://{store}\n")
     assert ok(quorumlog("undo", "6", *options.split(), endpoints=store)).startswith("restored")
+
+
+@pytest.mark.slow
+def test_etcd_lets_a_restricted_user_undo_with_a_note(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, kind="etcd", size=1) as cluster:
+        cluster.start()
+        asyncio.run(cluster.wait_healthy())
+        endpoint = cluster.endpoints[0]
+        require_login(endpoint)
+        with SyncClient(endpoint, user="app", password=APP_PASSWORD, timeout_s=60) as app:
+            revision = app.put("app/k").header.revision
+            done = quorumlog("undo", str(revision), "--user", APP, "--timeout", "60", endpoints=endpoint)
+            assert done.status == 0 and "only the keys that this user may read" in done.stderr
+            assert app.get("app/k") is None

@@ -287,14 +287,14 @@ def test_a_user_who_may_read_only_some_ranges(tmp_path: Path, kind: str) -> None
                     app.undo(paged, skip_changed=True, dry_run=dry_run)
             assert root.get_prefix("app/many/").count == 0
             for partly_hidden in (hidden, revision):
+                if kind == "etcd":  # it does not say whether that is all
+                    assert app.undo(partly_hidden, dry_run=True).is_restricted
+                    continue
                 with pytest.raises(UndoConflict, match="keys that this user cannot read"):
                     app.undo(partly_hidden)
             app.put("app/own", ttl_s=3600)
             own = app.delete("app/own").header.revision
-            if kind == "etcd":  # it does not say whether that was all
-                with pytest.raises(UndoConflict):
-                    app.undo(own)
-            assert app.undo(own, prefix="app/" if kind == "etcd" else "").undone == 1
+            assert app.undo(own).undone == 1
             assert app.undo_to(own, prefix="app/").deleted.keys == [b"app/own"]
             with pytest.raises(PermissionDenied):
                 app.undo_to(revision - 1, prefix="")
