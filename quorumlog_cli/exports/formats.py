@@ -165,8 +165,8 @@ class Reader:
         if not lease:
             self.notes.add('a key without "lease" never expires: its "lease_ttl_s" is ignored')
             return
-        ttl_s = self._required(fields, "lease_ttl_s")
-        if type(ttl_s) is not int or not 0 <= ttl_s <= _TTL_S_MAX:
+        ttl_s = fields.get("lease_ttl_s")
+        if ttl_s is not None and (type(ttl_s) is not int or not 0 <= ttl_s <= _TTL_S_MAX):
             raise self._error(f'"lease_ttl_s" must be a whole number from 0 to {_TTL_S_MAX}')
         in_file = self.leases[lease]
         in_file.ttl_s, in_file.cluster_id = ttl_s, self._id(fields, "lease_cluster")

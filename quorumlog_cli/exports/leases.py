@@ -3,11 +3,7 @@
 A key keeps its lease: without it, a lock or the address of a dead service would stay forever. A lease keeps
 its id, so keys that shared it still do, and a repeated import adds no lease.
 
-A lease is *local* if the cluster's history has its key with that lease, at the revision of the file. If
-that revision is compacted or not in the file, or the user may not read the key, the id of the cluster
-decides. It is the weaker evidence, since clusters that were started with the same settings share it. An
-export of 0.7.0 has neither that id nor a TTL. If its revision cannot be read, its lease counts as local, so
-that an old backup can still be imported.
+A lease is *local* if it comes from the cluster that is written to: see `quorumlog_cli.exports.origin`.
 
     the lease                              the cluster has it    the cluster lacks it
     is local, or ended before the export   use it                skip its keys: they would be gone anyway
@@ -26,8 +22,8 @@ from itertools import islice
 from typing import Final, Literal, TypeVar
 
 from kvstore.client import Client, KeyValue, PolicyUnmet, RequestRefused
-from kvstore.client.errors import FUTURE_REVISION_TEXT
 from quorumlog_cli.exports.formats import Entry, FileLease
+from quorumlog_cli.exports.origin import Origin
 
 _REQUESTS_AT_ONCE: Final = 32
 """Every key may have a lease of its own, and a request names only one."""
@@ -69,7 +65,7 @@ class ImportLeases:
         self._in_file = in_file
         self._skips_missing = skips_missing
         self._actions: dict[int, _Action] = {0: "use"}
-        self._cluster_id = 0
+        self._origin = Origin(client, in_file)
         self.missing = 0
         """How many leases the import has to grant."""
 
@@ -101,33 +97,11 @@ class ImportLeases:
 
     async def _action(self, lease: int, key: bytes) -> _Action:
         exists, ttl_s = await self._client.lease_status(lease) is not None, self._in_file[lease].ttl_s
-        if self._skips_missing or ttl_s == 0 or await self._is_local(lease, key):
+        if self._skips_missing or ttl_s == 0 or await self._origin.is_local(lease, key, is_alive=exists):
             return "use" if exists else "skip"
         if ttl_s is None:
             return "use" if exists else "refuse"
         return "renew" if exists else "grant"
-
-    async def _is_local(self, lease: int, key: bytes) -> bool:
-        in_file = self._in_file[lease]
-        if in_file.cluster_id and not in_file.revisions:
-            return await self._is_local_by_cluster_id(in_file)
-        for revision in in_file.revisions:
-            try:
-                found = await self._client.get(key, revision=revision)
-            except RequestRefused as error:
-                if error.message != FUTURE_REVISION_TEXT and await self._is_local_by_cluster_id(in_file):
-                    return True
-            else:
-                if found is not None and found.lease == lease:
-                    return True
-        return False
-
-    async def _is_local_by_cluster_id(self, in_file: FileLease) -> bool:
-        if not in_file.cluster_id:
-            return in_file.ttl_s is None
-        if not self._cluster_id:
-            self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
-        return in_file.cluster_id == self._cluster_id
 
     async def _provide(self, lease: int) -> None:
         if self._actions[lease] == "grant" or await self._client.lease_keep_alive(lease) <= 0:

@@ -272,6 +272,21 @@ def test_a_filtered_export_moves_a_ttl_and_revives_no_key(run, client, ours, key
         assert other.lease_status(other.get(key).lease).ttl_s == 600
 
 
+@pytest.mark.parametrize("edit", ["rename", "rename as 0.7.0", "filter as 0.7.0"])
+@pytest.mark.parametrize("is_etcd", [False, True])
+def test_an_edited_export_revives_no_key(run, etcd, ours, key, file, edit, is_etcd) -> None:
+    at = etcd if is_etcd else ours
+    with SyncClient(at, timeout_s=60) as client:
+        client.put(key, "v", ttl_s=600)
+        first, line, last = map(json.loads, run("export", key, at=at)[1].splitlines())
+        client.lease_revoke(client.get(key).lease)
+        if edit.endswith("0.7.0"):
+            del line["lease_ttl_s"], line["lease_cluster"]
+        edited = [first, line | {"key": f"{key}copy"}, last] if edit.startswith("rename") else [line]
+        file.write_text("\n".join(map(json.dumps, edited)))
+        assert run("import", file, at=at)[:2] == (0, "imported 0 keys\n") and not stored(client, key)
+
+
 def test_only_a_lease_from_another_cluster_is_renewed(run, client, key, file, monkeypatch) -> None:
     monkeypatch.setattr(Client, "lease_keep_alive", renew := AsyncMock(return_value=600))
     client.put(key, "v", ttl_s=600)
