@@ -50,13 +50,17 @@ def short_waits(monkeypatch):
     monkeypatch.setattr("quorumlog_server.member.process.STOP_DRAIN_S", 0.1)
 
 
+def is_unused(path: Path) -> bool:
+    return path.suffix == ".segment" and not any(path.read_bytes())
+
+
 class Walk:
     def __init__(self, subject: str, path: Path, caplog) -> None:
         self._data, self._originals, self._caplog = path / "data", path / "originals", caplog
         self._subject = SUBJECTS[subject](self._data)
 
     async def fill(self) -> list[Path]:
-        """Write the data in several runs, and return all paths in the first member's directory."""
+        """Write the data in several runs, and return the first member's paths that all members have."""
         items, refusals = [*DATA.items()], []
         for part in (items[:60], items[60:110], items[110:]):
             async with self._subject.running(refusals), asyncio.timeout(TIMEOUT_S):
@@ -66,7 +70,8 @@ class Walk:
         for directory in self._subject.directories:
             assert inspect_directory(str(directory)).scan.terms.first_index > 1, "the log is not compacted"
         shutil.copytree(self._data, self._originals)
-        return sorted((self._originals / "n1").rglob("*"))
+        paths = sorted((self._originals / "n1").rglob("*"))
+        return [path for path in paths if len([*self._counterparts(path)]) == len(self._subject.directories)]
 
     async def check(self, path: Path, trouble: str) -> bool:
         """Give `path`, one of those from `fill`, the trouble. Return whether the members refused."""
@@ -88,26 +93,34 @@ class Walk:
                 put_back(victim, original, trouble)
         if refusal:
             assert any(str(victim) in refusal for victim in victims), f"{case}: not named in {refusal}"
-            assert await self._start() == "", f"{case}: putting it back does not help"
+            # A snapshot may have replaced the log of one member meanwhile. That member then rejoins.
+            assert await self._start(must_serve=True) == "", f"{case}: putting it back does not help"
         return bool(refusal)
 
     def _counterparts(self, path: Path):
-        """Yield the corresponding path of each member. Their files may be numbered differently."""
+        """Yield the corresponding path of each member. Their files may be numbered differently, and only
+        some may have a preallocated segment that is still unused."""
         pattern = re.sub("[0-9a-f]{6,}", "*", str(path.relative_to(self._originals / "n1")))
-        age = sorted((self._originals / "n1").glob(pattern), reverse=True).index(path)
+
+        def newest_first(directory: Path) -> list[Path]:
+            alike = (each for each in directory.glob(pattern) if is_unused(each) == is_unused(path))
+            return sorted(alike, reverse=True)
+
+        age = newest_first(self._originals / "n1").index(path)
         for directory in sorted(self._originals.iterdir()):
-            yield from sorted(directory.glob(pattern), reverse=True)[: age + 1][-1:]
+            yield from newest_first(directory)[: age + 1][-1:]
 
     def _read_all(self):
         return asyncio.gather(*map(self._subject.read, range(len(self._subject.directories))))
 
-    async def _start(self) -> str:
-        """Run the members. Return "" if each has all the data, and otherwise what they say."""
+    async def _start(self, *, must_serve: bool = False) -> str:
+        """Run the members. Return "" if each has all the data, and otherwise what they say. With
+        `must_serve`, a member that waits for the others has all the time that it needs."""
         self._caplog.clear()
         refusals = []
         async with self._subject.running(refusals), asyncio.timeout(TIMEOUT_S):
             reading = self._read_all()
-            while not (reading.done() or refusals or WAITING.search(self._caplog.text)):
+            while not (reading.done() or refusals or (not must_serve and WAITING.search(self._caplog.text))):
                 await asyncio.wait([reading], timeout=0.01)
             if len(refusals) < len(self._subject.directories):
                 await asyncio.wait([reading], timeout=LINGER_S)
