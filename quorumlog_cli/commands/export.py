@@ -23,8 +23,8 @@ Print all keys, or KEY, or the keys from KEY up to but excluding RANGE_END, as t
 `quorumlog import` reads the result.
 
 It is text that you can diff and edit: one line of JSON for each key, in the order of the keys. Binary data is
-in base64. A key with a lease has its id and TTL too. History and users are not exported: for a backup,
-use `quorumlog snapshot save`.
+in base64. The leases of these keys follow, each with its TTL. History and users are not exported: for a
+backup, use `quorumlog snapshot save`.
 """
 
 _EXAMPLES = """\
@@ -52,7 +52,7 @@ def add_arguments(subparsers: Any) -> None:
 
 def run_export(args: argparse.Namespace) -> Exit:
     from quorumlog_cli.exports import formats
-    from quorumlog_cli.exports.leases import with_ttls
+    from quorumlog_cli.exports.leases import for_each_lease
 
     if args.key is None:
         args.key, args.prefix = "", args.prefix or not args.from_key
@@ -63,13 +63,16 @@ def run_export(args: argparse.Namespace) -> Exit:
         revision = args.rev or found.header.revision
         scan = KeyScan(client, key, range_end, revision=revision, include_reserved=args.include_reserved)
         output.line(formats.first_line(revision))
-        exported = 0
+        exported, leases = 0, set[int]()
         with Progress() as progress:
-            async for kv, ttl_s in with_ttls(client, scan):
-                output.line(formats.entry_line(kv, ttl_s, found.header.cluster_id))
+            async for kv in scan:
+                output.line(formats.entry_line(kv))
                 exported += 1
+                leases.add(kv.lease)
                 if not output.is_terminal:
                     progress.bar("exporting", exported / found.count)
+        for lease, status in (await for_each_lease(client.lease_status, sorted(leases - {0}))).items():
+            output.line(formats.lease_line(lease, status.ttl_s if status else 0, found.header.cluster_id))
         output.line(formats.LAST_LINE)
         if scan.has_hidden:
             complain(_COMMAND, "note: left out the coordinator's records; --include-reserved exports them")

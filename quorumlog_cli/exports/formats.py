@@ -4,7 +4,8 @@ An export is JSON Lines, with keys and values as in `quorumlog_cli.console.text_
 
     {"quorumlog_export":1,"revision":42}
     {"key":"greeting","value":"hello"}
-    {"key":"photo","value":{"base64":"/9j/4A=="},"lease":"694d","lease_ttl_s":600,"lease_cluster":"cdf8"}
+    {"key":"photo","value":{"base64":"/9j/4A=="},"lease":"694d8123abcd"}
+    {"lease":"694d8123abcd","ttl_s":600,"cluster":"cdf818194e3a8c32"}
     {"end":true}
 
 The first line promises the last, so a truncated export is noticed. There is no count or checksum, which every
@@ -39,10 +40,10 @@ LAST_LINE: Final = '{"end":true}'
 
 _VERSION_FIELD: Final = "quorumlog_export"
 _ENTRY_FIELDS: Final = ("key", "value", "lease")
-_LEASE_FIELDS: Final = ("lease_ttl_s", "lease_cluster")
+_LEASE_FIELDS: Final = ("lease", "ttl_s", "cluster")
 _FIRST_LINE_FIELDS: Final = (_VERSION_FIELD, "revision")
 _ETCDCTL_FIELDS: Final = ("header", "kvs", "more", "count")
-_TOP_FIELDS: Final = (*_ENTRY_FIELDS, *_LEASE_FIELDS, *_FIRST_LINE_FIELDS, "end", *_ETCDCTL_FIELDS)
+_TOP_FIELDS: Final = (*_ENTRY_FIELDS, "ttl_s", "cluster", *_FIRST_LINE_FIELDS, "end", *_ETCDCTL_FIELDS)
 _ETCDCTL_ENTRY_FIELDS: Final = (*_ENTRY_FIELDS, "create_revision", "mod_revision", "version")
 _CONSUL_ENTRY_FIELDS: Final = ("key", "flags", "value", "namespace", "partition")
 
@@ -80,12 +81,15 @@ def first_line(revision: int) -> str:
     return text_json.dumps({_VERSION_FIELD: VERSION, "revision": revision})
 
 
-def entry_line(kv: KeyValue, ttl_s: int, cluster_id: int) -> str:
-    """A line says all about its lease, so an export can be filtered. And 0.7.0 reads one without leases."""
-    fields: dict[str, object] = {"key": kv.key, "value": kv.value}
-    if kv.lease:
-        fields |= {"lease": f"{kv.lease:x}", "lease_ttl_s": ttl_s, "lease_cluster": f"{cluster_id:x}"}
-    return text_json.dumps(fields)
+def entry_line(kv: KeyValue) -> str:
+    lease = {"lease": f"{kv.lease:x}"} if kv.lease else {}
+    return text_json.dumps({"key": kv.key, "value": kv.value, **lease})
+
+
+def lease_line(lease: int, ttl_s: int, cluster_id: int) -> str:
+    """These fields have a line of their own, so that the first line and those of the keys stay as in 0.7.0.
+    Scripts compare them with older exports."""
+    return text_json.dumps({"lease": f"{lease:x}", "ttl_s": ttl_s, "cluster": f"{cluster_id:x}"})
 
 
 class Reader:
@@ -143,11 +147,13 @@ class Reader:
                 fields[name] = self._value(name)
             if name == _VERSION_FIELD and fields[name] != VERSION:
                 raise self._error(f'"{name}" must be {VERSION}: this release reads no other version')
-        if fields.keys() <= {*_ENTRY_FIELDS, *_LEASE_FIELDS}:
+        if fields.keys() <= set(_ENTRY_FIELDS):
             yield self._export_entry(fields)
         elif _VERSION_FIELD in fields and fields.keys() <= set(_FIRST_LINE_FIELDS):
             self._open_exports += 1
             self._revision = fields.get("revision")
+        elif fields.keys() | {"cluster"} == set(_LEASE_FIELDS):
+            self._export_lease(fields)
         elif fields == {"end": True}:
             self._open_exports -= 1
         elif not fields.keys() <= set(_ETCDCTL_FIELDS):
@@ -157,19 +163,14 @@ class Reader:
 
     def _export_entry(self, fields: dict[str, Any]) -> Entry:
         lease = self._id(fields, "lease")
-        if not fields.keys().isdisjoint(_LEASE_FIELDS):
-            self._export_lease(lease, fields)
         return self._entry(self._text(fields, "key"), self._text(fields, "value"), lease)
 
-    def _export_lease(self, lease: int, fields: dict[str, Any]) -> None:
-        if not lease:
-            self.notes.add('a key without "lease" never expires: its "lease_ttl_s" is ignored')
-            return
-        ttl_s = fields.get("lease_ttl_s")
-        if ttl_s is not None and (type(ttl_s) is not int or not 0 <= ttl_s <= _TTL_S_MAX):
-            raise self._error(f'"lease_ttl_s" must be a whole number from 0 to {_TTL_S_MAX}')
-        in_file = self.leases[lease]
-        in_file.ttl_s, in_file.cluster_id = ttl_s, self._id(fields, "lease_cluster")
+    def _export_lease(self, fields: dict[str, Any]) -> None:
+        ttl_s = fields["ttl_s"]
+        if type(ttl_s) is not int or not 0 <= ttl_s <= _TTL_S_MAX:
+            raise self._error(f'"ttl_s" must be a whole number from 0 to {_TTL_S_MAX}')
+        lease = self.leases[self._id(fields, "lease")]
+        lease.ttl_s, lease.cluster_id = ttl_s, self._id(fields, "cluster")
 
     def _id(self, fields: dict[str, Any], name: str) -> int:
         text = fields.get(name, "0")

@@ -1,4 +1,4 @@
-"""The leases of exported keys: an export looks up their TTLs, and an import provides them.
+"""Provides the leases of the keys that an import writes.
 
 A key keeps its lease: without it, a lock or the address of a dead service would stay forever. A lease keeps
 its id, so keys that shared it still do, and a repeated import adds no lease.
@@ -16,12 +16,12 @@ A lease is granted or renewed just before its first key is written. If the impor
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Final, Literal, TypeVar
 
-from kvstore.client import Client, KeyValue, PolicyUnmet, RequestRefused
+from kvstore.client import Client, PolicyUnmet, RequestRefused
 from quorumlog_cli.exports.formats import Entry, FileLease
 from quorumlog_cli.exports.origin import Origin
 
@@ -30,30 +30,6 @@ _REQUESTS_AT_ONCE: Final = 32
 
 T = TypeVar("T")
 _Action = Literal["use", "skip", "renew", "grant", "refuse"]
-
-
-async def with_ttls(client: Client, kvs: AsyncIterable[KeyValue]) -> AsyncIterator[tuple[KeyValue, int]]:
-    """Yield each key with the full TTL of its lease, which is 0 if it has none or the lease has ended."""
-    ttls = {0: 0}
-    waiting: list[KeyValue] = []
-
-    async def looked_up() -> list[tuple[KeyValue, int]]:
-        unknown = {kv.lease for kv in waiting if kv.lease not in ttls}
-        for lease, status in (await _for_each_lease(client.lease_status, unknown)).items():
-            ttls[lease] = status.ttl_s if status else 0
-        return [(kv, ttls[kv.lease]) for kv in waiting]
-
-    async for kv in kvs:
-        if not waiting and kv.lease in ttls:
-            yield kv, ttls[kv.lease]
-            continue
-        waiting.append(kv)
-        if len(waiting) == _REQUESTS_AT_ONCE:
-            for each in await looked_up():
-                yield each
-            waiting.clear()
-    for each in await looked_up():
-        yield each
 
 
 class ImportLeases:
@@ -72,7 +48,7 @@ class ImportLeases:
     async def plan(self, batch: Sequence[Entry]) -> Entry | None:
         """Decide on the leases of `batch`. Return the first entry whose lease cannot be provided."""
         keys = {entry.lease: entry.key for entry in reversed(batch) if entry.lease not in self._actions}
-        actions = await _for_each_lease(lambda lease: self._action(lease, keys[lease]), keys)
+        actions = await for_each_lease(lambda lease: self._action(lease, keys[lease]), keys)
         self._actions |= actions
         self.missing += list(actions.values()).count("grant")
         return next((entry for entry in batch if self._actions[entry.lease] == "refuse"), None)
@@ -84,12 +60,12 @@ class ImportLeases:
     async def provide(self, batch: Sequence[Entry]) -> None:
         """Grant or renew the leases of `batch` that still need it."""
         due = {entry.lease for entry in batch if self._actions[entry.lease] in ("grant", "renew")}
-        await _for_each_lease(self._provide, due)
+        await for_each_lease(self._provide, due)
 
     async def skip_ended(self, batch: Sequence[Entry]) -> bool:
         """Skip the keys of the provided leases that have ended meanwhile. Return whether there are any."""
         used = {entry.lease for entry in batch if entry.lease and self._actions[entry.lease] == "use"}
-        statuses = await _for_each_lease(self._client.lease_status, used)
+        statuses = await for_each_lease(self._client.lease_status, used)
         ended = [lease for lease, status in statuses.items() if status is None]
         for lease in ended:
             self._actions[lease] = "skip"
@@ -116,7 +92,7 @@ class ImportLeases:
         self._actions[lease] = "use"
 
 
-async def _for_each_lease(request: Callable[[int], Awaitable[T]], leases: Iterable[int]) -> dict[int, T]:
+async def for_each_lease(request: Callable[[int], Awaitable[T]], leases: Iterable[int]) -> dict[int, T]:
     """Return the result of `request` for each lease. Several requests run at a time."""
     results: dict[int, T] = {}
     remaining = iter(leases)

@@ -203,18 +203,18 @@ def test_a_compacted_cluster_still_knows_its_ended_leases(run, ours, key, file, 
         assert run("import", file, at=ours)[:2] == (0, "imported 0 keys\n") and client.get(key) is None
 
 
-@pytest.mark.parametrize("ttl_field", ["", ',"lease_ttl_s":600'], ids=["0.7.0", "with a TTL"])
-def test_a_compacted_cluster_imports_a_file_that_names_no_cluster(run, ours, file, ttl_field) -> None:
+@pytest.mark.parametrize("ttl_line", ["", '{"lease":"7","ttl_s":600}'], ids=["0.7.0", "with a TTL"])
+def test_a_compacted_cluster_imports_a_file_that_names_no_cluster(run, ours, file, ttl_line) -> None:
     with SyncClient(ours, timeout_s=60) as client:
         client.put("other")
         client.compact(client.put("other").header.revision)
         file.write_text(
             '{"quorumlog_export":1,"revision":2} {"key":"plain","value":"v"}'
-            f'{{"key":"leased","value":"v","lease":"7"{ttl_field}}} {{"end":true}}'
+            f'{{"key":"leased","value":"v","lease":"7"}} {ttl_line} {{"end":true}}'
         )
         status, _, errors = run("import", file, at=ours)
         assert status == 0 and client.get("plain").value == b"v"
-        is_skipped = not ttl_field
+        is_skipped = not ttl_line
         assert (client.get("leased") is None, "skipped 1 key" in errors) == (is_skipped, is_skipped)
 
 
@@ -226,8 +226,8 @@ def test_another_cluster_is_told_by_its_history_or_its_id(run, ours, file, has_s
         client.put("other")
         cluster_id = client.compact(client.put("other").header.revision).cluster_id
         file.write_text(
-            f'{{"quorumlog_export":1,"revision":{revision}}} {{"key":"k","value":"v","lease":"7",'
-            f'"lease_ttl_s":600,"lease_cluster":"{cluster_id if has_same_id else 1:x}"}} {{"end":true}}'
+            f'{{"quorumlog_export":1,"revision":{revision}}} {{"key":"k","value":"v","lease":"7"}}'
+            f'{{"lease":"7","ttl_s":600,"cluster":"{cluster_id if has_same_id else 1:x}"}} {{"end":true}}'
         )
         assert run("import", file, at=ours)[0] == 0 and client.get("k").lease == 7
 
@@ -255,36 +255,25 @@ def test_keys_move_to_another_cluster_with_their_ttl(run, etcd, ours, key, file,
             assert leases(new) == leases(old) and leases(new)[f"{key}own".encode()][1] == 3600
 
 
-def test_each_line_of_a_key_has_its_own_ttl(run, client, key) -> None:
-    ttls = {f"{key}{number:02}": 600 + number if number % 3 else None for number in range(70)}
-    client.txn(Txn().then(*(Put(name, ttl_s=ttl_s) for name, ttl_s in ttls.items())))
-    exported = map(json.loads, run("export", key, "--prefix")[1].splitlines()[1:-1])
-    assert [(line["key"], line.get("lease_ttl_s")) for line in exported] == list(ttls.items())
-
-
-def test_a_filtered_export_moves_a_ttl_and_revives_no_key(run, client, ours, key, file) -> None:
-    client.put(key, "v", ttl_s=600)
-    file.write_text("".join(line for line in run("export", key)[1].splitlines() if key in line))
-    client.lease_revoke(client.get(key).lease)
-    assert run("import", file)[:2] == (0, "imported 0 keys\n")
-    assert run("import", file, at=ours)[0] == 0
-    with SyncClient(ours, timeout_s=60) as other:
-        assert other.lease_status(other.get(key).lease).ttl_s == 600
-
-
-@pytest.mark.parametrize("edit", ["rename", "rename as 0.7.0", "filter as 0.7.0"])
+@pytest.mark.parametrize("edit", ["rename", "rename with TTL", "filter", "filter with TTL"])
 @pytest.mark.parametrize("is_etcd", [False, True])
 def test_an_edited_export_revives_no_key(run, etcd, ours, key, file, edit, is_etcd) -> None:
     at = etcd if is_etcd else ours
     with SyncClient(at, timeout_s=60) as client:
         client.put(key, "v", ttl_s=600)
-        first, line, last = map(json.loads, run("export", key, at=at)[1].splitlines())
+        first, line, ttl, last = map(json.loads, run("export", key, at=at)[1].splitlines())
         client.lease_revoke(client.get(key).lease)
-        if edit.endswith("0.7.0"):
-            del line["lease_ttl_s"], line["lease_cluster"]
         edited = [first, line | {"key": f"{key}copy"}, last] if edit.startswith("rename") else [line]
+        if edit.endswith("with TTL"):
+            edited.append(ttl)
         file.write_text("\n".join(map(json.dumps, edited)))
         assert run("import", file, at=at)[:2] == (0, "imported 0 keys\n") and not stored(client, key)
+
+
+def test_the_line_of_a_key_with_a_lease_is_as_in_0_7_0(run, client, key) -> None:
+    client.put(key, "v", ttl_s=600)
+    expected = f'{{"key":"{key}","value":"v","lease":"{client.get(key).lease:x}"}}'
+    assert run("export", key)[1].splitlines()[1] == expected
 
 
 def test_only_a_lease_from_another_cluster_is_renewed(run, client, key, file, monkeypatch) -> None:

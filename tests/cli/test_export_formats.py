@@ -55,7 +55,7 @@ def pairs(data: str | bytes, piece_bytes: int = json_stream.PIECE_BYTES) -> list
 
 @given(st.lists(st.tuples(DATA.filter(bool), DATA, st.integers(-(2**63), 2**63 - 1))), st.integers(1, 99))
 def test_what_is_written_is_read(kvs: list[tuple[bytes, bytes, int]], piece_bytes: int) -> None:
-    lines = [formats.entry_line(KeyValue(key, value, 1, 1, 1, lease), 60, 1) for key, value, lease in kvs]
+    lines = [formats.entry_line(KeyValue(key, value, 1, 1, 1, lease)) for key, value, lease in kvs]
     text = "\n".join([formats.first_line(1), *lines, formats.LAST_LINE])
     assert entries(text, piece_bytes) == [(line, *kv) for line, kv in enumerate(kvs, start=2)]
 
@@ -91,13 +91,6 @@ def test_a_file_that_is_cut_anywhere_is_refused(text: str) -> None:
             entries(data[:size])
 
 
-def test_a_script_may_remove_the_lease_of_a_key() -> None:
-    line = json.loads(formats.entry_line(KeyValue(b"k", b"v", 1, 1, 1, 7), 60, 1))
-    del line["lease"]
-    reader = Reader(io.BytesIO(json.dumps(line).encode()))
-    assert list(reader.entries()) == [(1, b"k", b"v", 0)] and "never expires" in reader.notes.pop()
-
-
 def test_a_truncated_export_is_not_completed_by_the_next() -> None:
     with pytest.raises(InvalidFile, match="truncated"):
         entries(EXPORT.removesuffix('{"end":true}\n') + EXPORT)
@@ -120,11 +113,10 @@ def test_a_truncated_export_is_not_completed_by_the_next() -> None:
         (b'{"key":"k","value":"C:\\secret"}', "invalid escape"),
         (b'{"key":"k","value":"\tsecret"}', "control character as \\t"),
         ('{"key":"k","value":“secret”}'.encode(), "typographic quote"),
-        (b'{"key":"k","value":"","lease":"1","lease_ttl_s":-1}', "whole number from 0"),
-        (b'{"key":"k","value":"","lease":"1","lease_ttl_s":6,"lease_cluster":1}', 'cluster" must be a hex'),
-        (b'{"key":"k","value":"","ttl_s":60}', 'unknown field "ttl_s"'),
-        (b'{"key":"k","value":"","lease":"1","lease_ttl_s":"60"}', "whole number from 0"),
-        (b'{"key":"k","value":"","lease":"1","lease_ttl_s":9000000001}', "whole number from 0"),
+        (b'{"lease":"1","ttl_s":-1}', "whole number from 0"),
+        (b'{"lease":"1","ttl_s":60,"cluster":1}', '"cluster" must be a hexadecimal'),
+        (b'{"lease":"1","ttl_s":"60"}', "whole number from 0"),
+        (b'{"lease":"1","ttl_s":9000000001}', "whole number from 0"),
         (b'{"key":"k","value":"","lease":12}', "hexadecimal"),
         (b'{"key":"k","value":"","lease":"ffffffffffffffff"}', "64 bits"),
         (b'{"key":"k","value":"","end":true}', "do not belong together"),
