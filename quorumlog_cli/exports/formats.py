@@ -5,7 +5,7 @@ An export is JSON Lines, with keys and values as in `quorumlog_cli.console.text_
     {"quorumlog_export":1,"revision":42}
     {"key":"greeting","value":"hello"}
     {"key":"photo","value":{"base64":"/9j/4A=="},"lease":"694d8123abcd"}
-    {"lease":"694d8123abcd","ttl_s":600,"cluster":"cdf818194e3a8c32"}
+    {"header":{"lease":"694d8123abcd","ttl_s":600,"cluster":"cdf818194e3a8c32"}}
     {"end":true}
 
 The first line promises the last, so a truncated export is noticed. There is no count or checksum, which every
@@ -43,7 +43,7 @@ _ENTRY_FIELDS: Final = ("key", "value", "lease")
 _LEASE_FIELDS: Final = ("lease", "ttl_s", "cluster")
 _FIRST_LINE_FIELDS: Final = (_VERSION_FIELD, "revision")
 _ETCDCTL_FIELDS: Final = ("header", "kvs", "more", "count")
-_TOP_FIELDS: Final = (*_ENTRY_FIELDS, "ttl_s", "cluster", *_FIRST_LINE_FIELDS, "end", *_ETCDCTL_FIELDS)
+_TOP_FIELDS: Final = (*_ENTRY_FIELDS, *_FIRST_LINE_FIELDS, "end", *_ETCDCTL_FIELDS)
 _ETCDCTL_ENTRY_FIELDS: Final = (*_ENTRY_FIELDS, "create_revision", "mod_revision", "version")
 _CONSUL_ENTRY_FIELDS: Final = ("key", "flags", "value", "namespace", "partition")
 
@@ -87,9 +87,12 @@ def entry_line(kv: KeyValue) -> str:
 
 
 def lease_line(lease: int, ttl_s: int, cluster_id: int) -> str:
-    """These fields have a line of their own, so that the first line and those of the keys stay as in 0.7.0.
-    Scripts compare them with older exports."""
-    return text_json.dumps({"lease": f"{lease:x}", "ttl_s": ttl_s, "cluster": f"{cluster_id:x}"})
+    """Return the line that gives the TTL of a lease.
+
+    All other lines stay as in 0.7.0, since scripts compare them with older exports. The fields are nested in
+    `header`, which the import of 0.7.0 ignores, and where a script that edits each `lease` leaves them alone.
+    """
+    return text_json.dumps({"header": {"lease": f"{lease:x}", "ttl_s": ttl_s, "cluster": f"{cluster_id:x}"}})
 
 
 class Reader:
@@ -142,7 +145,7 @@ class Reader:
                 yield from self._etcdctl_entries()
                 self._place = place
             elif name == "header":
-                self._etcdctl_header()
+                self._header()
             else:
                 fields[name] = self._value(name)
             if name == _VERSION_FIELD and fields[name] != VERSION:
@@ -152,8 +155,6 @@ class Reader:
         elif _VERSION_FIELD in fields and fields.keys() <= set(_FIRST_LINE_FIELDS):
             self._open_exports += 1
             self._revision = fields.get("revision")
-        elif fields.keys() | {"cluster"} == set(_LEASE_FIELDS):
-            self._export_lease(fields)
         elif fields == {"end": True}:
             self._open_exports -= 1
         elif not fields.keys() <= set(_ETCDCTL_FIELDS):
@@ -166,7 +167,7 @@ class Reader:
         return self._entry(self._text(fields, "key"), self._text(fields, "value"), lease)
 
     def _export_lease(self, fields: dict[str, Any]) -> None:
-        ttl_s = fields["ttl_s"]
+        ttl_s = self._required(fields, "ttl_s")
         if type(ttl_s) is not int or not 0 <= ttl_s <= _TTL_S_MAX:
             raise self._error(f'"ttl_s" must be a whole number from 0 to {_TTL_S_MAX}')
         lease = self.leases[self._id(fields, "lease")]
@@ -178,17 +179,23 @@ class Reader:
             raise self._error(f'"{name}" must be a hexadecimal id in double quotes')
         return int(text, 16)
 
-    def _etcdctl_header(self) -> None:
+    def _header(self) -> None:
+        """Read the header of etcdctl's output, or a lease of an export."""
         if self._json.peek() != "{":
             self._json.skip()
             return
+        lease_fields: dict[str, Any] = {}
         for name in self._json.fields():
-            if name == "revision":
+            if name in _LEASE_FIELDS:
+                lease_fields[name] = self._value(name)
+            elif name == "revision":
                 self._revision = self._json.scalar()
             elif name == "cluster_id" and self._json.peek().isdigit():
                 self._cluster_id = self._json.scalar()
             else:
                 self._json.skip()
+        if "lease" in lease_fields:
+            self._export_lease(lease_fields)
 
     def _etcdctl_entries(self) -> Iterator[Entry]:
         has_keys = has_values = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -26,11 +27,13 @@ from kvstore.client import (
     prefix_range,
 )
 from quorumlog_cli.commands.key_scan import KeyScan
+from quorumlog_cli.exports.formats import lease_line
 from quorumlog_cli.main import main
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.cluster.cluster import LocalCluster
 from tests.support.etcd import ETCDCTL
 from tests.support.kvstore.replicas import LocalServer
+from tests.support.releases import python_arguments, since
 from tests.support.users import APP, etcdctl, require_login
 
 DATA = st.binary() | st.text().map(str.encode)
@@ -203,7 +206,9 @@ def test_a_compacted_cluster_still_knows_its_ended_leases(run, ours, key, file, 
         assert run("import", file, at=ours)[:2] == (0, "imported 0 keys\n") and client.get(key) is None
 
 
-@pytest.mark.parametrize("ttl_line", ["", '{"lease":"7","ttl_s":600}'], ids=["0.7.0", "with a TTL"])
+@pytest.mark.parametrize(
+    "ttl_line", ["", '{"header":{"lease":"7","ttl_s":600}}'], ids=["0.7.0", "with a TTL"]
+)
 def test_a_compacted_cluster_imports_a_file_that_names_no_cluster(run, ours, file, ttl_line) -> None:
     with SyncClient(ours, timeout_s=60) as client:
         client.put("other")
@@ -227,7 +232,7 @@ def test_another_cluster_is_told_by_its_history_or_its_id(run, ours, file, has_s
         cluster_id = client.compact(client.put("other").header.revision).cluster_id
         file.write_text(
             f'{{"quorumlog_export":1,"revision":{revision}}} {{"key":"k","value":"v","lease":"7"}}'
-            f'{{"lease":"7","ttl_s":600,"cluster":"{cluster_id if has_same_id else 1:x}"}} {{"end":true}}'
+            f'{lease_line(7, 600, cluster_id if has_same_id else 1)} {{"end":true}}'
         )
         assert run("import", file, at=ours)[0] == 0 and client.get("k").lease == 7
 
@@ -274,6 +279,27 @@ def test_the_line_of_a_key_with_a_lease_is_as_in_0_7_0(run, client, key) -> None
     client.put(key, "v", ttl_s=600)
     expected = f'{{"key":"{key}","value":"v","lease":"{client.get(key).lease:x}"}}'
     assert run("export", key)[1].splitlines()[1] == expected
+
+
+def test_a_script_removes_the_lease_from_every_line(run, client, key, file) -> None:
+    client.put(key, "v", ttl_s=600)
+    edited = [json.loads(line) for line in run("export", key)[1].splitlines()]
+    assert [line["key"] for line in edited if line.pop("lease", None)] == [key]
+    file.write_text("\n".join(map(json.dumps, edited)))
+    assert run("import", file)[0] == 0 and client.get(key).lease == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", since("0.7.0"), ids=str)
+def test_an_earlier_release_imports_an_export(run, etcd, client, key, file, tmp_path, release) -> None:
+    client.put(key, "v", ttl_s=600)
+    lease = client.get(key).lease
+    file.write_text(run("export", key)[1])
+    client.delete(key)
+    release.unpack(tmp_path / "old")
+    program = [sys.executable, *python_arguments(tmp_path / "old", "quorumlog")]
+    subprocess.run([*program, "import", file, "--endpoints", etcd, "--timeout=60"], check=True)
+    assert client.get(key).lease == lease
 
 
 def test_only_a_lease_from_another_cluster_is_renewed(run, client, key, file, monkeypatch) -> None:
