@@ -14,6 +14,7 @@ from quorumlog_cli.commands.reserved_keys import add_repair_option
 from quorumlog_cli.console.ack_options import describe_unmet
 from quorumlog_cli.console.arguments import add_command, input_name, opened_input
 from quorumlog_cli.console.exits import Exit, UsageError, complain, login_hint
+from quorumlog_cli.console.login import user_name
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.progress import Progress
 from quorumlog_cli.console.runner import run
@@ -80,7 +81,9 @@ def run_import(args: argparse.Namespace) -> Exit:
     from quorumlog_cli.exports.spool import Spool
 
     async def action(client: Client, output: Output) -> Exit:
-        leases = ImportLeases(client, file_leases, skips_missing=args.skip_missing_leases)
+        leases = ImportLeases(
+            client, file_leases, user=user_name(args), skips_missing=args.skip_missing_leases
+        )
         importer = Importer(client, spool, leases, repair=args.repair)
         try:
             with Progress() as progress:

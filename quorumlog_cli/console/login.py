@@ -58,23 +58,35 @@ def wants_login(args: argparse.Namespace) -> bool:
 def credentials(args: argparse.Namespace) -> Credentials:
     """Return the credentials, and prompt for a missing password. Options override the environment, and
     `--user ""` means no user. Raises UsageError."""
+    user, password = _parse_user(args)
+    if not user:
+        return Credentials()
+    if password is None:
+        password = _password(args, user)
+    if not _is_utf8(user + password):
+        raise UsageError("the user name or the password is not UTF-8 text")
+    return Credentials(user, password)
+
+
+def user_name(args: argparse.Namespace) -> str:
+    """Return the user of `credentials`, without reading a password. Raises UsageError."""
+    return _parse_user(args)[0]
+
+
+def _parse_user(args: argparse.Namespace) -> tuple[str, str | None]:
+    """Split NAME[:PASSWORD]. The password is None if it has to come from another source."""
     has_password_option = args.login_password is not None or args.login_password_file is not None
     text = args.login_user if args.login_user is not None else plain_setting(os.environ, _variable("--user"))
     if not text:
         if has_password_option:
             raise UsageError("a password needs --user")
-        return Credentials()
+        return "", None
     if has_password_option and args.login_user is not None:  # as in etcdctl, the name may have a colon then
-        user, colon, password = text, "", ""
-    else:
-        user, colon, password = text.partition(":")
+        return text, None
+    user, colon, password = text.partition(":")
     if not user:
         raise UsageError("the user has no name: write NAME or NAME:PASSWORD")
-    if has_password_option or not colon:
-        password = _password(args, user)
-    if not _is_utf8(user + password):
-        raise UsageError("the user name or the password is not UTF-8 text")
-    return Credentials(user, password)
+    return user, password if colon and not has_password_option else None
 
 
 def _password(args: argparse.Namespace, user: str) -> str:

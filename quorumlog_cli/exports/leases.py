@@ -35,13 +35,15 @@ _Action = Literal["use", "skip", "renew", "grant", "refuse"]
 class ImportLeases:
     """The leases of one file. Methods raise ClientError."""
 
-    def __init__(self, client: Client, in_file: Mapping[int, FileLease], *, skips_missing: bool) -> None:
+    def __init__(
+        self, client: Client, in_file: Mapping[int, FileLease], *, user: str, skips_missing: bool
+    ) -> None:
         """With `skips_missing`, the leases of the cluster are used as they are, and none is granted."""
         self._client = client
         self._in_file = in_file
         self._skips_missing = skips_missing
         self._actions: dict[int, _Action] = {0: "use"}
-        self._origin = Origin(client, in_file)
+        self._origin = Origin(client, in_file, user)
         self.missing = 0
         """How many leases the import has to grant."""
 
@@ -73,10 +75,12 @@ class ImportLeases:
 
     async def _action(self, lease: int, key: bytes) -> _Action:
         exists, ttl_s = await self._client.lease_status(lease) is not None, self._in_file[lease].ttl_s
-        if self._skips_missing or ttl_s == 0 or await self._origin.is_local(lease, key, is_alive=exists):
+        if exists and ttl_s is None:
+            return "use"
+        if self._skips_missing or ttl_s == 0 or await self._origin.is_local(lease, key):
             return "use" if exists else "skip"
         if ttl_s is None:
-            return "use" if exists else "refuse"
+            return "refuse"
         return "renew" if exists else "grant"
 
     async def _provide(self, lease: int) -> None:

@@ -1,49 +1,55 @@
 """Decides whether a lease in a file is *local*: whether it comes from the cluster that an import writes to.
 
-The best evidence is the cluster's history: at the revision of the file, a key had that lease. If that
-revision cannot be read, the id of the cluster decides. It is weaker, since clusters that were started with
-the same settings share it. An export of 0.7.0 has neither that id nor a TTL. Its lease then counts as local,
-so that an old backup can still be imported.
+The best evidence is the cluster's history: at the revision of the file, a key had that lease. It may be any
+key that the user can read, since keys can be renamed in the file. If that revision cannot be read, the id of
+the cluster decides. It is weaker, since clusters that were started with the same settings share it. An export
+of 0.7.0, or a filtered one, has neither that id nor a TTL. Its lease then counts as local, so that an old
+backup can still be imported.
 
-A filtered file may have no revision. The id decides then too, or else the history of the lease's key.
+A filtered file may have no revision. The whole history then takes its place.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
 
-from kvstore.client import Client, RequestRefused, prefix_range
+from kvstore.client import Client, PermissionDenied, RequestRefused, prefix_range
+from kvstore.client.changes import SCAN_TIMEOUT_S
 from kvstore.client.errors import FUTURE_REVISION_TEXT
 from kvstore.client.pager import Pager
+from kvstore.client.readable import readable_ranges
+from kvstore.key_ranges import KeyRange
 from quorumlog_cli.exports.formats import FileLease
 
 _PAGE_KEYS: Final = 10_000
 _PAGE_BYTES: Final = 1024 * 1024
 
+_FIRST_REVISION: Final = 1
+"""If this revision can be read, no part of the history is compacted."""
+
 
 class Origin:
     """The origin of the leases of one file."""
 
-    def __init__(self, client: Client, in_file: Mapping[int, FileLease]) -> None:
+    def __init__(self, client: Client, in_file: Mapping[int, FileLease], user: str) -> None:
+        """`user`: the name with which `client` logs in, or ""."""
         self._client = client
+        self._user = user
         self._in_file = in_file
         self._cluster_id = 0
-        self._leases_at: dict[int, set[int]] = {}
-        """For each revision that was scanned, the leases of the file that a key had then."""
+        self._readable: list[KeyRange] | None = None
+        self._scanned: dict[tuple[KeyRange, int | None], set[int]] = {}
+        """For each range and revision that was scanned, the leases of the file that a key had there."""
         self._scanning = asyncio.Lock()
 
-    async def is_local(self, lease: int, key: bytes, *, is_alive: bool) -> bool:
-        """`key` has the lease in the file. `is_alive`: whether the cluster has it. Raises ClientError."""
+    async def is_local(self, lease: int, key: bytes) -> bool:
+        """`key` has the lease in the file. Raises ClientError."""
         in_file = self._in_file[lease]
-        if not in_file.revisions:
-            if in_file.cluster_id:
-                return await self._matches_cluster_id(in_file)
-            return not is_alive and await self._has_ever_had(key, lease)
-        for revision in in_file.revisions:
+        for revision in in_file.revisions or (_FIRST_REVISION,):
             try:
                 found = await self._client.get(key, revision=revision)
             except RequestRefused as error:
@@ -52,8 +58,7 @@ class Origin:
             else:
                 if found is not None and found.lease == lease:
                     return True
-        # The key may have been renamed. A scan is costly, and would spare a live lease only a renewal.
-        return not is_alive and await self._any_key_had(lease, in_file.revisions[0])
+        return await self._any_key_had(lease, key)
 
     async def _matches_cluster_id(self, in_file: FileLease) -> bool:
         if not in_file.cluster_id:
@@ -62,28 +67,41 @@ class Origin:
             self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
         return in_file.cluster_id == self._cluster_id
 
-    async def _has_ever_had(self, key: bytes, lease: int) -> bool:
-        with suppress(RequestRefused):  # the user may not read the key
-            async with aclosing(self._client.history(key)) as events:
-                async for event in events:
-                    if event.kv.lease == lease:
-                        return True
-        return False
-
-    async def _any_key_had(self, lease: int, revision: int) -> bool:
+    async def _any_key_had(self, lease: int, key: bytes) -> bool:
         in_file = self._in_file[lease]
         if in_file.cluster_id and not await self._matches_cluster_id(in_file):
             return False
+        revision = in_file.revisions[0] if in_file.revisions else None
         async with self._scanning:
-            if revision not in self._leases_at:
-                self._leases_at[revision] = await self._scan(revision)
-        return lease in self._leases_at[revision]
+            if self._readable is None:
+                self._readable = await self._readable_ranges()
+            for keys in self._readable or [(key, b"")]:
+                if (keys, revision) not in self._scanned:
+                    found = self._scan(keys, revision)
+                    self._scanned[keys, revision] = {each async for each in found if each in self._in_file}
+                if lease in self._scanned[keys, revision]:
+                    return True
+        return False
 
-    async def _scan(self, revision: int) -> set[int]:
-        read_range = partial(self._client.range, keys_only=True)
-        pager = Pager(read_range, *prefix_range(b""), revision=revision, page_bytes=_PAGE_BYTES)
-        leases = set[int]()
-        with suppress(RequestRefused):  # the cluster lacks the revision, or the user may not read all keys
-            while pager.has_more:
-                leases.update(kv.lease for kv in await pager.read(_PAGE_KEYS) if kv.lease in self._in_file)
-        return leases
+    async def _readable_ranges(self) -> list[KeyRange]:
+        """Return no range for a restricted user who is identified only by a certificate."""
+        everything = prefix_range(b"")
+        try:
+            await self._client.range(*everything, count_only=True, timeout_s=SCAN_TIMEOUT_S)
+        except PermissionDenied:
+            return await readable_ranges(self._client.auth, self._user) if self._user else []
+        return [everything]
+
+    async def _scan(self, keys: KeyRange, revision: int | None) -> AsyncIterator[int]:
+        """Yield the leases that `keys` had at `revision`, or at any revision if that is None."""
+        with suppress(RequestRefused):  # the cluster lacks the revision, or the user may not read the keys
+            if revision is None:
+                async with aclosing(self._client.history(*keys, include_reserved=True)) as events:
+                    async for event in events:
+                        yield event.kv.lease
+            else:
+                read_range = partial(self._client.range, keys_only=True)
+                pager = Pager(read_range, *keys, revision=revision, page_bytes=_PAGE_BYTES)
+                while pager.has_more:
+                    for kv in await pager.read(_PAGE_KEYS):
+                        yield kv.lease

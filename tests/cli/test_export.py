@@ -27,7 +27,7 @@ from kvstore.client import (
     prefix_range,
 )
 from quorumlog_cli.commands.key_scan import KeyScan
-from quorumlog_cli.exports.formats import lease_line
+from quorumlog_cli.exports.formats import LAST_LINE, first_line, lease_line
 from quorumlog_cli.main import main
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.cluster.cluster import LocalCluster
@@ -260,19 +260,58 @@ def test_keys_move_to_another_cluster_with_their_ttl(run, etcd, ours, key, file,
             assert leases(new) == leases(old) and leases(new)[f"{key}own".encode()][1] == 3600
 
 
-@pytest.mark.parametrize("edit", ["rename", "rename with TTL", "filter", "filter with TTL"])
-@pytest.mark.parametrize("is_etcd", [False, True])
-def test_an_edited_export_revives_no_key(run, etcd, ours, key, file, edit, is_etcd) -> None:
-    at = etcd if is_etcd else ours
+def edited_exports(exported: str) -> Iterator[str]:
+    """Yield the export of one leased key: renamed or not, and with each choice of the other lines."""
+    first, line, ttl, last = exported.splitlines()
+    entry = json.loads(line)
+    for key_line in (line, json.dumps(entry | {"key": entry["key"] + "copy"})):
+        for body in (key_line, f"{key_line}\n{ttl}"):
+            yield body
+            yield f"{first}\n{body}\n{last}"
+
+
+@pytest.mark.parametrize("server", ["etcd", "quorumlog", "compacted"])
+def test_an_edited_export_revives_no_key(run, etcd, ours, key, file, server) -> None:
+    at = etcd if server == "etcd" else ours
     with SyncClient(at, timeout_s=60) as client:
         client.put(key, "v", ttl_s=600)
-        first, line, ttl, last = map(json.loads, run("export", key, at=at)[1].splitlines())
+        exported = run("export", key, at=at)[1]
         client.lease_revoke(client.get(key).lease)
-        edited = [first, line | {"key": f"{key}copy"}, last] if edit.startswith("rename") else [line]
-        if edit.endswith("with TTL"):
-            edited.append(ttl)
-        file.write_text("\n".join(map(json.dumps, edited)))
-        assert run("import", file, at=at)[:2] == (0, "imported 0 keys\n") and not stored(client, key)
+        if server == "compacted":
+            client.compact(client.put("later").header.revision)
+        for text in edited_exports(exported):
+            file.write_text(text)
+            assert run("import", file, at=at)[:2] == (0, "imported 0 keys\n"), text
+        assert not stored(client, key)
+
+
+def test_a_cluster_with_the_same_id_takes_an_edited_export_only_with_its_ttl(run, ours, file) -> None:
+    with SyncClient(ours, timeout_s=60) as client:
+        header = client.put("k", "own", ttl_s=600).header
+    line = '{"key":"k","value":"from another cluster","lease":"7"}'
+    exported = "\n".join(
+        [first_line(header.revision), line, lease_line(7, 600, header.cluster_id), LAST_LINE]
+    )
+    for text in edited_exports(exported):
+        file.write_text(text)
+        status, out, _ = run("import", file, "--dry-run", at=ours)
+        assert (status, "would import 1 key" in out) == ((0, True) if "ttl_s" in text else (1, False)), text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["etcd", "quorumlog"])
+def test_an_edited_export_of_a_restricted_user_revives_no_key(run, tmp_path, file, kind) -> None:
+    with member(tmp_path, kind) as at:
+        require_login(at)
+        lease = etcdctl(at, "lease", "grant", "600").split()[1]
+        etcdctl(at, "put", "app/k", "v", "--lease", lease)
+        exported = run("export", "app/k", "--user", APP, at=at)[1]
+        etcdctl(at, "lease", "revoke", lease)
+        for text in edited_exports(exported):
+            file.write_text(text)
+            assert run("import", file, "--user", APP, at=at)[:2] == (0, "imported 0 keys\n"), text
+        file.write_text('{"key":"app/k","value":"from another cluster","lease":"7e57"}')
+        assert run("import", file, "--user", APP, at=at)[0] == 1
 
 
 def test_the_line_of_a_key_with_a_lease_is_as_in_0_7_0(run, client, key) -> None:
@@ -306,7 +345,8 @@ def test_only_a_lease_from_another_cluster_is_renewed(run, client, key, file, mo
     monkeypatch.setattr(Client, "lease_keep_alive", renew := AsyncMock(return_value=600))
     client.put(key, "v", ttl_s=600)
     exported = run("export", key)[1]
-    for text, renewals in ((exported, 0), (exported.replace('"revision":', '"revision":999'), 1)):
+    foreign = exported.replace('"revision":', '"revision":999')
+    for text, renewals in [*((each, 0) for each in edited_exports(exported)), (foreign, 1)]:
         file.write_text(text)
         assert run("import", file)[0] == 0 and renew.call_count == renewals
 
