@@ -65,7 +65,8 @@ class Origin:
             return in_file.ttl_s is None
         if not self._cluster_id:
             self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
-        return in_file.cluster_id == self._cluster_id
+        # etcdctl prints the id as a JSON number, which jq 1.6 and JavaScript round to a float.
+        return float(in_file.cluster_id) == float(self._cluster_id)
 
     async def _any_key_had(self, lease: int, key: bytes) -> bool:
         in_file = self._in_file[lease]

@@ -6,6 +6,7 @@ import asyncio
 import json
 import subprocess
 import sys
+from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -31,12 +32,19 @@ from quorumlog_cli.exports.formats import LAST_LINE, first_line, lease_line
 from quorumlog_cli.main import main
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.cluster.cluster import LocalCluster
-from tests.support.etcd import ETCDCTL
+from tests.support.etcd import ETCDCTL, running_etcd
 from tests.support.kvstore.replicas import LocalServer
 from tests.support.releases import python_arguments, since
 from tests.support.users import APP, etcdctl, require_login
 
 DATA = st.binary() | st.text().map(str.encode)
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Not the shared etcd: an import may search the whole history, which other tests make long."""
+    with running_etcd(tmp_path_factory.mktemp("etcd")) as running:
+        yield running.endpoint
 
 
 @pytest.fixture
@@ -318,6 +326,17 @@ def test_the_line_of_a_key_with_a_lease_is_as_in_0_7_0(run, client, key) -> None
     client.put(key, "v", ttl_s=600)
     expected = f'{{"key":"{key}","value":"v","lease":"{client.get(key).lease:x}"}}'
     assert run("export", key)[1].splitlines()[1] == expected
+
+
+def test_a_cluster_knows_its_id_after_a_tool_has_rounded_it(run, client, key, file) -> None:
+    lease = client.lease_grant(600, lease_id=0x1D)
+    cluster_id = client.put(key, "v", lease=lease).header.cluster_id
+    printed = json.loads(run("get", key, "-o", "json")[1])
+    client.lease_revoke(lease)
+    printed["header"]["cluster_id"] = int(float(cluster_id))
+    printed["kvs"][0]["key"] = b64encode(f"{key}copy".encode()).decode()
+    file.write_text(json.dumps(printed))
+    assert run("import", file)[:2] == (0, "imported 0 keys\n")
 
 
 def test_a_script_removes_the_lease_from_every_line(run, client, key, file) -> None:
