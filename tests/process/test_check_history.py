@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 import runpy
 import sys
+import time
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -87,13 +90,15 @@ async def test_a_history_is_checked_against_members_files_and_logs(
 
 @pytest.mark.slow
 async def test_the_example_in_the_docs_records_a_history(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    example = runpy.run_path(str(EXAMPLE))
+    record = runpy.run_path(str(EXAMPLE))["record"]
+    # Each call takes one second on this clock, so a slow disk does not shorten the history.
+    record.__globals__["time"] = SimpleNamespace(monotonic=count().__next__, monotonic_ns=time.monotonic_ns)
     cluster = make_cluster(size=1)
     cluster.start()
     await cluster.wait_healthy()
     for number in (1, 2):  # the second run finds the files of the first
         path = tmp_path / f"history{number}.jsonl"
-        await example["record"](path, cluster.endpoints, 0.5)
+        await record(path, cluster.endpoints, seconds=LOAD)
         status, found = await check(path, "--endpoints", cluster.endpoints[0])
         assert (status, found["verdict"]) == (0, "correct"), found
         # A single member has no other hash to compare its own with.
