@@ -1,7 +1,7 @@
 """When a certificate chain stops being accepted: with the first of its certificates to expire.
 
 A file of CAs may hold several, for example the old and the new one during a rotation. Issuers are matched by
-name and key identifier, as OpenSSL does. No signature is verified, so this is only good for warnings.
+name and key identifier, as OpenSSL does. No signature is verified, so this must never grant access.
 """
 
 from __future__ import annotations

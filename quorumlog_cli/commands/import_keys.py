@@ -12,7 +12,7 @@ from kvstore.key_ranges import RESERVED_PREFIX
 from quorumlog_cli.commands.key_scan import RESPONSE_BYTES_MAX
 from quorumlog_cli.commands.reserved_keys import add_repair_option
 from quorumlog_cli.console.ack_options import describe_unmet
-from quorumlog_cli.console.arguments import add_command, input_name, opened_input
+from quorumlog_cli.console.arguments import add_command, input_name, opened_input, tls_files
 from quorumlog_cli.console.exits import Exit, UsageError, complain, login_hint
 from quorumlog_cli.console.login import user_name
 from quorumlog_cli.console.output import Output
@@ -81,8 +81,9 @@ def run_import(args: argparse.Namespace) -> Exit:
     from quorumlog_cli.exports.spool import Spool
 
     async def action(client: Client, output: Output) -> Exit:
+        _, certificate, _ = tls_files(args)
         leases = ImportLeases(
-            client, file_leases, user=user_name(args), skips_missing=args.skip_missing_leases
+            client, file_leases, user=user_name(args, certificate), skips_missing=args.skip_missing_leases
         )
         importer = Importer(client, spool, leases, repair=args.repair)
         try:

@@ -68,9 +68,21 @@ def credentials(args: argparse.Namespace) -> Credentials:
     return Credentials(user, password)
 
 
-def user_name(args: argparse.Namespace) -> str:
-    """Return the user of `credentials`, without reading a password. Raises UsageError."""
-    return _parse_user(args)[0]
+def user_name(args: argparse.Namespace, certificate: str) -> str:
+    """Return the user of `credentials`, or else the common name in the file `certificate`, or else "". This
+    reads no password. Raises UsageError."""
+    return _parse_user(args)[0] or _common_name(certificate)
+
+
+def _common_name(certificate: str) -> str:
+    from ngrpc.expiry import from_pem
+
+    try:
+        with open(certificate, "rb") as file:
+            chain = from_pem(file.read())
+    except OSError:  # without TLS, the file need not exist
+        return ""
+    return chain[0].common_name if chain else ""
 
 
 def _parse_user(args: argparse.Namespace) -> tuple[str, str | None]:

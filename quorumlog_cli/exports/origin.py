@@ -36,7 +36,7 @@ class Origin:
     """The origin of the leases of one file."""
 
     def __init__(self, client: Client, in_file: Mapping[int, FileLease], user: str) -> None:
-        """`user`: the name with which `client` logs in, or ""."""
+        """`user`: the name in the login or the certificate of `client`, or ""."""
         self._client = client
         self._user = user
         self._in_file = in_file
@@ -85,13 +85,15 @@ class Origin:
         return False
 
     async def _readable_ranges(self) -> list[KeyRange]:
-        """Return no range for a restricted user who is identified only by a certificate."""
+        """Return no range if the user's roles cannot be read, as behind a proxy with its own certificate."""
         everything = prefix_range(b"")
-        try:
+        with suppress(PermissionDenied):
             await self._client.range(*everything, count_only=True, timeout_s=SCAN_TIMEOUT_S)
-        except PermissionDenied:
-            return await readable_ranges(self._client.auth, self._user) if self._user else []
-        return [everything]
+            return [everything]
+        if self._user:
+            with suppress(PermissionDenied):
+                return await readable_ranges(self._client.auth, self._user)
+        return []
 
     async def _scan(self, keys: KeyRange, revision: int | None) -> AsyncIterator[int]:
         """Yield the leases that `keys` had at `revision`, or at any revision if that is None."""

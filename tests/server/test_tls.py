@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 
 import ngrpc
-from kvstore.client import Client, Unavailable
+from kvstore.client import Client, Permission, Unavailable, prefix_range
 from ngrpc.tls import certificate_expiry_s
 from quorumlog_server.member.process import Member
 from quorumlog_server.settings.flags import ServeConfig
@@ -84,6 +84,30 @@ async def test_the_common_name_of_a_certificate_is_a_user(url: str) -> None:
         await ctl(*words.split(), "--user=root:secret")
     assert await ctl("put", "k", "v") == "OK\n"
     assert "permission denied" in await ctl("get", "k")
+
+
+async def test_an_import_by_the_user_of_a_certificate_revives_no_renamed_key(url: str, tmp_path) -> None:
+    async def quorumlog(*words: str) -> tuple[int, str, str]:
+        program = str(Path(sys.executable).with_name("quorumlog"))
+        return await run(program, *words, f"--endpoints={url}", "--timeout=60", "--cacert", "ca.crt", *OWN)
+
+    async with Client(url, cacert="ca.crt", cert="client.crt", key="client.key", timeout_s=60) as client:
+        await client.auth.role_add("app")
+        await client.auth.role_grant_permission("app", Permission("readwrite", *prefix_range("app/")))
+        for user, role in (("root", "root"), ("client", "app")):
+            await client.auth.user_add(user, None)
+            await client.auth.user_grant_role(user, role)
+        await client.auth.enable()
+        await client.put("app/old", "v", ttl_s=600)
+        _, exported, _ = await quorumlog("export", "app/old")
+        await client.lease_revoke((await client.get("app/old")).lease)
+    renamed, file = exported.replace("app/old", "app/new"), tmp_path / "export"
+    for text in (renamed, renamed.splitlines()[1]):
+        file.write_text(text)
+        assert (await quorumlog("import", str(file)))[:2] == (0, "imported 0 keys\n"), text
+    file.write_text('{"key":"app/new","value":"from another cluster","lease":"7e57"}')
+    status, _, error = await quorumlog("import", str(file))
+    assert status == 1 and "--skip-missing-leases" in error
 
 
 async def test_clients_with_certificates_are_let_in(url: str, config: ServeConfig) -> None:
