@@ -148,6 +148,8 @@ class Judge:
         """Apply the remaining commands, stop, start, and compare the result with that of a complete
         replay."""
         end = self._workload.end
+        # After a torn manifest, the store is a copy until its first apply, and no command may be left.
+        store.apply([], store.applied_index)
         for group in self._workload.groups_after(store.applied_index, end):
             store.apply(group, group[-1].index)
         sweep_all(store)

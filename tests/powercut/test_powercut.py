@@ -18,8 +18,9 @@ from tests.powercut.__main__ import main
 from tests.powercut.crash import FileSystem
 from tests.powercut.disk import Disk
 from tests.powercut.hunt import Hunt, Plan, Recording, record, scratch_directory
+from tests.powercut.judge import Judge, Known, Verdict
 from tests.powercut.runs import LONG
-from tests.powercut.workload import Replayed, Workload
+from tests.powercut.workload import Replayed, Workload, apply_until
 
 pytestmark = pytest.mark.slow
 
@@ -62,6 +63,15 @@ def test_what_a_power_cut_leaves_is_a_replay(
     # The hunt has checked both models, and states that need a replay of the log.
     assert all(tally.states[file_system.value] > 100 for file_system in FileSystem)
     assert tally.behind > 50
+
+
+def test_a_torn_manifest_after_the_last_command_is_no_finding(replayed: Replayed, tmp_path: Path) -> None:
+    end = replayed.workload.end
+    apply_until(str(tmp_path), replayed.workload, end)
+    [manifest] = tmp_path.rglob("MANIFEST-*")
+    manifest.write_bytes(manifest.read_bytes() + manifest.read_bytes()[:20])
+    verdict = Judge(replayed, continued_share=1).judge(str(tmp_path), Known(begun=end, flushed=end))
+    assert verdict == Verdict(end, refused="")
 
 
 def test_truncating_value_files_loses_nothing(scratch: Path, replayed: Replayed, tmp_path: Path) -> None:
