@@ -77,10 +77,12 @@ def user_name(args: argparse.Namespace, certificate: str) -> str:
 def _common_name(certificate: str) -> str:
     from ngrpc.expiry import from_pem
 
+    if not os.path.isfile(certificate):  # opening a pipe could block
+        return ""
     try:
         with open(certificate, "rb") as file:
             chain = from_pem(file.read())
-    except OSError:  # without TLS, the file need not exist
+    except OSError:  # without TLS, the file need not be readable
         return ""
     return chain[0].common_name if chain else ""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 from base64 import b64encode
@@ -109,6 +110,13 @@ def test_an_export_and_its_import_give_the_same_keys_and_values(run, client, key
     client.delete_prefix(key)
     assert run("import", file)[0] == 0
     assert stored(client, key) == pairs
+
+
+def test_an_import_without_tls_does_not_wait_for_the_certificate(etcd, key, file, tmp_path) -> None:
+    os.mkfifo(pipe := tmp_path / "client.crt")
+    file.write_text(json.dumps({"key": key, "value": "v"}))
+    done = quorumlog("import", str(file), "--cert", str(pipe), endpoints=f"http://{etcd}")
+    assert ok(done).startswith("imported 1 key")
 
 
 def test_an_export_of_an_earlier_revision(run, client, key) -> None:
