@@ -148,7 +148,8 @@ class Judge:
         """Apply the remaining commands, stop, start, and compare the result with that of a complete
         replay."""
         end = self._workload.end
-        # After a torn manifest, the store is a copy until its first apply, and no command may be left.
+        # After a torn manifest, the store works on a copy, which only an apply makes the active state.
+        # The loop below applies nothing if the power failed after the last command.
         store.apply([], store.applied_index)
         for group in self._workload.groups_after(store.applied_index, end):
             store.apply(group, group[-1].index)
