@@ -9,13 +9,13 @@ import signal
 import sys
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import hypothesis
 import pytest
 from hypothesis import strategies
 
-from tests.scheduling import SHARDS, FewClustersAtATime, part_of, shard_of
+from tests.scheduling import SHARDS, part_of, shard_of
 from tests.support.ports import releasing_blocks
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ hypothesis.settings.register_profile(
     suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("quorumlog")
-hypothesis.settings.register_profile("thorough", max_examples=200)  # for ./tests/run --all
+hypothesis.settings.register_profile("thorough", max_examples=200)  # for the slow suites
 hypothesis.settings.register_profile("explore", max_examples=1000, derandomize=False)
 
 # Tests start hundreds of processes. Without bytecode, each would compile all modules again.
@@ -72,11 +72,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         )
         with totals.open("a") as file:
             file.write(f"{passed} {failed + errors} {skipped}\n")
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> FewClustersAtATime:
-    return FewClustersAtATime(config, log)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,15 +1,13 @@
 """Divides the tests between `./tests/run` and the rest of CI, and among processes.
 
-The short run gives each process a *shard* of the files, so that every file is collected only once. The long
-run uses pytest-xdist, whose workers all collect everything, but balance tests that take minutes.
+Each process gets a *shard* of the files, so that every file is collected only once. The slow tests are
+divided in tests/suites/.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 from zlib import crc32
-
-from xdist.scheduler import LoadScopeScheduling
 
 BASIC_TESTS: Final = {
     "ngrpc": ("test_calls.py", "test_client.py", "test_server.py"),
@@ -57,17 +55,3 @@ def shard_of(path: str) -> int:
     if group := serial_group(path):
         return _SHARD_OF_GROUP[group]
     return crc32(path.encode()) % SHARDS
-
-
-class FewClustersAtATime(LoadScopeScheduling):
-    """Gives each serial group to one worker, and every other test to the next free one."""
-
-    def _split_scope(self, nodeid: str) -> str:
-        return serial_group(nodeid.partition("::")[0]) or nodeid
-
-    def mark_test_complete(self, node: Any, item_index: int, duration: float = 0) -> None:
-        """Also forget the test. Otherwise, xdist searches all earlier tests of the worker each time."""
-        super().mark_test_complete(node, item_index, duration)
-        self.assigned_work[node].pop(self.registered_collections[node][item_index], None)
-        # A worker begins a test when it knows the one after it. With a third one, it need not wait for that.
-        self._reschedule(node)

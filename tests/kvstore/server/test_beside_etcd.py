@@ -261,6 +261,7 @@ def test_compaction(pair: Pair, physical: bool) -> None:
     pair.same("KV/Range", RangeRequest(key=b"h", range_end=b"i", revision=now - 1))
 
 
+@pytest.mark.hypothesis  # its length depends on the profile
 def test_random_requests_with_compactions_between(pair: Pair) -> None:
     random_ = random.Random(6)
     for _ in range(settings.default.max_examples):

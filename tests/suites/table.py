@@ -1,0 +1,93 @@
+"""The suites of slow tests. Each takes at most 15 minutes on two cores; CONTRIBUTING.md has their times."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+
+class Suite(NamedTuple):
+    """Each list is a string of words."""
+
+    tests: str
+    """Prefixes of paths in tests/. A file belongs to the suite with the longest prefix of its path."""
+    sources: str
+    """Prefixes of the paths whose changes most likely affect the suite."""
+    needs: str = ""
+    """The arguments of tests/install-servers."""
+    workers: int = 3
+    """Processes of pytest. Tests of real servers mostly wait, but too many would cause elections."""
+
+
+SUITES: Final = {
+    "raft": Suite(
+        tests="raft/ raft_simulator/ mixed_programs/ ngrpc/",
+        sources="raft/ ngrpc/",
+    ),
+    "explorer": Suite(tests="explorer/", sources="raft/core/", workers=2),
+    "store": Suite(
+        tests="kvstore/ sites/ powercut/ fuzz/",
+        sources="kvstore/ raft/ proto/",
+        needs="fault-tools etcd",
+    ),
+    "members": Suite(
+        tests="server/ process/",
+        sources="quorumlog_server/ kvstore/ raft/ ngrpc/",
+        needs="fault-tools",
+    ),
+    "faults": Suite(
+        tests="""soak/ lab/ process/minority/ process/test_sick_members process/test_bad_disks
+            process/test_faults""",
+        sources="quorumlog_server/ kvstore/ raft/",
+        needs="fault-tools sql drivers mysql etcd kubernetes",
+    ),
+    "cli": Suite(
+        tests="""cli/ bench/ process/test_bench process/test_check_history process/test_cluster_sh
+            process/test_demos process/test_doctor process/test_local_cluster""",
+        sources="quorumlog_cli/ kvstore/client/ bench/ cluster.sh",
+        needs="fault-tools browser",
+    ),
+    "search": Suite(
+        tests="process/search/ process/test_fixture_in_projects docs/test_classic_bugs",
+        sources="quorumlog_cli/testing/ quorumlog_cli/pytest_plugin.py examples/",
+    ),
+    "transactions": Suite(
+        tests="coordinator/ library/ process/test_transactions process/test_coordinator_on_etcd",
+        sources="coordinator/ packages/",
+        needs="browser sql",
+    ),
+    "workflows": Suite(
+        tests="library/workflows/ library/testing/ workflow_simulator/",
+        sources="coordinator/ packages/",
+    ),
+    "databases": Suite(
+        tests="""library/databases/ library/outbox/databases/ library/testing/databases/
+            process/test_patroni""",
+        sources="packages/",
+        needs="sql drivers mysql pgbouncer pgpool haproxy rabbitmq",
+    ),
+    "upgrades": Suite(
+        tests="compatibility/",
+        sources="proto/ raft/storage/ raft/transport/ kvstore/storage/ coordinator/storage/",
+    ),
+    "docs": Suite(
+        tests="docs/ style/ suites/",
+        sources="docs/ design/ examples/",
+        needs="curl sql",
+    ),
+    "install": Suite(
+        tests="install/ release/ deploy/ support/ server/monitoring/test_alerts",
+        sources="deploy/ release/ release.sh",
+        needs="fault-tools promtool kubernetes",
+    ),
+}
+
+
+def suite_of(path: str) -> str | None:
+    """Return the suite of a file in tests/, by its path from the top of the tree."""
+    matches = {
+        prefix: name
+        for name, suite in SUITES.items()
+        for prefix in suite.tests.split()
+        if path.startswith(f"tests/{prefix}")
+    }
+    return matches[max(matches, key=len)] if matches else None
