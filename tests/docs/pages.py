@@ -19,6 +19,9 @@ EXAMPLES = {
     for path in sorted((ROOT / directory).rglob("*.py"))
 }
 
+FULL_TRANSLATIONS = ("README.zh.md", "docs/raft/how-it-works.zh.md", "docs/raft/semi-sync.zh.md")
+"""These have the same steps as their English pages, so only those are run."""
+
 _BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 _FILE_NAME = re.compile(r"(?://|#) (\w+\.\w+)\n")
 _PIP_INSTALL = re.compile(r"(?:\S*python3? -m pip|\S*pip) install (.*)", re.DOTALL)

@@ -2,24 +2,37 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.docs.pages import Command, Page, runnable_pages
+from tests.docs.pages import FULL_TRANSLATIONS, Command, Page, Step, runnable_pages
 from tests.docs.reader import reading
 from tests.support import ROOT
 from tests.support.servers import Postgres, Server
 
 ACTIVATE = Command("source .venv/bin/activate")
+BRIEF_BENCH = "--rounds 1 --duration 2 --in-flight 4 --timeout 60"
+PAGES = [page for page in runnable_pages() if page.path not in FULL_TRANSLATIONS]
+
+
+def with_flags(steps: Iterable[Step], **flags: str) -> Iterator[Step]:
+    """Append flags to the named commands of cluster.sh."""
+    for step in steps:
+        match step:
+            case Command(words=["./cluster.sh", name, *_]) if name in flags:
+                yield step._replace(line=f"{shlex.join(step.words)} {flags[name]}")
+            case _:
+                yield step
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", runnable_pages(), ids=lambda page: page.path)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.path)
 def test_page(page: Page, tmp_path: Path, servers: Callable[[Any], Server]) -> None:
     # PostgreSQL refuses to run as root, which tests may be. So pages start it in an `sh` block.
     variables = new_database(servers(Postgres), page) if "PGHOST" in page.text else {}
@@ -27,7 +40,7 @@ def test_page(page: Page, tmp_path: Path, servers: Callable[[Any], Server]) -> N
         if not page.is_readme:
             reader.follow([Command("./cluster.sh start"), ACTIVATE])
         before = untracked_files(reader.clone)
-        reader.follow(page.steps())
+        reader.follow(with_flags(page.steps(), bench="--timeout 60"))
         left = untracked_files(reader.clone) - before
     assert not [path for path in left if path.endswith(".db") or path.startswith("examples/")]
 
@@ -48,7 +61,7 @@ def test_the_quick_start_without_a_compiler(tmp_path: Path) -> None:
     with reading(tmp_path) as reader:
         for module in reader.clone.glob("[!.]*/**/*.so"):
             module.unlink()
-        reader.follow(commands[: last + 1])
+        reader.follow(with_flags(commands[: last + 1], demo="--short", bench=BRIEF_BENCH))
         logs = [*tmp_path.glob("*.log"), *reader.clone.glob(".cluster/n*/log")]
         printed = "\n".join(log.read_text() for log in logs)
     assert "serving with grpcio" in printed

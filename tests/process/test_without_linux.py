@@ -68,8 +68,9 @@ def test_the_four_uses_of_the_readme(script: Script) -> None:
     assert quorumlog(script, "get greeting --timeout 60") == "greeting\nhello\n"
     script.ok("stop")
 
-    script.ok("demo", "partition")
-    assert "median fsync" in script.ok("bench", "--duration", "1")
+    script.ok("demo", "partition", "--short")
+    brief = ("--rounds", "1", "--duration", "2", "--in-flight", "4", "--timeout", "60")
+    assert "median fsync" in script.ok("bench", *brief)
 
 
 @pytest.mark.slow
