@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 import pytest
 
 from raft.testing import Result
+from tests.support.last_hits import last_hit_first, note_hit
 
 SEEDS_MAX = 1000
 """A search stops at its first hit, so a generous limit costs nothing. What occurs in one seed of a hundred is
@@ -39,10 +40,11 @@ def run_until_counted(run: Callable[[int], Result], *names: str, times: int = 1)
 
 
 def first_violation(run: Callable[[int], Result]) -> Result:
-    """Return the result of the first seed with a violation. The test fails if there is none."""
-    for seed in range(SEEDS_MAX):
+    """Return the first result with a violation, trying the last hit first. Fail if there is none."""
+    for seed in last_hit_first(range(SEEDS_MAX)):
         result = run(seed)
         if result.violation:
+            note_hit(seed)
             return result
     pytest.fail(f"no violation in {SEEDS_MAX} seeds")
 

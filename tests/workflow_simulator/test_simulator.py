@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.support.last_hits import last_hit_first, note_hit
 from tests.workflow_simulator import checks
 from tests.workflow_simulator.__main__ import main
 from tests.workflow_simulator.history import History, Record
@@ -74,7 +75,7 @@ SYMPTOMS = {
 
 
 def _seeds_with(patterns):
-    for seed in range(SEEDS_MAX):
+    for seed in last_hit_first(range(SEEDS_MAX)):
         simulation = Simulation(seed, None)
         text = repr(
             (simulation.history.programs, simulation.settings, {"outbox": bool(simulation.outbox.gids)})
@@ -93,6 +94,7 @@ def test_a_planted_bug_is_found(name):
         seed = next((seed for seed, found in violations if found and found.kind in kinds.split()), None)
     assert seed is not None
     assert run(seed).violation is None
+    note_hit(seed)
 
 
 @pytest.mark.slow
