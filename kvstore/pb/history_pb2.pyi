@@ -19,3 +19,17 @@ class HistoryReadableResponse(_message.Message):
     header: _rpc_pb2.ResponseHeader
     readable: bool
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., readable: _Optional[bool] = ...) -> None: ...
+
+class HistorySourceRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class HistorySourceResponse(_message.Message):
+    __slots__ = ("header", "cluster_id", "revision")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    header: _rpc_pb2.ResponseHeader
+    cluster_id: int
+    revision: int
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., cluster_id: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...

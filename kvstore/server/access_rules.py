@@ -197,7 +197,7 @@ _SERVICES: Final[dict[str, dict[str, Rule | Required | None]]] = {
     "quorumlogpb.Cluster": {"MemberReplace": ROOT_WRITE},
     "quorumlogpb.Maintenance": {"Snapshot": ROOT_READ},
     "quorumlogpb.Storage": {"Upgrade": ROOT_WRITE, "Estimate": ROOT_READ},
-    "quorumlogpb.History": {"Readable": USER_READ},
+    "quorumlogpb.History": {"Readable": USER_READ, "Source": USER_READ},
     "quorumlogpb.Ack": {
         "Get": USER_READ,
         "Set": ROOT_WRITE,

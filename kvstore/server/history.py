@@ -1,4 +1,4 @@
-"""quorumlogpb.History: tells a user whether it may read all that a revision has changed. It names no key."""
+"""quorumlogpb.History: answers questions about the history that etcd's API cannot. It names no key."""
 
 from __future__ import annotations
 
@@ -9,7 +9,12 @@ from kvstore.errors import COMPACTED, FUTURE_REVISION
 from kvstore.mvcc.history import event_records
 from kvstore.mvcc.keys import key_of_event
 from kvstore.mvcc.view import View
-from kvstore.pb.history_pb2 import HistoryReadableRequest, HistoryReadableResponse
+from kvstore.pb.history_pb2 import (
+    HistoryReadableRequest,
+    HistoryReadableResponse,
+    HistorySourceRequest,
+    HistorySourceResponse,
+)
 from kvstore.server.calls import Call, Method
 from kvstore.server.context import ApiContext
 from kvstore.slices import Sliced
@@ -23,7 +28,17 @@ class HistoryService:
         self._context = context
 
     def methods(self) -> list[Method]:
-        return [Method("/quorumlogpb.History/Readable", HistoryReadableRequest, self.readable)]
+        return [
+            Method("/quorumlogpb.History/Readable", HistoryReadableRequest, self.readable),
+            Method("/quorumlogpb.History/Source", HistorySourceRequest, self.source),
+        ]
+
+    async def source(self, request: HistorySourceRequest, call: Call) -> HistorySourceResponse:
+        context = self._context
+        context.admit(call)
+        cluster_id, revision = context.restored_from
+        response = HistorySourceResponse(cluster_id=cluster_id, revision=revision)
+        return context.with_header(response, context.store.revision)
 
     async def readable(self, request: HistoryReadableRequest, call: Call) -> HistoryReadableResponse:
         context, access = self._context, self._context.access

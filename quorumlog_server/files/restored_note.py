@@ -39,6 +39,18 @@ def read_recovery(data_dir: str) -> Recovery | None:
     return _read(data_dir, lambda note: Recovery(**note["recovery"]) if "recovery" in note else None)
 
 
+def read_source(data_dir: str) -> tuple[int, int]:
+    """Return the cluster id and the revision of the backup that this member was restored from. Return zeros
+    if it was not restored, has joined later, or began with a snapshot of etcd. Raises StorageError."""
+
+    def parse(note: Any) -> tuple[int, int] | None:
+        if "from_cluster" not in note or note["from_cluster"] == "etcd":
+            return None
+        return int(note["from_cluster"], 16), int(note["revision"])
+
+    return _read(data_dir, parse) or (0, 0)
+
+
 def _read(data_dir: str, parse: Callable[[Any], T]) -> T | None:
     path = os.path.join(data_dir, RESTORED_NAME)
     try:

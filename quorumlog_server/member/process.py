@@ -76,7 +76,7 @@ from quorumlog_server.faults.control import FaultControl, FaultSocket, MemberNam
 from quorumlog_server.faults.observation import observe
 from quorumlog_server.files import second_cluster
 from quorumlog_server.files.disk_reserve import DiskReserve
-from quorumlog_server.files.restored_note import read_base, read_recovery
+from quorumlog_server.files.restored_note import read_base, read_recovery, read_source
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.member import full_disk
 from quorumlog_server.member.aside import OtherVoters, Step, SteppedAside, report_state_size, wait_aside
@@ -592,6 +592,7 @@ class Member:
         context = ApiContext(store, node, self._api_settings())
         context.initial_names = {i: member.name for i, member in node.config.members.items()}
         context.recovery = read_recovery(self._config.data_dir)
+        context.restored_from = read_source(self._config.data_dir)
         methods = build_methods(context)
         monitor = Monitor(context, node)
         monitor.aside = self._aside

@@ -430,6 +430,7 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
         ("/quorumlogpb.Sessions/Enable", b""),
         ("/quorumlogpb.Storage/Upgrade", b""),
         ("/quorumlogpb.History/Readable", b""),
+        ("/quorumlogpb.History/Source", b""),
         ("/quorumlogpb.Ack/Set", ack_pb2.AckSetRequest()),
         ("/quorumlogpb.Ack/SetLabels", ack_pb2.AckSetLabelsRequest()),
         ("/quorumlogpb.Ack/ConfirmWrite", ack_pb2.ConfirmWriteRequest(term=1, index=1)),
@@ -457,7 +458,7 @@ def test_every_method_is_tried_as_a_learner(three: LocalServer) -> None:
         *("MoveLeader", "Snapshot", "Get", "Set", "SetLabels", "ConfirmWrite"),
         *("LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"),
         *("Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"),
-        *("Open", "Enable", "Upgrade", "Estimate", "Readable"),
+        *("Open", "Enable", "Upgrade", "Estimate", "Readable", "Source"),
         *("RangeStream", "Watch", "Authenticate", *AUTH_METHODS),
     }
 
