@@ -15,7 +15,9 @@ from tests.compatibility.archives import like
 from tests.compatibility.nodes import Nodes, quorumlog
 from tests.compatibility.scenarios import (
     BANK,
+    CHECKED,
     DEPOT,
+    FINGERPRINTS,
     LENDING,
     PACKED,
     SCENARIOS,
@@ -26,7 +28,9 @@ from tests.compatibility.scenarios import (
     USERS,
     VALUES,
     Scenario,
+    checked,
     embedded,
+    fingerprints,
     packed,
     sessions,
     store,
@@ -98,6 +102,14 @@ async def restore(nodes: Nodes, backup: Path) -> None:
     )
 
 
+async def serve_with_authentication(nodes: Nodes) -> None:
+    async def is_ready() -> bool:  # `serve` would need a login
+        return "ready to serve" in nodes.members[0].log_tail()
+
+    nodes.start()
+    await wait_until(is_ready, "the member is ready")
+
+
 async def verify_keys(nodes: Nodes, expected: dict) -> None:
     assert like(await store.keys(nodes, expected["compacted"]), expected["keys"]) == expected["keys"]
     async with Client(nodes.endpoints) as client:
@@ -147,12 +159,7 @@ async def test_a_service_finishes_its_work(
 async def test_users_keep_their_permissions(release: Release, tmp_path: Path) -> None:
     USERS.unpack(release, tmp_path)
     with Nodes(tmp_path) as nodes:
-        nodes.start()
-
-        async def is_ready() -> bool:  # `serve` would need a login
-            return "ready to serve" in nodes.members[0].log_tail()
-
-        await wait_until(is_ready, "the member is ready")
+        await serve_with_authentication(nodes)
         assert await nodes.ctl("--user", APP, "get", "app/colour") == "app/colour\nblue\n"
         with pytest.raises(AssertionError, match="permission denied"):
             await nodes.ctl("--user", APP, "put", "other", "red")
@@ -211,3 +218,26 @@ async def test_packed_and_purged_transactions_do_not_run_again(release: Release,
             await nodes.serve()
             assert await packed.submit_all(nodes) == expected
         assert not calls
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("release", FINGERPRINTS.releases, ids=str)
+async def test_fingerprints_tell_a_retry_from_other_work(release: Release, tmp_path: Path) -> None:
+    expected = FINGERPRINTS.unpack(release, tmp_path)
+    with Nodes(tmp_path, has_coordinator=True) as nodes:
+        async with transactions.participant({}) as calls:
+            await nodes.serve()
+            assert await fingerprints.retry(nodes) == expected
+        assert not calls
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("release", CHECKED.releases, ids=str)
+async def test_authenticated_writes_are_replayed_from_the_log(release: Release, tmp_path: Path) -> None:
+    expected = CHECKED.unpack(release, tmp_path)
+    shutil.rmtree(tmp_path / "n1" / "state")
+    with Nodes(tmp_path) as nodes:
+        await serve_with_authentication(nodes)
+        assert like(await checked.keys(nodes), expected) == expected

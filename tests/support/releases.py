@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from pathlib import Path
 from typing import NamedTuple
@@ -10,6 +11,7 @@ import pytest
 from packaging.version import Version
 
 from tests.support import ROOT
+from tests.support.builds import built
 
 
 class Formats(NamedTuple):
@@ -32,10 +34,15 @@ class Release(NamedTuple):
         return self.version
 
     def unpack(self, directory: Path) -> None:
-        """Write its Python packages into a directory. Skips the test if the history is missing."""
+        """Write its Python packages into a directory. Skips the test if the history is missing.
+
+        The latest release comes with its compiled modules. The others run without them, on grpcio.
+        """
         self._extract(directory, self.commit, ":!tests", ":!docs", ":!bench", ":!packages")
         if not (directory / "quorumlog").exists():  # since 0.4.0
             self._extract(directory, f"{self.commit}:packages/client", "quorumlog")
+        if self == RELEASES[-1]:
+            shutil.copytree(built(self.commit), directory, dirs_exist_ok=True)
 
     @staticmethod
     def _extract(directory: Path, tree: str, *paths: str) -> None:
@@ -54,6 +61,7 @@ RELEASES = (
     Release("0.5.0", "d180ed4", Formats(log=3, store=4, transactions=6)),  # it reports 0.4.0
     Release("0.6.0", "d219709d", Formats(log=3, store=5, transactions=6)),  # it reports 0.6.0.dev0
     Release("0.7.0", "0575f5af", Formats(log=3, store=5, transactions=6)),  # it reports 0.7.0.dev0
+    Release("0.8.0", "057c347d", Formats(log=3, store=5, transactions=6)),  # it reports 0.8.0.dev0
 )
 
 

@@ -5,7 +5,6 @@ applications/       short programs as users write them
 programs.py         ordinary workflows, before and after a deploy
 worker.py           a process that begins or finishes them
 effects.py          takes them through restarts and deploys
-builds.py           builds and caches earlier releases
 runs.py             runs the applications and the workflows with one version
 comparison.py       judges two runs by the changelog
 test_effects.py     compares the workflows with every release, also across an upgrade

@@ -15,10 +15,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from release import ReleaseError
-from tests.compatibility.replays.builds import built
 from tests.compatibility.replays.comparison import CHECKOUT, changes_between, judge
 from tests.compatibility.replays.runs import NAMES, Member
 from tests.support import ROOT
+from tests.support.builds import built
 from tests.support.cluster.cluster import HANG_S, ClusterError
 from tests.support.releases import since
 
@@ -47,7 +47,7 @@ async def compare(arguments: argparse.Namespace, work: Path) -> list[str]:
     """Print a verdict for each program, and return the names of those that do not pass."""
     changes = changes_between((ROOT / "CHANGELOG.md").read_text("utf-8"), arguments.old, arguments.new)
     before, after = (
-        ROOT if each == CHECKOUT else built(RELEASES[each]) for each in (arguments.old, arguments.new)
+        ROOT if each == CHECKOUT else built(RELEASES[each].commit) for each in (arguments.old, arguments.new)
     )
     failed = []
     with Member(work / "old", before) as old, Member(work / "new", after) as new:

@@ -9,7 +9,9 @@ from typing import Any, NamedTuple
 
 from tests.compatibility import DATA, archives
 from tests.compatibility.scenarios import (
+    checked,
     embedded,
+    fingerprints,
     packed,
     services,
     sessions,
@@ -45,5 +47,20 @@ DEPOT = Scenario("depot", partial(services.create, "depot"), since("0.5.0"))
 VALUES = Scenario("values", values.create, since("0.6.0"))
 LENDING = Scenario("lending", embedded.create, since("0.6.0"))
 PACKED = Scenario("packed", packed.create, since("0.7.0"))
+FINGERPRINTS = Scenario("fingerprints", fingerprints.create, since("0.8.0"))
+CHECKED = Scenario("checked", checked.create, since("0.8.0"))
 
-SCENARIOS = (STORE, TRANSACTIONS, SHOP, BANK, USERS, SESSIONS, DEPOT, VALUES, LENDING, PACKED)
+SCENARIOS = (
+    STORE,
+    TRANSACTIONS,
+    SHOP,
+    BANK,
+    USERS,
+    SESSIONS,
+    DEPOT,
+    VALUES,
+    LENDING,
+    PACKED,
+    FINGERPRINTS,
+    CHECKED,
+)

@@ -97,6 +97,7 @@ async def test_a_rolling_upgrade_and_downgrade_are_linearizable(tmp_path: Path) 
     with TwoReleases(tmp_path / "cluster", old, extra_args=links.FAULT_INJECTION) as cluster:
         cluster.start()
         await cluster.wait_ready(0, 1, 2)
+        assert "compiled modules are missing" not in cluster.members[0].log_path.read_text()
         load = Workload(cluster)
         load.moves_on = False
         async with load:
