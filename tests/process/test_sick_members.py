@@ -1,5 +1,7 @@
 """One sick member never harms the majority, and heals by itself.
 
+Each trouble lasts until calls have succeeded, so none can pass by waiting for its end.
+tests/sites/test_pauses.py limits how long a call may take, on virtual time.
 `python -m tests.soak.sick_members` combines these troubles with kills and partitions.
 """
 
@@ -7,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import AsyncIterator
 from itertools import count
 
@@ -18,14 +19,13 @@ from quorumlog import Coordinator, Saga
 from tests.soak.in_flight import Participant
 from tests.support.cluster.cluster import HANG_S, run, wait_until
 from tests.support.cluster.lagging_member import Output
-from tests.support.cluster.troubles import LEARNER, TROUBLES, VOTERS, TroubledCluster
+from tests.support.cluster.troubles import LEARNER, TROUBLES, VOTERS, TroubledCluster, hanging_flush
 from tests.support.etcd import ETCDCTL
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
-PAUSE_S_MAX = 3.0
-TTL_S = 6
+HOUR_S = 3600
 CALLS = 30
 """How many must succeed before, during and after each trouble."""
 ROLES = ("leader", "follower", "learner")
@@ -41,24 +41,22 @@ LEADER_ONLY = {
 
 
 class Caller:
-    """Writes and reads without pause, and holds a lease. Any failure ends it."""
+    """Writes and reads without pause, and renews a lease. Any failure ends it."""
 
     def __init__(self, client: Client, prefix: str) -> None:
         self.written: dict[bytes, bytes] = {}
-        self.longest_pause_s = 0.0
         self._client, self._prefix = client, prefix
 
     async def run(self) -> None:
-        async with self._client.lease(TTL_S) as lease:
-            await self._client.put(f"lease/{self._prefix}", "held", lease=lease.id)
-            while True:
-                begin_s = time.monotonic()
-                key, value = f"{self._prefix}{len(self.written):06}".encode(), os.urandom(2000)
-                await self._client.put(key, value)
-                self.written[key] = value
-                assert (await self._client.get(key)).value == value
-                self.longest_pause_s = max(self.longest_pause_s, time.monotonic() - begin_s)
-                await asyncio.sleep(0.02)
+        lease_id = await self._client.lease_grant(HOUR_S)
+        await self._client.put(f"lease/{self._prefix}", "held", lease=lease_id)
+        while True:
+            key, value = f"{self._prefix}{len(self.written):06}".encode(), os.urandom(2000)
+            await self._client.put(key, value)
+            self.written[key] = value
+            assert (await self._client.get(key)).value == value
+            assert await self._client.lease_keep_alive(lease_id) == HOUR_S
+            await asyncio.sleep(0.02)
 
     async def goes_on(self) -> None:
         wanted = len(self.written) + CALLS
@@ -77,12 +75,12 @@ async def cluster(make_cluster) -> AsyncIterator[TroubledCluster]:
     ("trouble", "role"),
     [(name, role) for name in TROUBLES for role in ROLES if role == "leader" or name not in LEADER_ONLY],
 )
-async def test_the_majority_goes_on_and_the_member_returns(cluster, trouble, role, record_property) -> None:
+async def test_the_majority_goes_on_and_the_member_returns(cluster, trouble, role) -> None:
     leader = await cluster.leader()
     sick = {"leader": leader, "follower": (leader + 1) % 3, "learner": LEARNER}[role]
     majority = [index for index in VOTERS if index != sick]
     pids = [cluster.members[index].pid for index in majority]
-    async with cluster.client(*majority, timeout_s=20) as client, asyncio.timeout(2 * HANG_S):
+    async with cluster.client(*majority, timeout_s=HANG_S) as client, asyncio.timeout(2 * HANG_S):
         caller = Caller(client, "k/")
         async with asyncio.TaskGroup() as tasks:
             calling = tasks.create_task(caller.run())
@@ -93,14 +91,28 @@ async def test_the_majority_goes_on_and_the_member_returns(cluster, trouble, rol
             await caller.goes_on()
             assert await client.get("lease/k/") is not None
             calling.cancel()
-    record_property("longest_pause_s", round(caller.longest_pause_s, 2))
-    assert caller.longest_pause_s <= PAUSE_S_MAX
     assert [cluster.members[index].pid for index in majority] == pids
     async with cluster.client(sick, timeout_s=HANG_S) as client, asyncio.timeout(HANG_S):
         found = {}
         while not found.keys() >= caller.written.keys():  # a learner serves only serializable reads
             found = {kv.key: kv.value for kv in await client.get_prefix("k/", serializable=True)}
         assert found.items() >= caller.written.items()
+
+
+class NeverExiting(TroubledCluster):
+    def command(self, index: int, **changed: str) -> list[str]:
+        return super().command(index, log_stall_exit=str(HOUR_S), **changed)
+
+
+async def test_the_majority_does_not_wait_for_a_leader_with_a_hung_disk_to_exit(make_cluster) -> None:
+    cluster = make_cluster(made_by=NeverExiting, heartbeat_ms=50, election_ms=500)
+    async with cluster.serving():
+        sick = await cluster.leader()
+        majority = [index for index in VOTERS if index != sick]
+        async with cluster.client(*majority, timeout_s=HANG_S) as client, hanging_flush(cluster, sick):
+            await cluster.leader(among=majority)
+            await client.put("k", "v")
+            assert (await client.get("k")).value == b"v" and cluster.members[sick].is_running
 
 
 async def test_a_member_that_has_stepped_aside_does_not_yield_to_its_copy(cluster) -> None:

@@ -64,8 +64,8 @@ def peer_urls(name):
 class _Worker:
     """Runs a node's disk jobs on the event loop."""
 
-    def __init__(self, name):
-        self._last = None
+    def __init__(self, disk):
+        self._disk, self._last = disk, None
 
     def submit(self, job, done):
         self._last = asyncio.create_task(self._run(self._last, job, done))
@@ -73,6 +73,7 @@ class _Worker:
     async def _run(self, previous, job, done):
         await (previous or asyncio.sleep(0))
         await asyncio.sleep(DISK_S)
+        await self._disk.wait()
         done(job(), None)
 
     async def stop(self):
@@ -137,6 +138,8 @@ class Sites:
     def __init__(self, root, policy, has_users):
         self.policy, self._root, self._has_users = policy, root, has_users
         self.running = {}
+        self.disks = defaultdict(asyncio.Event)
+        """By member: cleared while its disk hangs."""
         self.one_way_s, self.is_cut = ONE_WAY_S, False
         self.calls = defaultdict(set)
         """By transaction: the branches whose participants were called."""
@@ -175,6 +178,7 @@ class Sites:
         base, own = read_base(path), directory.identity
         store = open_or_rebuild(directory.state_path, base=base)
         self._names[own.node_id] = name
+        self.disks[name].set()
         node = await Node.start(
             NodeConfig(
                 data_dir=path,
@@ -186,7 +190,7 @@ class Sites:
             store,
             directory=directory,
             transport=self._network.transport(own.node_id, own.incarnation),
-            make_worker=_Worker,
+            make_worker=lambda _: _Worker(self.disks[name]),
             application_note=base,
             factories=NodeFactories(random_bits=random.getrandbits, clock_s=now_s),
         )
