@@ -8,6 +8,9 @@ import sys
 from contextlib import AsyncExitStack
 from subprocess import PIPE
 
+TIMEOUT_S = 90
+"""Only guards against a hang. tests/library/test_default_timeouts.py shows that the defaults suffice."""
+
 
 class Phase:
     """A barrier for one row: it says that it has arrived, and waits for the test."""
@@ -56,6 +59,7 @@ class Case:
                 sys.executable,
                 "-m",
                 "quorumlog",
+                f"--timeout={TIMEOUT_S}s",
                 *words,
                 stdin=PIPE,
                 stdout=PIPE,

@@ -1,4 +1,4 @@
-"""The rows for the library for services and for `quorumlog tx`, all with their default timeouts."""
+"""The rows for the library for services and for `quorumlog tx`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json
 import sqlite3
 from contextlib import closing
 from functools import partial
+from unittest import mock
 
 import pytest
 from aiohttp import web
@@ -28,11 +29,11 @@ from quorumlog import (
     create_table,
     routing,
 )
-from quorumlog.xa import REGISTRATION_TIMEOUT_S
-from tests.process.minority.case import Case
+from tests.process.minority.case import TIMEOUT_S, Case
 from tests.support.outbox_producer import Producer
 from tests.support.ports import free_port
 
+PATIENT = {"timeout_to_fail_s": 600, "request_timeout_s": TIMEOUT_S}
 QUICK_RETRIES = {"retry_interval_s": 1}
 
 
@@ -55,7 +56,7 @@ class Shop:
         app.router.add_post("/{what}", self._handle)
         server = await case.stack.enter_async_context(TestServer(app, port=free_port()))
         self.url = f"http://127.0.0.1:{server.port}"
-        self.client = await case.stack.enter_async_context(Coordinator(urls(case)))
+        self.client = await case.stack.enter_async_context(Coordinator(urls(case), timeout_s=TIMEOUT_S))
         return self
 
     async def _handle(self, request: web.Request) -> web.Response:
@@ -66,7 +67,7 @@ class Shop:
         if what == "branch" and query["op"] == "action":  # as `xa_branch` does, which would need a database
             await fault(self.case)
             ids = {name: query[name] for name in ("gid", "trans_type", "branch_id")}
-            async with Coordinator(urls(self.case), timeout_s=REGISTRATION_TIMEOUT_S) as new:
+            async with Coordinator(urls(self.case), timeout_s=TIMEOUT_S) as new:
                 await new.register(ids | {"url": query["phase2_url"]})
         self.calls.add(f"{query['branch_id']} {query['op']}")
         return web.json_response({}, status=409 if what == "refuse" else 200)
@@ -111,7 +112,7 @@ async def refused_saga(case: Case) -> None:
 async def blocking_submit(case: Case) -> None:
     shop = await Shop().open(case)
     await fault(case)
-    with SyncCoordinator(urls(case)) as client:
+    with SyncCoordinator(urls(case), timeout_s=TIMEOUT_S) as client:
         await asyncio.to_thread(client.submit, shop.saga("take"))
     await shop.expect("succeed", "01 action")
 
@@ -125,7 +126,7 @@ async def find(case: Case) -> None:
 
 async def tcc(case: Case) -> None:
     shop = await Shop().open(case)
-    async with shop.client.tcc(Tcc(gid=case.name, timeout_to_fail_s=600, **QUICK_RETRIES)) as tries:
+    async with shop.client.tcc(Tcc(gid=case.name, **PATIENT, **QUICK_RETRIES)) as tries:
         await fault(case)
         await tries.call(*[f"{shop.url}/seat"] * 3)
     await shop.expect("succeed", "01 try", "01 confirm")
@@ -134,7 +135,7 @@ async def tcc(case: Case) -> None:
 async def aborted_tcc(case: Case) -> None:
     shop = await Shop().open(case)
     with pytest.raises(KeyError):
-        async with shop.client.tcc(Tcc(gid=case.name, timeout_to_fail_s=600, **QUICK_RETRIES)) as tries:
+        async with shop.client.tcc(Tcc(gid=case.name, **PATIENT, **QUICK_RETRIES)) as tries:
             await tries.call(*[f"{shop.url}/seat"] * 3)
             await fault(case)
             raise KeyError
@@ -144,7 +145,7 @@ async def aborted_tcc(case: Case) -> None:
 async def xa(case: Case) -> None:
     """The fault begins just before the branch registers, which may be long after the call."""
     shop = await Shop().open(case)
-    async with shop.client.xa(Xa(gid=case.name, timeout_to_fail_s=600, request_timeout_s=60)) as branches:
+    async with shop.client.xa(Xa(gid=case.name, **PATIENT)) as branches:
         await branches.call(f"{shop.url}/branch")
     await shop.expect("succeed", "01 action", "01 commit")
 
@@ -153,7 +154,8 @@ async def message(case: Case) -> None:
     shop, connect, commits = await Shop().open(case), partial(sqlite3.connect, case.folder / "sender"), []
     await asyncio.to_thread(create_table, connect)
     await fault(case)
-    sent = Message(check_back=f"{shop.url}/check", gid=case.name, **QUICK_RETRIES).step(f"{shop.url}/mail")
+    sent = Message(check_back=f"{shop.url}/check", gid=case.name, **PATIENT, **QUICK_RETRIES)
+    sent.step(f"{shop.url}/mail")
     await shop.client.send(sent, connect, commits.append)
     await shop.expect("succeed", "01 action")
     assert len(commits) == 1
@@ -213,6 +215,19 @@ async def cancelled_workflow(case: Case) -> None:
     assert await client.status(case.name) == "rolled back"
 
 
+async def next_heartbeat(flows: Workflows) -> None:
+    """Wait until the coordinator has accepted a heartbeat that is not sent yet."""
+    connection, is_accepted = flows._worker.connection, asyncio.Event()
+
+    async def heartbeat(body, send=connection.heartbeat):
+        news = await send(body)
+        is_accepted.set()
+        return news
+
+    with mock.patch.object(connection, "heartbeat", heartbeat):
+        await is_accepted.wait()
+
+
 async def running_step(case: Case) -> None:
     """Its worker keeps its lease and its lock, so the other worker does not repeat the step."""
     attempts, has_begun, may_end = [], asyncio.Event(), asyncio.Event()
@@ -226,7 +241,8 @@ async def running_step(case: Case) -> None:
         await run.lock("printer")
         await run.step(work)
 
-    owner, rival = Workflows(case.name, urls(case)), Workflows(case.name, urls(case)[1:])
+    owner = Workflows(case.name, urls(case), patience_s=TIMEOUT_S)
+    rival = Workflows(case.name, urls(case)[1:], patience_s=TIMEOUT_S)
     workflow, _ = owner.workflow(job), rival.workflow(job)
     async with owner, rival:
         await workflow.start(case.name)
@@ -234,6 +250,7 @@ async def running_step(case: Case) -> None:
         await fault(case)
         await workflow.schedule(case.name, Schedule("@yearly"))
         await workflow.unschedule(case.name)
+        await next_heartbeat(owner)
         await case.recovery()
         may_end.set()
         await workflow.result(case.name)
@@ -241,7 +258,7 @@ async def running_step(case: Case) -> None:
 
 
 async def blocking_worker_and_client(case: Case) -> None:
-    flows, steps = SyncWorkflows(case.name, urls(case)), []
+    flows, steps = SyncWorkflows(case.name, urls(case), patience_s=TIMEOUT_S), []
 
     @flows.workflow
     def job(run) -> None:

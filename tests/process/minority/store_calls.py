@@ -9,11 +9,10 @@ from unittest import mock
 from kvstore.client import Client, Compare, Put, Range, SyncClient, Txn, prefix_range
 from ngrpc import client as channels
 from ngrpc.addresses import parse_target
-from tests.process.minority.case import Case
+from tests.process.minority.case import TIMEOUT_S, Case
 
-TIMEOUT_S = 40
-TIMEOUT = f"--timeout={TIMEOUT_S}s"
-TTL_S = 15
+TTL_S = 30
+"""A row waits a third of this for a renewal. tests/sites/test_pauses.py has the default."""
 
 
 async def connected(case: Case, endpoints=None, **options) -> Client:
@@ -216,7 +215,7 @@ async def one_name_for_all_nodes(case: Case) -> None:
 async def command_put(case: Case) -> None:
     await connected(case)
     await case.fault()
-    await case.command("put", case.name, "new", TIMEOUT)
+    await case.command("put", case.name, "new")
     await assert_written_once(case)
 
 
@@ -252,8 +251,8 @@ ROWS = [
     returns("storage_upgrade", lambda client, _: client.storage_upgrade()),
     returns("backup", backup),
     command_put,
-    prints("get", f"get KEY {TIMEOUT}", "old"),
-    prints("lock", f"lock KEY {TIMEOUT} -- echo held", "held"),
-    prints("lease_revoke", f"lease revoke LEASE {TIMEOUT}", "revoked"),
-    prints("snapshot_save", f"snapshot save FILE {TIMEOUT}", "SHA-256"),
+    prints("get", "get KEY", "old"),
+    prints("lock", "lock KEY -- echo held", "held"),
+    prints("lease_revoke", "lease revoke LEASE", "revoked"),
+    prints("snapshot_save", "snapshot save FILE", "SHA-256"),
 ]

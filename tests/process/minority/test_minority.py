@@ -14,7 +14,7 @@ import pytest
 from kvstore.client import connection
 from quorumlog_cli.testing import LocalCluster
 from tests.process.minority import service_calls, store_calls
-from tests.process.minority.case import Case
+from tests.process.minority.case import TIMEOUT_S, Case
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +56,7 @@ async def test_every_call_survives(quorumlog_cluster, fault, tmp_path, monkeypat
 
     async def between(phases, action):
         try:
-            async with asyncio.timeout(100):
+            async with asyncio.timeout(2 * TIMEOUT_S):
                 for phase in phases.values():
                     await phase.arrived.wait()
         except TimeoutError:
@@ -66,7 +66,7 @@ async def test_every_call_survives(quorumlog_cluster, fault, tmp_path, monkeypat
         for phase in phases.values():
             phase.released.set()
 
-    async with asyncio.timeout(300), asyncio.TaskGroup() as rows:
+    async with asyncio.timeout(5 * TIMEOUT_S), asyncio.TaskGroup() as rows:
         for row in (row for table in TABLES for row in table.ROWS):
             folder = tmp_path / row.__name__
             folder.mkdir()
