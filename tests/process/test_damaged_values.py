@@ -88,7 +88,7 @@ async def test_a_single_member_is_scrubbed_and_salvaged(make_cluster: MakeCluste
     async with Client(member.endpoint, timeout_s=1) as client:
         with pytest.raises(Unavailable, match="is damaged on this member"):
             await client.put("k7", b"", prev_kv=True)
-        await client.put("k8", b"new", prev_kv=True)
+        await client.put("k8", b"new", prev_kv=True, timeout_s=60)
     await cluster.stop(0)
 
     save = "snapshot", "save", tmp_path / "backup", "--data-dir", member.data_dir

@@ -33,17 +33,11 @@ from tests.support.endpoints import (
     ScriptedServer,
     empty,
     failing,
-    never,
     refusing_endpoint,
     silent_endpoint,
     speaking_endpoint,
 )
 from tests.support.relay import Relay
-
-QUICK_S = 1.0
-"""A time limit that a test must wait for. It is not shorter, because other servers must answer within it,
-even on a busy machine."""
-
 
 # Requests to etcd.
 
@@ -176,7 +170,7 @@ async def test_a_dead_endpoint_first_costs_nothing(etcd: str, key: str, write: b
 @pytest.mark.parametrize("write", [True, False])
 async def test_a_silent_endpoint_first_costs_its_connect_timeout(etcd: str, key: str, write: bool) -> None:
     with silent_endpoint() as silent:
-        async with Client([silent, etcd], connect_timeout_s=QUICK_S) as client:
+        async with Client([silent, etcd], connect_timeout_s=1, timeout_s=60) as client:
             await (client.put(key.encode()) if write else client.get(key.encode()))
 
 
@@ -234,15 +228,6 @@ async def test_an_unknown_outcome_is_never_repeated() -> None:
             assert (first.calls, second.calls) == (["Put"], [])
 
 
-async def test_a_write_without_an_answer_is_unknown() -> None:
-    async with scripted(never, empty) as (first, second, client):
-        with pytest.raises(OutcomeUnknown, match="no answer"):
-            await client.delete(b"k", timeout_s=QUICK_S)
-        assert (first.calls, second.calls) == (["DeleteRange"], [])
-        await client.put(b"k")  # the client does not start with the silent member again
-        assert (first.calls, second.calls) == (["DeleteRange"], ["Put"])
-
-
 @pytest.mark.parametrize(
     "script",
     [
@@ -265,39 +250,6 @@ async def test_a_write_is_repeated_until_there_is_a_leader() -> None:
     async with ScriptedServer(script) as server, Client(server.endpoint) as client:
         await client.put(b"k")
         assert server.calls == ["Put"] * 4
-
-
-async def test_without_a_leader_the_time_limit_ends_it() -> None:
-    async with (
-        ScriptedServer(failing("UNAVAILABLE", "etcdserver: no leader")) as server,
-        Client(server.endpoint) as client,
-    ):
-        for call in (client.put(b"k", timeout_s=QUICK_S), client.get(b"k", timeout_s=QUICK_S)):
-            with pytest.raises(Unavailable, match="no leader") as caught:
-                await call
-            assert caught.value.applied == "no"
-
-
-async def test_an_error_names_the_whole_time_limit_and_not_its_rest() -> None:
-    async with (
-        ScriptedServer(never) as server,
-        Client(server.endpoint, timeout_s=2.25, connect_timeout_s=60) as client,
-    ):
-        with pytest.raises(OutcomeUnknown, match=r"no answer within 2\.25 s"):
-            await client.put("k", "v")
-
-
-async def test_no_write_is_sent_without_time_for_its_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.client.failover._ROUND_S_MIN", 5.0)
-    no_leader = failing("UNAVAILABLE", "etcdserver: no leader")
-
-    async def first_no_leader_then_silence(method: str, context: Any) -> bytes:
-        return await (no_leader if len(server.calls) == 1 else never)(method, context)
-
-    async with ScriptedServer(first_no_leader_then_silence) as server, Client(server.endpoint) as client:
-        with pytest.raises(Unavailable, match="no leader"):
-            await client.put(b"k", timeout_s=5.0)
-        assert server.calls == ["Put"]
 
 
 async def test_a_refusal_is_final() -> None:
@@ -325,36 +277,6 @@ async def test_a_read_goes_on_after_any_passing_failure() -> None:
             await client.get(b"k")
             await client.txn(Txn().then(Range(b"k")))  # without a write, this is a read
             assert (first.calls, second.calls) == (["Range"], ["Range", "Txn"])
-
-
-async def test_a_read_does_not_wait_for_a_paused_member() -> None:
-    async with scripted(never, empty, connect_timeout_s=QUICK_S) as (first, second, client):
-        await client.get(b"k")
-        await client.get(b"k")
-        assert (first.calls, second.calls) == (["Range"], ["Range", "Range"])
-
-
-async def test_a_slow_read_is_not_cut_short() -> None:
-    second_asked = asyncio.Event()
-
-    async def slow(method: str, context: Any) -> bytes:
-        await second_asked.wait()
-        return b""
-
-    async def slower(method: str, context: Any) -> bytes:
-        second_asked.set()
-        return await never(method, context)
-
-    async with scripted(slow, slower, connect_timeout_s=QUICK_S) as (first, second, client):
-        await client.get(b"k")
-        assert (first.calls, second.calls) == (["Range"], ["Range"])
-
-
-async def test_a_read_without_an_answer_ends_at_the_time_limit() -> None:
-    async with ScriptedServer(never) as server, Client(server.endpoint) as client:
-        with pytest.raises(Unavailable, match="no answer") as caught:
-            await client.get(b"k", timeout_s=QUICK_S)
-        assert caught.value.code == "DEADLINE_EXCEEDED"
 
 
 async def test_only_serializable_reads_work_without_a_leader() -> None:

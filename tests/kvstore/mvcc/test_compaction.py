@@ -208,7 +208,7 @@ async def test_the_removal_slows_down_while_the_loop_has_other_work(
         assert sweeping._due_s >= begin_s + 0.002 * sweeping._pause_slices
         return sweeping._pause_slices
 
-    in_time = -1.0
+    in_time = -3600.0
     assert pause_after(in_time) == 1.0
     assert [pause_after(0.1) for _ in range(5)] == [2.0, 4.0, 4.0, 4.0, 4.0]
     assert 1.0 < pause_after(in_time) < 4.0

@@ -14,36 +14,10 @@ from raft.runtime.factories import NodeFactories
 from raft.transport.memory_network import DROP
 from tests.raft.runtime.job_cluster import Jobs
 from tests.support.raft.cluster import steady
+from tests.support.raft.loop_worker import LoopWorker
 from tests.support.virtual_loop import run_virtually
 
 ONE_WAY_S = 0.02
-
-
-class LoopWorker:
-    """Runs a node's disk jobs on the event loop."""
-
-    def __init__(self, job_s: float = 0.0) -> None:
-        self._job_s = job_s
-        self._free_s = 0.0
-
-    def submit(self, job: Callable, done: Callable) -> None:
-        loop = asyncio.get_running_loop()
-        if not self._job_s:
-            loop.call_soon(self._run, job, done)
-            return
-        self._free_s = max(self._free_s, loop.time()) + self._job_s
-        loop.call_at(self._free_s, self._run, job, done)
-
-    def _run(self, job: Callable, done: Callable) -> None:
-        try:
-            result = job()
-        except Exception as error:
-            done(None, error)
-        else:
-            done(result, None)
-
-    async def stop(self) -> None:
-        await asyncio.sleep(max(self._free_s + self._job_s - asyncio.get_running_loop().time(), 0))
 
 
 class VirtualJobs(Jobs):

@@ -46,7 +46,6 @@ def policy(requirement: AckRequirement = TWO, **settings: Any) -> AckPolicy:
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> Any:
-    # A transfer is given up after an election timeout: two syncs of a busy disk must fit in.
     async with GrowingCluster(tmp_path, election_timeout_ticks=40) as made:
         for node in made.nodes.values():
             steady(node)

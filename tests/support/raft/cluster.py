@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -10,11 +11,15 @@ from pathlib import Path
 from typing import Any
 
 from raft import DataDirectory, InitialMember, MemoryNetwork, Node, NodeConfig, NodeId, Role
+from raft.runtime.factories import NodeFactories
 from tests.support.ports import free_ports
+from tests.support.raft.loop_worker import LoopWorker
 from tests.support.raft.machines import DictMachine, Shelf, ShelfMachine
+from tests.support.virtual_loop import VirtualLoop
 
 TICK_S = 0.02
 ELECTION_TICKS = 10
+DISK_S = 0.001
 
 
 async def until(condition: Callable[[], Any], what: str, timeout_s: float = 120.0) -> Any:
@@ -24,6 +29,15 @@ async def until(condition: Callable[[], Any], what: str, timeout_s: float = 120.
         assert time.monotonic() < end, f"not within {timeout_s} s: {what}"
         await asyncio.sleep(0.005)
     return found
+
+
+async def start_node(config: NodeConfig, machine: Any, **options: Any) -> Node:
+    """Like `Node.start`. On virtual time, the node gets the loop's clock and no threads."""
+    loop = asyncio.get_running_loop()
+    if isinstance(loop, VirtualLoop):
+        factories = NodeFactories(random_bits=random.getrandbits, clock_s=loop.time)
+        options |= {"make_worker": lambda _: LoopWorker(DISK_S), "factories": factories}
+    return await Node.start(config, machine, **options)
 
 
 def steady(node: Node) -> Node:
@@ -99,7 +113,7 @@ class Cluster:
         """Start a node with an empty state machine, into which the log is replayed."""
         machine = self.machines[node_id] = self.make_machine(node_id)
         transport = self.network.transport(node_id) if self.network is not None else None
-        node = steady(await Node.start(self.config(node_id), machine, transport=transport))
+        node = steady(await start_node(self.config(node_id), machine, transport=transport))
         self.nodes[node_id] = node
         return node
 
@@ -159,7 +173,7 @@ class GrowingCluster(Cluster):
         directory.close()
         machine = self.machines[node_id] = self.make_machine(node_id)
         assert self.network is not None
-        self.nodes[node_id] = node = await Node.start(
+        self.nodes[node_id] = node = await start_node(
             self.config(node_id, name=f"n{node_id}", peer_urls=(url(node_id),)),
             machine,
             transport=self.network.transport(node_id, incarnation=node_id),
@@ -169,7 +183,7 @@ class GrowingCluster(Cluster):
     async def start(self, node_id: NodeId) -> Node:
         assert self.network is not None
         machine = self.machines[node_id] = self.make_machine(node_id)
-        self.nodes[node_id] = node = await Node.start(
+        self.nodes[node_id] = node = await start_node(
             self.config(node_id), machine, transport=self.network.transport(node_id, incarnation=node_id)
         )
         return node
