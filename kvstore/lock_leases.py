@@ -17,7 +17,13 @@ _RANDOM_BITS: Final = 40
 LOCK_LEASES: Final = range(0x716C6F << _RANDOM_BITS, 0x716C70 << _RANDOM_BITS)
 """The ids of such leases. All other leases get smaller ones."""
 
+KEPT_ALIVE_LEASES: Final = range(0x716C6E << _RANDOM_BITS, LOCK_LEASES.start)
+"""The ids of the other leases that kvstore.client keeps alive. They are ordinary leases to a member, but an
+undo spares their keys (`kvstore.client.held_keys`)."""
 
-def new_lease(*, is_for_lock: bool = False) -> int:
+_PLAIN_LEASES: Final = range(1, KEPT_ALIVE_LEASES.start)
+
+
+def new_lease(ids: range = _PLAIN_LEASES) -> int:
     """Return a new lease id. A client recognizes its grant by it, so `random.seed` must not affect it."""
-    return secrets.choice(LOCK_LEASES if is_for_lock else range(1, LOCK_LEASES.start))
+    return secrets.choice(ids)

@@ -17,6 +17,9 @@ from kvstore.key_ranges import RESERVED_PREFIX, KeyRange
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit for a response of the watch: room for two million deletes. Beyond it, fragments are requested."""
 
+_MOVED_KEYS_MAX: Final = 100_000
+"""`moved_keys` collects its result in memory."""
+
 _CAUGHT_UP_TEXT: Final = "all earlier events were sent"
 """The end of the reason for cancelling a watch, if the watch lacks only one revision that is too large."""
 
@@ -56,6 +59,31 @@ async def history(
             f"the list may lack changes up to revision {gap.revision} ({gap.reason}): select fewer keys",
             code="RESOURCE_EXHAUSTED",
         )
+
+
+async def moved_keys(past: Past, keys: KeyRange, after: int, through: int) -> set[bytes] | None:
+    """Return the keys of a range that were deleted between two revisions by a txn that also put a key there.
+    The end of a lease never does that. Return None if there are too many changes to tell."""
+    moved: set[bytes] = set()
+    deleted: list[bytes] = []
+    revision, has_put = 0, False
+    try:
+        async with aclosing(past.changes(keys, after, through, response_bytes_max=RESPONSE_BYTES_MAX)) as kvs:
+            async for kv in kvs:
+                if kv.mod_revision != revision:
+                    revision, has_put, deleted = kv.mod_revision, False, []
+                if kv.version:
+                    has_put = True
+                elif not kv.key.startswith(RESERVED_PREFIX):
+                    deleted.append(kv.key)
+                if has_put:
+                    moved.update(deleted)
+                    deleted.clear()
+                if len(moved) + len(deleted) > _MOVED_KEYS_MAX:
+                    return None
+    except RequestRefused:
+        return None
+    return moved
 
 
 async def _events(past: Past, key: bytes, range_end: bytes) -> AsyncGenerator[HistoryEvent, None]:

@@ -21,7 +21,7 @@ from kvstore.client.arguments import build, check_seconds
 from kvstore.client.errors import ClientError, Fault, RequestRefused
 from kvstore.client.failover import Failover
 from kvstore.client.renewal_streams import RenewalStreams
-from kvstore.lock_leases import new_lease
+from kvstore.lock_leases import KEPT_ALIVE_LEASES, LOCK_LEASES, new_lease
 from kvstore.pb import rpc_pb2
 
 logger = logging.getLogger(__name__)
@@ -122,7 +122,7 @@ class Lease:
     async def _grant(self) -> float:
         """Get a new lease, and return the time from which its TTL counts."""
         sent_s, self._slept_s = self._now_s(), slept_s()
-        lease_id = new_lease(is_for_lock=self.is_revoked_if_lost)
+        lease_id = new_lease(LOCK_LEASES if self.is_revoked_if_lost else KEPT_ALIVE_LEASES)
         request = build(rpc_pb2.LeaseGrantRequest, TTL=self.ttl_s, ID=lease_id)
         response, _ = await self._calls.write(wire.LEASE_GRANT, request)
         self.id, self.ttl_s = response.ID, response.TTL

@@ -10,6 +10,10 @@ Each key that they have put or deleted is judged by its value and lease now. The
 An undo that would be partial is a *conflict*, and is refused unless the caller accepts a part. An ended lease
 is no conflict if all keys in the last two rows are absent: then no value is lost, and no wrong one stays.
 
+An undo of all revisions since one also meets what other clients have done meanwhile. It leaves two kinds of
+keys alone, without a conflict: those of locks, elections and registrations (held_keys.py), and those that
+have *expired*. Such a key is absent, its former lease has ended, and no txn has moved it to another key.
+
 A first pass judges all keys, checks that the user may write them, and writes nothing. If the writes fit into
 one txn, that is sent. Otherwise a second pass judges the keys again, and sends a txn for each page. Every txn
 requires that its keys are still as they were judged.
@@ -41,6 +45,8 @@ from kvstore.client.errors import (
     is_too_large,
 )
 from kvstore.client.failover import Failover
+from kvstore.client.held_keys import is_held, is_released_by_delete
+from kvstore.client.history import moved_keys
 from kvstore.client.operations import LARGEST_INT64, TXN_OPERATIONS_MAX, Compare, Delete, Put, Txn
 from kvstore.client.probe import probe
 from kvstore.client.readable import has_unreadable_keys, readable_ranges
@@ -103,6 +109,8 @@ class UndoResult:
     """The acknowledgements of the last txn."""
     first_revision: int = 0
     """The revision of the first txn. To take the undo back, pass the one before it to `Client.undo_to`."""
+    held: UndoKeys = field(default_factory=UndoKeys)
+    """Keys of locks, elections and registrations, which `Client.undo_to` has left to their holders."""
 
     @property
     def undone(self) -> int:
@@ -200,8 +208,13 @@ class Undo:
         self._skip_changed = skip_changed
         self._progress = progress or (lambda *_: None)
         self._is_restricted = False
-        self._spares_reserved = False
-        """Whether the coordinator's records are outside the job, as for a delete of a range."""
+        self._range: KeyRange | None = None
+        """The keys that return to a revision; None if one revision is reversed."""
+        self._has_read_moves = False
+        self._moved: set[bytes] | None = None
+        """The keys of that range that a txn may have moved; None if any may have been."""
+        self._unrestorable = UndoKeys()
+        """The keys of the result's `lease_ended` that have not merely expired."""
         self._has_values_to_remove = False
         """Whether a complete undo would delete or overwrite an existing key."""
         self._compared = 0
@@ -219,7 +232,7 @@ class Undo:
     async def return_to(self, revision: int, keys: KeyRange) -> UndoResult:
         _check_revision(revision)
         self._after, self._through = revision, await self._newest_revision(keys[0], at_least=revision)
-        self._spares_reserved = not keys[0].startswith(RESERVED_PREFIX)
+        self._range = keys
         return await self._run(self._narrowed([keys]))
 
     async def _run(self, search: Awaitable[Sequence[KeyRange]]) -> UndoResult:
@@ -317,7 +330,7 @@ class Undo:
             self._result.restored, self._result.deleted = UndoKeys(), UndoKeys()
             await self._write(writes)
             return
-        self._result = UndoResult(is_restricted=self._is_restricted)
+        self._result, self._unrestorable = UndoResult(is_restricted=self._is_restricted), UndoKeys()
         async with aclosing(self._pages(ranges)) as pages:
             async for page in pages:
                 await self._write(page)
@@ -361,17 +374,30 @@ class Undo:
         }
         for key in keys:
             before, now = befores.get(key), nows.get(key)
+            is_lease_gone = before is not None and has_ended.get(before.lease, False)
             if _content(now) == _content(before):
                 result.already_undone._add(key)
+            elif is_lease_gone and now is None and await self._has_expired(key):
+                result.lease_ended._add(key)
+            elif self._range and _is_left_to_holder(before, now):
+                result.held._add(key)
             elif bool(now) != bool(run[key]) or _content(now) != _content(lefts.get(key)):
                 result.changed._add(key)
             else:
                 self._has_values_to_remove |= now is not None
-                if before and has_ended.get(before.lease):
+                if is_lease_gone:
+                    self._unrestorable._add(key)
                     result.lease_ended._add(key)
                 else:
                     writes.append(_Write(key, before, run[key], now.mod_revision if now else 0))
         return writes
+
+    async def _has_expired(self, key: bytes) -> bool:
+        """`key` is absent, and its former lease has ended."""
+        if self._range and not self._has_read_moves:
+            self._moved = await moved_keys(self._past, self._range, self._after, self._through)
+            self._has_read_moves = True
+        return self._moved is not None and key not in self._moved
 
     async def _write(self, writes: Sequence[_Write]) -> None:
         """Write one page. Judge it again after a race, and split it if the server's limits are lower."""
@@ -438,8 +464,8 @@ class Undo:
     def _refuse_conflict(self) -> None:
         found = UndoResult(changed=self._result.changed, is_restricted=self._is_restricted)
         if self._has_values_to_remove:
-            found.lease_ended = self._result.lease_ended
-        if not self._spares_reserved:
+            found.lease_ended = self._unrestorable
+        if not self._range or self._range[0].startswith(RESERVED_PREFIX):  # else spared, as by a range delete
             found.reserved = self._result.reserved
         if not self._skip_changed and (
             found.changed.count or found.lease_ended.count or found.reserved.count
@@ -452,6 +478,13 @@ def _check_revision(revision: int) -> None:
         raise TypeError(f"revision must be int, not {type(revision).__name__}")
     if revision < 1:
         raise ValueError("revision must be at least 1")
+
+
+def _is_left_to_holder(before: KeyValue | None, now: KeyValue | None) -> bool:
+    """Return whether a return to `before` would take a key from its holder, or revive a released lock."""
+    if now is None:
+        return before is not None and is_released_by_delete(before)
+    return is_held(now) and (before is None or before.lease != now.lease)
 
 
 def _content(kv: KeyValue | None) -> tuple[bytes, int] | None:

@@ -22,7 +22,8 @@ _HELP = """\
 Reverse the put, delete or txn of REVISION by a new write. `quorumlog history` shows the revisions.
 
 With --to, return KEY or a prefix to how it was at REVISION. That reverses all later writes, whoever made
-them, and deletes the keys that were created since.
+them, and deletes the keys that were created since. It lists and skips expired keys, and the leased keys of
+locks, elections and services/. A lock of your own design may count as a key with a TTL: try --dry-run first.
 
 If only a part can be undone, the command says why, changes nothing and exits with 1, unless you pass
 --skip-changed. For example, a key whose value or lease has changed since is never overwritten. A deleted key
@@ -41,7 +42,7 @@ examples:
   quorumlog undo 42 --skip-changed
   quorumlog undo 42 --prefix users/        only a part of what the revision did
   quorumlog undo --to 41 config/db         one key, as it was at revision 41
-  quorumlog undo --to 41 --prefix users/
+  quorumlog undo --to 41 users/ --prefix   the same as --prefix users/
 """
 
 _COMMAND: Final = "quorumlog undo"
@@ -53,6 +54,7 @@ _OUTCOMES: Final = {
     "already_undone": "already undone",
     "changed": "changed since",
     "lease_ended": "lease has ended",
+    "held": "lock or registration",
     "reserved": "coordinator's record",
 }
 """The fields of a result that list keys, and the label of each key in the output."""
@@ -64,13 +66,16 @@ def add_arguments(subparsers: Any) -> None:
     parser.add_argument(
         "revision", metavar="REVISION|KEY", nargs="?", help="the revision of the write; with --to, a key"
     )
+    parser.add_argument("key", metavar="KEY", nargs="?", help="after REVISION: the prefix for --prefix")
     parser.add_argument(
         "--to", metavar="REVISION", type=count, help="return KEY or PREFIX to how it was at this revision"
     )
     parser.add_argument(
         "--skip-changed", action="store_true", help="leave the keys that cannot be undone, and undo the rest"
     )
-    parser.add_argument("--prefix", help="undo only the keys that begin with PREFIX")
+    parser.add_argument(
+        "--prefix", nargs="?", const=True, help="undo only the keys that begin with PREFIX, or with KEY"
+    )
     parser.add_argument("--dry-run", action="store_true", help="list what would be done, and write nothing")
     parser.add_argument("--hex", action="store_true", help="keys are hexadecimal")
 
@@ -82,7 +87,15 @@ class _Target(NamedTuple):
 
 
 def _target(args: argparse.Namespace) -> _Target:
-    revision, key, prefix = args.to, args.revision, args.prefix
+    words = [word for word in (args.revision, args.key) if word is not None]
+    prefix = args.prefix
+    if prefix is True:
+        if len(words) < (2 if args.to is None else 1):
+            raise UsageError("give a revision and a prefix, as in `undo 42 users/ --prefix`")
+        prefix = words.pop()
+    if len(words) > 1:
+        raise UsageError("too many arguments: give REVISION, REVISION KEY --prefix, or --to REVISION KEY")
+    revision, key = args.to, words[0] if words else None
     if revision is None:
         try:
             revision, key = count(key or ""), None
@@ -168,7 +181,7 @@ def _print(args: argparse.Namespace, output: Output, result: UndoResult, *, is_r
     else:
         shows_all = is_refused or args.dry_run or output.is_table
         for name, keys in outcomes.items():
-            if shows_all or name in ("changed", "lease_ended"):
+            if shows_all or name in ("changed", "lease_ended", "held"):
                 _print_keys(output, _OUTCOMES[name], keys)
         if not is_refused:
             output.line(_summary(args, result))
@@ -199,6 +212,7 @@ def _summary(args: argparse.Namespace, result: UndoResult) -> str:
         "{} already undone": result.already_undone,
         "skipped {} changed since": result.changed,
         "skipped {} whose lease has ended": result.lease_ended,
+        "skipped {} of locks or registrations": result.held,
         f"spared {{}} below {RESERVED_PREFIX.decode()}": result.reserved,
     }
     parts = [phrase.format(number_of_keys(keys.count)) for phrase, keys in phrases.items() if keys.count]

@@ -123,6 +123,8 @@ def test_put_with_a_ttl(store: str) -> None:
         (("put", "k", "v", "--ttl", "5", "--lease", "1"), "excludes --lease"),
         (("put", "k", "v", "--ttl", "5", "--ack", "leader"), "only KEY and VALUE"),
         (("undo", "0"), "at least 1"),
+        (("undo", "3", "--prefix"), "a revision and a prefix"),
+        (("undo", "--to", "3", "a", "b"), "too many arguments"),
         (("undo",), "give REVISION"),
         (("undo", "--to", "3"), "either KEY or --prefix"),
         (("undo", "--to", "3", "a", "--prefix", "b"), "either KEY or --prefix"),
@@ -142,6 +144,19 @@ def test_undo_to_a_revision(store: str) -> None:
     assert ok(quorumlog("undo", "--to", "4", "a", endpoints=store)) == "restored 1 key (revision 7)\n"
     assert ok(quorumlog("undo", "--to", "1", "--prefix", "c", endpoints=store)).startswith("deleted 2 keys")
     assert ok(quorumlog("get", "", "--prefix", endpoints=store)) == "a\nA\n"
+
+
+def test_undo_to_lists_the_locks_that_it_leaves(store: str) -> None:
+    with SyncClient(store, timeout_s=60) as client, client.lock("a", ttl_s=600) as lock:
+        client.put("a", "wrong")
+        assert ok(quorumlog("undo", "--to", "4", "a", "--prefix", endpoints=store)) == (
+            f"lock or registration: {lock.key.decode()}\n"
+            "restored 1 key, skipped 1 key of locks or registrations (revision 7)\n"
+        )
+
+
+def test_the_prefix_may_precede_its_flag(store: str) -> None:
+    assert ok(quorumlog("undo", "4", "c", "--prefix", endpoints=store)) == "deleted 1 key (revision 5)\n"
 
 
 def test_undo_of_a_move_keeps_the_only_copy(store: str) -> None:

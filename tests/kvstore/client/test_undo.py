@@ -220,6 +220,44 @@ async def test_a_key_whose_lease_has_ended_is_reported(
     assert await contents(client, key) == {"plain": b""}
 
 
+async def test_undo_to_takes_nothing_from_a_holder(client: Client, key: str) -> None:
+    old, session = await client.lease_grant(600), await client.lease_grant(600)
+    service, released = f"services/{key}", f"{key}released/{session:x}"
+    first = Txn().then(Put(key, "good"), Put(service, lease=old), Put(released, lease=session))
+    good = (await client.txn(first)).header.revision
+    await client.lease_revoke(old)
+    async with client.lock(key + "lock", ttl_s=600) as lock, client.lease(600) as lease:
+        held = {service: session, f"{key}etcd/{session:x}": session, key + "worker": lease.id}
+        puts = (Put(name, lease=lease_id) for name, lease_id in held.items())
+        await client.txn(Txn().then(*puts, Delete(released), Put(key, "bad"), Put(key + "ttl", ttl_s=600)))
+        done = await client.undo_to(good, prefix="")
+        assert set(done.held.keys) == {lock.key, *map(str.encode, [*held, released])}
+        assert (done.restored.keys, done.deleted.keys) == ([key.encode()], [f"{key}ttl".encode()])
+        assert await client.get(lock.key) and not await client.get(released)
+    await client.lease_revoke(session)
+
+
+async def test_undo_to_gives_a_holder_its_deleted_key_back(client: Client, key: str) -> None:
+    async with client.lock(key, ttl_s=600) as lock:
+        await client.delete_prefix(key)
+        assert (await client.undo_to(lock.token, prefix=key)).restored.keys == [lock.key]
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+async def test_an_expired_key_does_not_block_undo_to(client: Client, key: str, is_moved: bool) -> None:
+    lease = await client.lease_grant(600)
+    first = Txn().then(Put(key, "good"), Put(key + "token", lease=lease), Put(key + "draft", lease=lease))
+    good = (await client.txn(first)).header.revision
+    await client.txn(Txn().then(*[Delete(key + "draft")] * is_moved, Put(key, "bad"), Put(key + "post")))
+    await client.lease_revoke(lease)
+    if is_moved:
+        with pytest.raises(UndoConflict) as conflict:
+            await client.undo_to(good, prefix=key)
+        assert conflict.value.result.lease_ended.keys == [f"{key}draft".encode()]
+    assert (await client.undo_to(good, prefix=key, skip_changed=is_moved)).lease_ended.count == 2
+    assert await contents(client, key) == {"": b"good"}
+
+
 async def test_the_coordinators_records_are_spared(client: Client, key: str) -> None:
     record = RESERVED_PREFIX + key.encode()
     revision = (await client.txn(Txn().then(Put(record), Put(key)), repair=True)).header.revision

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from itertools import count
+from itertools import count, pairwise
 
 import pytest
 from hypothesis import example, given
@@ -129,10 +129,15 @@ async def check_undo(world: World, position: int, is_to: bool, races: list) -> N
         assert races and error.result.undone == len(written) > 0
         return
     assert result.undone == len(written)
-    assert not (result.lease_ended.count and overwritten)
+    assert is_to or not (result.lease_ended.count and overwritten)
     end = await world.state()
     for name in (differing(before, left) & differing(before, end)) - raced:
-        assert name not in end and not world.is_alive(before[name]) and not overwritten
+        assert name not in end and not world.is_alive(before[name])
+        was_moved = any(
+            name in old and name not in new and new.items() - old.items()
+            for old, new in pairwise(world.states[each] for each in range(revision - 1, revisions[-1] + 1))
+        )
+        assert not overwritten or (is_to and not was_moved)
 
 
 @pytest.mark.parametrize("page_keys", [128, pytest.param(1, marks=pytest.mark.slow)])
