@@ -106,6 +106,9 @@ STORAGE_UPGRADE: Final = Method(
 STORAGE_ESTIMATE: Final = Method(
     "/quorumlogpb.Storage/Estimate", storage_pb2.StorageEstimateResponse, False, _UNWATCHED
 )
+HISTORY_SOURCE: Final = Method(
+    "/quorumlogpb.History/Source", history_pb2.HistorySourceResponse, False, _HEDGE
+)
 HISTORY_READABLE: Final = Method(
     "/quorumlogpb.History/Readable", history_pb2.HistoryReadableResponse, False, _HEDGE
 )

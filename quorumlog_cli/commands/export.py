@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 from quorumlog_cli.commands.key_scan import RESPONSE_BYTES_MAX, KeyScan, add_scan_options
@@ -14,17 +15,21 @@ from quorumlog_cli.console.progress import Progress
 from quorumlog_cli.console.runner import run
 
 if TYPE_CHECKING:
-    from kvstore.client import Client
+    from kvstore.client import Client, KeyValue
 
 _COMMAND = "quorumlog export"
+
+_PENDING_KEYS_MAX = 1000
+_PENDING_BYTES_MAX = 4 * 1024 * 1024
+"""Keys wait in memory, so that the TTLs of their leases can be requested concurrently."""
 
 _HELP = """\
 Print all keys, or KEY, or the keys from KEY up to but excluding RANGE_END, as they are at one revision.
 `quorumlog import` reads the result.
 
 It is text that you can diff and edit: one line of JSON for each key, in the order of the keys. Binary data is
-in base64. The leases of these keys follow, each with its TTL. History and users are not exported: for a
-backup, use `quorumlog snapshot save`.
+in base64. The line of a key with a lease also has its TTL and its origin. History and users are not exported:
+for a backup, use `quorumlog snapshot save`.
 """
 
 _EXAMPLES = """\
@@ -51,6 +56,7 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def run_export(args: argparse.Namespace) -> Exit:
+    from kvstore.client.source import source_of
     from quorumlog_cli.exports import formats
     from quorumlog_cli.exports.leases import for_each_lease
 
@@ -62,17 +68,22 @@ def run_export(args: argparse.Namespace) -> Exit:
         found = await client.range(key, range_end, revision=args.rev, count_only=True)
         revision = args.rev or found.header.revision
         scan = KeyScan(client, key, range_end, revision=revision, include_reserved=args.include_reserved)
+        source = await source_of(client)
         output.line(formats.first_line(revision))
-        exported, leases = 0, set[int]()
+        exported, ttls = 0, {0: 0}
         with Progress() as progress:
-            async for kv in scan:
-                output.line(formats.entry_line(kv))
-                exported += 1
-                leases.add(kv.lease)
+            async for batch in _batches(scan):
+                unknown = {kv.lease for kv in batch if kv.lease not in ttls}
+                for lease, status in (await for_each_lease(client.lease_status, unknown)).items():
+                    ttls[lease] = status.ttl_s if status else 0
+                for kv in batch:
+                    restored_from = source.cluster_at(kv.mod_revision)
+                    output.line(
+                        formats.entry_line(kv, ttls[kv.lease], found.header.cluster_id, restored_from)
+                    )
+                exported += len(batch)
                 if not output.is_terminal:
                     progress.bar("exporting", exported / found.count)
-        for lease, status in (await for_each_lease(client.lease_status, sorted(leases - {0}))).items():
-            output.line(formats.lease_line(lease, status.ttl_s if status else 0, found.header.cluster_id))
         output.line(formats.LAST_LINE)
         if scan.has_hidden:
             complain(_COMMAND, "note: left out the coordinator's records; --include-reserved exports them")
@@ -82,3 +93,16 @@ def run_export(args: argparse.Namespace) -> Exit:
         return Exit.OK
 
     return run(args, action, is_write=False, response_bytes_max=RESPONSE_BYTES_MAX)
+
+
+async def _batches(scan: KeyScan) -> AsyncIterator[list[KeyValue]]:
+    batch: list[KeyValue] = []
+    size_bytes = 0
+    async for kv in scan:
+        batch.append(kv)
+        size_bytes += len(kv.key) + len(kv.value)
+        if len(batch) == _PENDING_KEYS_MAX or size_bytes >= _PENDING_BYTES_MAX:
+            yield batch
+            batch, size_bytes = [], 0
+    if batch:
+        yield batch

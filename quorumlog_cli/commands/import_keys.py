@@ -38,8 +38,8 @@ Up to 128 keys and 1 MiB are written atomically. A larger import that fails midw
 exits with 4. Run it again to finish it.
 
 A key keeps its lease. A lease from another cluster starts with its full TTL; if the file does not have that
-TTL, the import is refused. A key is skipped if its lease has ended in this cluster.
-The coordinator's records are skipped, unless you pass --repair.
+TTL, the import is refused. A lease from this cluster or its backup is not extended, and if it has ended, its
+keys are skipped. The coordinator's records are skipped, unless you pass --repair.
 """
 
 _EXAMPLES = """\

@@ -4,12 +4,14 @@ An export is JSON Lines, with keys and values as in `quorumlog_cli.console.text_
 
     {"quorumlog_export":1,"revision":42}
     {"key":"greeting","value":"hello"}
-    {"key":"photo","value":{"base64":"/9j/4A=="},"lease":"694d8123abcd"}
-    {"header":{"lease":"694d8123abcd","ttl_s":600,"cluster":"cdf818194e3a8c32"}}
+    {"key":"photo","value":{"base64":"/9j/4A=="}}
+    {"key":"token","value":"x","lease":"694d8123abcd","ttl_s":600,"cluster":"cdf818194e3a8c32","revision":40}
     {"end":true}
 
 The first line promises the last, so a truncated export is noticed. There is no count or checksum, which every
-edit would break. A file with neither line, as people and `grep` write it, is valid too.
+edit would break. A file with neither line, as people and `grep` write it, is valid too. So the line
+of a key has all that an import needs. Release 0.8.0 wrote `lease`, `ttl_s` and `cluster` into a line of their
+own, as `{"header":{...}}`, which is still read.
 
     {"header":{...},"kvs":[{"key":BASE64,"value":BASE64,...}],"count":1}    etcdctl get -w json
     [{"key":TEXT,"flags":0,"value":BASE64}]                                 consul kv export
@@ -41,9 +43,10 @@ LAST_LINE: Final = '{"end":true}'
 _VERSION_FIELD: Final = "quorumlog_export"
 _ENTRY_FIELDS: Final = ("key", "value", "lease")
 _LEASE_FIELDS: Final = ("lease", "ttl_s", "cluster")
+_KEY_LINE_FIELDS: Final = (*_ENTRY_FIELDS, "ttl_s", "cluster", "revision", "restored_from")
 _FIRST_LINE_FIELDS: Final = (_VERSION_FIELD, "revision")
 _ETCDCTL_FIELDS: Final = ("header", "kvs", "more", "count")
-_TOP_FIELDS: Final = (*_ENTRY_FIELDS, *_FIRST_LINE_FIELDS, "end", *_ETCDCTL_FIELDS)
+_TOP_FIELDS: Final = (*_KEY_LINE_FIELDS, _VERSION_FIELD, "end", *_ETCDCTL_FIELDS)
 _ETCDCTL_ENTRY_FIELDS: Final = (*_ENTRY_FIELDS, "create_revision", "mod_revision", "version")
 _CONSUL_ENTRY_FIELDS: Final = ("key", "flags", "value", "namespace", "partition")
 
@@ -75,24 +78,27 @@ class FileLease:
     """The revisions at which the source may have had this lease on the first of its keys."""
     cluster_id: int = 0
     """The id of the source; 0 if the file does not say."""
+    put_revision: int = 0
+    """The revision on the line of its first key, at which that key was put; 0 if the line has none."""
+    restored_from: int = 0
+    """If the source has that key from a backup, the id of the backup's cluster."""
 
 
 def first_line(revision: int) -> str:
     return text_json.dumps({_VERSION_FIELD: VERSION, "revision": revision})
 
 
-def entry_line(kv: KeyValue) -> str:
-    lease = {"lease": f"{kv.lease:x}"} if kv.lease else {}
-    return text_json.dumps({"key": kv.key, "value": kv.value, **lease})
+def entry_line(kv: KeyValue, ttl_s: int, cluster_id: int, restored_from: int = 0) -> str:
+    """Return the line of a key. The other arguments matter only if it has a lease: see `FileLease`.
 
-
-def lease_line(lease: int, ttl_s: int, cluster_id: int) -> str:
-    """Return the line that gives the TTL of a lease.
-
-    All other lines stay as in 0.7.0, since scripts compare them with older exports. The fields are nested in
-    `header`, which the import of 0.7.0 ignores, and where a script that edits each `lease` leaves them alone.
+    The line has the key's revision and not the export's, so that it changes only if the key does.
     """
-    return text_json.dumps({"header": {"lease": f"{lease:x}", "ttl_s": ttl_s, "cluster": f"{cluster_id:x}"}})
+    fields: dict[str, object] = {"key": kv.key, "value": kv.value}
+    if kv.lease:
+        fields.update(lease=f"{kv.lease:x}", ttl_s=ttl_s, cluster=f"{cluster_id:x}", revision=kv.mod_revision)
+        if restored_from:
+            fields["restored_from"] = f"{restored_from:x}"
+    return text_json.dumps(fields)
 
 
 class Reader:
@@ -150,7 +156,7 @@ class Reader:
                 fields[name] = self._value(name)
             if name == _VERSION_FIELD and fields[name] != VERSION:
                 raise self._error(f'"{name}" must be {VERSION}: this release reads no other version')
-        if fields.keys() <= set(_ENTRY_FIELDS):
+        if fields.keys() <= set(_KEY_LINE_FIELDS):
             yield self._export_entry(fields)
         elif _VERSION_FIELD in fields and fields.keys() <= set(_FIRST_LINE_FIELDS):
             self._open_exports += 1
@@ -164,14 +170,26 @@ class Reader:
 
     def _export_entry(self, fields: dict[str, Any]) -> Entry:
         lease = self._id(fields, "lease")
+        if lease:
+            self._export_lease(self.leases[lease], fields)
+        elif fields.keys() == {"key", "value", "ttl_s"}:  # not an exported line whose lease was removed
+            raise self._error('"ttl_s" needs a "lease": without one, the key would never expire')
         return self._entry(self._text(fields, "key"), self._text(fields, "value"), lease)
 
-    def _export_lease(self, fields: dict[str, Any]) -> None:
-        ttl_s = self._required(fields, "ttl_s")
-        if type(ttl_s) is not int or not 0 <= ttl_s <= _TTL_S_MAX:
-            raise self._error(f'"ttl_s" must be a whole number from 0 to {_TTL_S_MAX}')
-        lease = self.leases[self._id(fields, "lease")]
-        lease.ttl_s, lease.cluster_id = ttl_s, self._id(fields, "cluster")
+    def _export_lease(self, lease: FileLease, fields: dict[str, Any]) -> None:
+        if "ttl_s" in fields:
+            lease.ttl_s = self._number(fields, "ttl_s", _TTL_S_MAX)
+        cluster_id, restored_from = self._id(fields, "cluster"), self._id(fields, "restored_from")
+        revision = self._number(fields, "revision", 2**63 - 1)
+        if not lease.put_revision:
+            lease.cluster_id = cluster_id or lease.cluster_id
+            lease.put_revision, lease.restored_from = revision, restored_from
+
+    def _number(self, fields: dict[str, Any], name: str, largest: int) -> int:
+        number = fields.get(name, 0)
+        if type(number) is not int or not 0 <= number <= largest:
+            raise self._error(f'"{name}" must be a whole number from 0 to {largest}')
+        return number
 
     def _id(self, fields: dict[str, Any], name: str) -> int:
         text = fields.get(name, "0")
@@ -180,7 +198,7 @@ class Reader:
         return int(text, 16)
 
     def _header(self) -> None:
-        """Read the header of etcdctl's output, or a lease of an export."""
+        """Read the header of etcdctl's output, or a lease in an export of 0.8.0."""
         if self._json.peek() != "{":
             self._json.skip()
             return
@@ -195,7 +213,8 @@ class Reader:
             else:
                 self._json.skip()
         if "lease" in lease_fields:
-            self._export_lease(lease_fields)
+            self._required(lease_fields, "ttl_s")
+            self._export_lease(self.leases[self._id(lease_fields, "lease")], lease_fields)
 
     def _etcdctl_entries(self) -> Iterator[Entry]:
         has_keys = has_values = False

@@ -3,10 +3,12 @@
 The best evidence is the cluster's history: at the revision of the file, a key had that lease. It may be any
 key that the user can read, since keys can be renamed in the file. If that revision cannot be read, the id of
 the cluster decides. It is weaker, since clusters that were started with the same settings share it. An export
-of 0.7.0, or a filtered one, has neither that id nor a TTL. Its lease then counts as local, so that an old
-backup can still be imported.
+of 0.7.0, or a filtered one of 0.8.0, has neither that id nor a TTL. Its lease then counts as local, so that
+an old backup can still be imported.
 
-A filtered file may have no revision. The whole history then takes its place.
+The line of a key has the revision of its put. That serves if the file has lost its first line, or comes from
+a restored copy, whose history equals the original's only up to the backup. For such a key, a restored cluster
+also has the id of the original. If a file has no revision at all, the whole history takes its place.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from kvstore.client.changes import SCAN_TIMEOUT_S
 from kvstore.client.errors import FUTURE_REVISION_TEXT
 from kvstore.client.pager import Pager
 from kvstore.client.readable import readable_ranges
+from kvstore.client.source import Source, source_of
 from kvstore.key_ranges import KeyRange
 from quorumlog_cli.exports.formats import FileLease
 
@@ -41,6 +44,7 @@ class Origin:
         self._user = user
         self._in_file = in_file
         self._cluster_id = 0
+        self._source = Source()
         self._readable: list[KeyRange] | None = None
         self._scanned: dict[tuple[KeyRange, int | None], set[int]] = {}
         """For each range and revision that was scanned, the leases of the file that a key had there."""
@@ -49,30 +53,33 @@ class Origin:
     async def is_local(self, lease: int, key: bytes) -> bool:
         """`key` has the lease in the file. Raises ClientError."""
         in_file = self._in_file[lease]
-        for revision in in_file.revisions or (_FIRST_REVISION,):
+        if in_file.cluster_id and not self._cluster_id:
+            self._source = await source_of(self._client)
+            self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
+        revisions, scan_revision = in_file.revisions, next(iter(in_file.revisions), None)
+        if in_file.put_revision and (not revisions or in_file.cluster_id not in (0, self._cluster_id)):
+            revisions, scan_revision = (*revisions, in_file.put_revision), None
+        for revision in revisions or (_FIRST_REVISION,):
             try:
                 found = await self._client.get(key, revision=revision)
             except RequestRefused as error:
-                if error.message != FUTURE_REVISION_TEXT and await self._matches_cluster_id(in_file):
+                if error.message != FUTURE_REVISION_TEXT and self._matches_cluster_id(in_file):
                     return True
             else:
                 if found is not None and found.lease == lease:
                     return True
-        return await self._any_key_had(lease, key)
+        if in_file.cluster_id and not self._matches_cluster_id(in_file):
+            return False
+        return await self._any_key_had(lease, key, scan_revision)
 
-    async def _matches_cluster_id(self, in_file: FileLease) -> bool:
+    def _matches_cluster_id(self, in_file: FileLease) -> bool:
         if not in_file.cluster_id:
             return in_file.ttl_s is None
-        if not self._cluster_id:
-            self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
         # etcdctl prints the id as a JSON number, which jq 1.6 and JavaScript round to a float.
-        return float(in_file.cluster_id) == float(self._cluster_id)
+        own = {float(self._cluster_id), float(self._source.cluster_at(in_file.put_revision))}
+        return any(float(named) in own for named in (in_file.cluster_id, in_file.restored_from) if named)
 
-    async def _any_key_had(self, lease: int, key: bytes) -> bool:
-        in_file = self._in_file[lease]
-        if in_file.cluster_id and not await self._matches_cluster_id(in_file):
-            return False
-        revision = in_file.revisions[0] if in_file.revisions else None
+    async def _any_key_had(self, lease: int, key: bytes, revision: int | None) -> bool:
         async with self._scanning:
             if self._readable is None:
                 self._readable = await self._readable_ranges()
@@ -96,12 +103,15 @@ class Origin:
         return []
 
     async def _scan(self, keys: KeyRange, revision: int | None) -> AsyncIterator[int]:
-        """Yield the leases that `keys` had at `revision`, or at any revision if that is None."""
+        """Yield the leases that `keys` had at `revision`, or in the whole history if that is None. There,
+        a put at another revision than the file names is only an earlier import."""
         with suppress(RequestRefused):  # the cluster lacks the revision, or the user may not read the keys
             if revision is None:
                 async with aclosing(self._client.history(*keys, include_reserved=True)) as events:
                     async for event in events:
-                        yield event.kv.lease
+                        in_file = self._in_file.get(event.kv.lease)
+                        if in_file and in_file.put_revision in (0, event.revision):
+                            yield event.kv.lease
             else:
                 read_range = partial(self._client.range, keys_only=True)
                 pager = Pager(read_range, *keys, revision=revision, page_bytes=_PAGE_BYTES)

@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from kvstore.client import (
     AckReport,
     Client,
+    KeyValue,
     OutcomeUnknown,
     PolicyUnmet,
     Put,
@@ -29,7 +30,7 @@ from kvstore.client import (
     prefix_range,
 )
 from quorumlog_cli.commands.key_scan import KeyScan
-from quorumlog_cli.exports.formats import LAST_LINE, first_line, lease_line
+from quorumlog_cli.exports.formats import LAST_LINE, entry_line, first_line
 from quorumlog_cli.main import main
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.cluster.cluster import LocalCluster
@@ -80,6 +81,11 @@ def file(tmp_path: Path) -> Path:
 
 def lines(pairs: dict[str, str]) -> bytes:
     return "".join(json.dumps({"key": k, "value": v}) + "\n" for k, v in pairs.items()).encode()
+
+
+def lease_line(lease: int, ttl_s: int, cluster_id: int) -> str:
+    """As release 0.8.0 wrote it."""
+    return json.dumps({"header": {"lease": f"{lease:x}", "ttl_s": ttl_s, "cluster": f"{cluster_id:x}"}})
 
 
 def stored(client: SyncClient, prefix: str) -> dict[bytes, bytes]:
@@ -277,11 +283,13 @@ def test_keys_move_to_another_cluster_with_their_ttl(run, etcd, ours, key, file,
 
 
 def edited_exports(exported: str) -> Iterator[str]:
-    """Yield the export of one leased key: renamed or not, and with each choice of the other lines."""
-    first, line, ttl, last = exported.splitlines()
+    """Yield the export of one leased key: renamed or not, filtered or not, and as each release writes it."""
+    first, line, last = exported.splitlines()
     entry = json.loads(line)
-    for key_line in (line, json.dumps(entry | {"key": entry["key"] + "copy"})):
-        for body in (key_line, f"{key_line}\n{ttl}"):
+    ttl = lease_line(int(entry["lease"], 16), entry["ttl_s"], int(entry["cluster"], 16))
+    for edited in (entry, entry | {"key": entry["key"] + "copy"}):
+        old_line = json.dumps({name: edited[name] for name in ("key", "value", "lease")})
+        for body in (json.dumps(edited), old_line, f"{old_line}\n{ttl}"):
             yield body
             yield f"{first}\n{body}\n{last}"
 
@@ -304,10 +312,8 @@ def test_an_edited_export_revives_no_key(run, etcd, ours, key, file, server) -> 
 def test_a_cluster_with_the_same_id_takes_an_edited_export_only_with_its_ttl(run, ours, file) -> None:
     with SyncClient(ours, timeout_s=60) as client:
         header = client.put("k", "own", ttl_s=600).header
-    line = '{"key":"k","value":"from another cluster","lease":"7"}'
-    exported = "\n".join(
-        [first_line(header.revision), line, lease_line(7, 600, header.cluster_id), LAST_LINE]
-    )
+    line = entry_line(KeyValue(b"k", b"from another cluster", 2, 2, 1, 7), 600, header.cluster_id)
+    exported = "\n".join([first_line(header.revision), line, LAST_LINE])
     for text in edited_exports(exported):
         file.write_text(text)
         status, out, _ = run("import", file, "--dry-run", at=ours)
@@ -330,10 +336,62 @@ def test_an_edited_export_of_a_restricted_user_revives_no_key(run, tmp_path, fil
         assert run("import", file, "--user", APP, at=at)[0] == 1
 
 
-def test_the_line_of_a_key_with_a_lease_is_as_in_0_7_0(run, client, key) -> None:
-    client.put(key, "v", ttl_s=600)
-    expected = f'{{"key":"{key}","value":"v","lease":"{client.get(key).lease:x}"}}'
-    assert run("export", key)[1].splitlines()[1] == expected
+def test_a_key_with_a_lease_has_one_complete_line(run, client, key) -> None:
+    put = client.put(key, "v", ttl_s=600).header
+    client.put("later")
+    _, line, _ = run("export", key)[1].splitlines()
+    assert line == (
+        f'{{"key":"{key}","value":"v","lease":"{client.get(key).lease:x}","ttl_s":600,'
+        f'"cluster":"{put.cluster_id:x}","revision":{put.revision}}}'
+    )
+
+
+def test_a_filtered_export_moves_to_a_compacted_cluster(run, client, ours, key, file, monkeypatch) -> None:
+    monkeypatch.setattr("quorumlog_cli.commands.export._PENDING_KEYS_MAX", 2)
+    client.txn(Txn().then(*(Put(f"{key}{n}", ttl_s=600 + n) for n in range(3))))
+    file.write_text("".join(line for line in run("export", key, "--prefix")[1].splitlines() if key in line))
+    with SyncClient(ours, timeout_s=60) as target:
+        target.compact(target.put("other").header.revision)
+        assert run("import", file, at=ours)[0] == 0
+        assert [target.lease_status(kv.lease).ttl_s for kv in target.get_prefix(key)] == [600, 601, 602]
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+@pytest.mark.parametrize("restored", [["side"], ["live"], ["side", "live"]], ids="+".join)
+def test_the_keys_of_a_backup_keep_the_state_of_their_leases(
+    run, tmp_path, file, monkeypatch, request, restored, is_compacted
+) -> None:
+    """Both clusters have the first two revisions of cluster 1."""
+    monkeypatch.setattr(Client, "lease_keep_alive", renew := AsyncMock(return_value=600))
+    at = {}
+    for name, cluster_id in {"side": 2, "live": 3}.items():
+        server = LocalServer(str(tmp_path / name))
+        request.addfinalizer(server.stop)
+        server.replica.cluster_id = 1
+        if name in restored:
+            server.replica.cluster_id, server.context.restored_from = cluster_id, (1, 2)
+        at[name] = f"127.0.0.1:{server.port}"
+    with SyncClient(at["side"], timeout_s=60) as side, SyncClient(at["live"], timeout_s=60) as live:
+        for client in (side, live):
+            revoked, running = (client.lease_grant(600, lease_id=lease) for lease in (7, 8))
+            client.txn(Txn().then(Put("a/revoked", lease=revoked), Put("a/running", lease=running)))
+        side.put("a/later", ttl_s=600)
+        live.lease_revoke(revoked)
+        revision = live.delete("a/running").header.revision
+        if is_compacted:
+            live.compact(revision)
+        whole = run("export", at=at["side"])[1]
+        for text in (whole, "".join(whole.splitlines()[1:-1]), whole.replace("a/", "a/copy/")):
+            file.write_text(text)
+            assert run("import", file, at=at["live"])[0] == 0
+            assert {kv.lease for kv in live.get_prefix("a/")} == {running, side.get("a/later").lease}
+        assert running not in [call.args[0] for call in renew.call_args_list]
+
+
+def test_an_import_of_keys_with_ttls_is_taken_back(run, ours, file) -> None:
+    file.write_text(entry_line(KeyValue(b"app/token", b"v", 9, 9, 1, 7), 600, 99))
+    assert run("import", file, at=ours)[1] == "imported 1 key in revision 2\n"
+    assert run("undo", "--to", 1, "app/", "--prefix", at=ours) == (0, "deleted 1 key (revision 3)\n", "")
 
 
 def test_a_cluster_knows_its_id_after_a_tool_has_rounded_it(run, client, key, file) -> None:
@@ -357,10 +415,14 @@ def test_a_script_removes_the_lease_from_every_line(run, client, key, file) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", since("0.7.0"), ids=str)
-def test_an_earlier_release_imports_an_export(run, etcd, client, key, file, tmp_path, release) -> None:
+def test_an_earlier_release_imports_the_fields_that_it_knows(
+    run, etcd, client, key, file, tmp_path, release
+) -> None:
     client.put(key, "v", ttl_s=600)
     lease = client.get(key).lease
-    file.write_text(run("export", key)[1])
+    first, line, last = run("export", key)[1].splitlines()
+    known = {name: json.loads(line)[name] for name in ("key", "value", "lease")}
+    file.write_text("\n".join([first, json.dumps(known), last]))
     client.delete(key)
     release.unpack(tmp_path / "old")
     program = [sys.executable, *python_arguments(tmp_path / "old", "quorumlog")]

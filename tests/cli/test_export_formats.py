@@ -55,7 +55,7 @@ def pairs(data: str | bytes, piece_bytes: int = json_stream.PIECE_BYTES) -> list
 
 @given(st.lists(st.tuples(DATA.filter(bool), DATA, st.integers(-(2**63), 2**63 - 1))), st.integers(1, 99))
 def test_what_is_written_is_read(kvs: list[tuple[bytes, bytes, int]], piece_bytes: int) -> None:
-    lines = [formats.entry_line(KeyValue(key, value, 1, 1, 1, lease)) for key, value, lease in kvs]
+    lines = [formats.entry_line(KeyValue(key, value, 1, 1, 1, lease), 60, 2, 3) for key, value, lease in kvs]
     text = "\n".join([formats.first_line(1), *lines, formats.LAST_LINE])
     assert entries(text, piece_bytes) == [(line, *kv) for line, kv in enumerate(kvs, start=2)]
 
@@ -118,6 +118,9 @@ def test_a_truncated_export_is_not_completed_by_the_next() -> None:
         (b'{"header":{"lease":"1","ttl_s":"60"}}', "whole number from 0"),
         (b'{"header":{"lease":"1","ttl_s":9000000001}}', "whole number from 0"),
         (b'{"header":{"lease":"1","ttl":60}}', '"ttl_s" is missing'),
+        (b'{"key":"k","value":"","ttl_s":60}', 'needs a "lease"'),
+        (b'{"key":"k","value":"","lease":"1","ttl_s":"60"}', "whole number from 0"),
+        (b'{"key":"k","value":"","lease":"1","revision":-1}', "whole number from 0"),
         (b'{"key":"k","value":"","lease":12}', "hexadecimal"),
         (b'{"key":"k","value":"","lease":"ffffffffffffffff"}', "64 bits"),
         (b'{"key":"k","value":"","end":true}', "do not belong together"),

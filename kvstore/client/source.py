@@ -1,0 +1,32 @@
+"""Which cluster a restored cluster has its history from."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from kvstore.client.client import Client
+from kvstore.client.connection import HISTORY_SOURCE
+from kvstore.client.errors import RequestRefused
+from kvstore.pb.history_pb2 import HistorySourceRequest
+
+
+class Source(NamedTuple):
+    """The cluster and the revision of the backup that a cluster was restored from; zeros if none is known."""
+
+    cluster_id: int = 0
+    revision: int = 0
+
+    def cluster_at(self, revision: int) -> int:
+        """Return the id of the backup's cluster if the backup includes `revision`, and otherwise 0."""
+        return self.cluster_id if 0 < revision <= self.revision else 0
+
+
+async def source_of(client: Client) -> Source:
+    """Ask a member. etcd and members of 0.8.0 and earlier releases report no source. Raises ClientError."""
+    try:
+        found = await client._calls.read(HISTORY_SOURCE, HistorySourceRequest(), None)
+    except RequestRefused as error:
+        if error.code != "UNIMPLEMENTED":
+            raise
+        return Source()
+    return Source(found.cluster_id, found.revision)
