@@ -148,8 +148,8 @@ class Link(asyncio.Protocol):
             return
         sent_bytes = 0
         try:
-            while not self._is_blocked and (data := http2.output(WRITE_BYTES)):
-                transport.write(data)
+            while not (self._is_blocked or self.is_ending) and (data := http2.output(WRITE_BYTES)):
+                self._write(transport, data)
                 sent_bytes += len(data)
                 if sent_bytes >= self._settings.flush_bytes_max:
                     self._flush_soon()
@@ -163,6 +163,15 @@ class Link(asyncio.Protocol):
             self.is_ending = True
             transport.close()
 
+    def _write(self, transport: asyncio.Transport, data: bytes) -> None:
+        try:
+            transport.write(data)
+        except RuntimeError as error:
+            # If a dial or an accept is cancelled just after `connection_made`, uvloop closes the transport
+            # without calling `connection_lost`, and `is_closing()` stays false.
+            self.is_ending = True
+            self.loop.call_soon(self.connection_lost, error)
+
     def end(self, cause: str) -> None:
         """End the connection at once, and every call on it."""
         self.cause = self.cause or cause
@@ -172,7 +181,7 @@ class Link(asyncio.Protocol):
             return
         if not self._is_blocked and not self.is_ending:
             with contextlib.suppress(_http2.ConnectionFault):
-                transport.write(self.http2.output(WRITE_BYTES))
+                self._write(transport, self.http2.output(WRITE_BYTES))
         self.is_ending = True
         if transport.get_write_buffer_size() or transport.get_extra_info("ssl_object") is not None:
             transport.abort()  # closing TLS would wait for the other side
