@@ -23,9 +23,12 @@ _REWRITTEN: Final = ("LOCK", REPAIRED_NAME)
 _MANIFEST_LINE: Final = re.compile(rb"(MANIFEST-[0-9]{1,20})\n")
 
 _BLOCK_BYTES: Final = 32 * 1024
-_RECORD_HEADER: Final = Struct("<4xHx")
+_RECORD_HEADER: Final = Struct("<4xHB")
 """A manifest consists of blocks of records. Each record has a checksum, the length of its payload, a type,
 and the payload. The checksum does not cover the length."""
+_FINAL_TYPES: Final = (1, 4)
+"""A whole record, and the last fragment of one that spans blocks. LevelDB silently drops other fragments at
+the end of the file, and the rest of a block after a header of zeros."""
 _LISTED_TABLE: Final = re.compile(rb"^ ([0-9]+):([0-9]+)\[", re.MULTILINE)
 
 
@@ -46,13 +49,16 @@ def check_manifest(slot: str) -> tuple[Path, bool]:
     manifest = Path(slot, match[1].decode())
     try:
         with open(manifest, "rb") as file:
-            file.seek(manifest.stat().st_size // _BLOCK_BYTES * _BLOCK_BYTES)
+            file.seek(max(manifest.stat().st_size - 1, 0) // _BLOCK_BYTES * _BLOCK_BYTES)
             last_block = file.read()
     except FileNotFoundError:
         raise StateCorrupt(slot, f"{current} names {manifest}, which is missing") from None
     offset = 0
     while offset + _RECORD_HEADER.size <= len(last_block):
-        offset += _RECORD_HEADER.size + _RECORD_HEADER.unpack_from(last_block, offset)[0]
+        payload_bytes, record_type = _RECORD_HEADER.unpack_from(last_block, offset)
+        if record_type not in _FINAL_TYPES:
+            break
+        offset += _RECORD_HEADER.size + payload_bytes
     return manifest, offset != len(last_block)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import resource
+import struct
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import pytest
 from kvstore import Store
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.storage.errors import StateFailed
+from kvstore.storage.verification import check_manifest
 from kvstore.store import open_or_rebuild, open_provisionally
 from tests.kvstore.transfer import committed, records, taken, written
 from tests.support.file_troubles import permissions_enforced
@@ -89,6 +91,41 @@ def test_a_truncated_file_is_named_and_can_be_put_back(state, pattern):
             store.remove_damaged()
     path.write_bytes(intact)
     assert_whole(state)
+
+
+def test_no_zeroed_tail_of_the_manifest_costs_a_table(state):
+    [manifest] = state.rglob("MANIFEST-*")
+    intact, offset = manifest.read_bytes(), 0
+    while offset < len(intact):
+        manifest.write_bytes(intact[:offset] + bytes(70))
+        with closing(open_provisionally(str(state))) as store:
+            assert str(manifest) in store.lost_reason
+        offset += 7 + struct.unpack_from("<4xH", intact, offset)[0]
+    manifest.write_bytes(intact)
+    assert_whole(state)
+
+
+ZERO, FULL, FIRST, MIDDLE, LAST = range(5)
+BLOCK = 32 * 1024
+
+
+@pytest.mark.parametrize(
+    ("fragments", "is_incomplete"),
+    [
+        ([(FULL, BLOCK)], False),
+        ([(FIRST, BLOCK), (LAST, 20)], False),
+        ([(FIRST, BLOCK), (LAST, BLOCK)], False),
+        ([(FULL, 20), (FIRST, BLOCK - 20)], True),
+        ([(FIRST, BLOCK), (MIDDLE, BLOCK)], True),
+        ([(FULL, 20), (ZERO, 7), (FULL, 20)], True),
+    ],
+)
+def test_a_manifest_must_end_with_the_last_fragment_of_a_record(state, fragments, is_incomplete):
+    [manifest] = state.rglob("MANIFEST-*")
+    manifest.write_bytes(
+        b"".join(struct.pack("<4xHB", size - 7, kind).ljust(size) for kind, size in fragments)
+    )
+    assert check_manifest(str(manifest.parent)) == (manifest, is_incomplete)
 
 
 def test_a_torn_manifest_is_accepted_once_the_log_continues_the_state(state):
