@@ -9,15 +9,18 @@
        |-- acknowledgement -->| commit
 
 This is Figure 2's commit rule, evaluated by the follower: a quorum has an entry of the current term on disk.
-It saves a forwarded write its second round trip. No clock is involved, and nothing is stored.
+It saves a forwarded write its second round trip. Its safety needs no clock, and nothing is stored.
 
 So the leader is not always the first to know of a commit. Two things relied on that, and use its highest
 offer instead: reads (reads.py) and the quiet period (raft/runtime/quiet_time.py).
+
+An offer cannot be withdrawn, and reads wait until it is committed. Withholding one is always safe. So the
+leader offers only what every voter can acknowledge soon.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raft.core.messages import CommitOffer
 from raft.core.progress import Flow
@@ -26,6 +29,14 @@ from raft.core.types import LogIndex, LogPosition, NodeId
 if TYPE_CHECKING:
     from raft.core.leader import Leadership
     from raft.core.raft import Raft
+
+BACKLOG_BYTES_MAX: Final = 64 * 1024
+"""No offer is made while more than this is uncommitted, or in flight to a voter. A read may wait until so
+much has crossed a link: 50 ms at 10 Mbit/s."""
+
+SILENT_HEARTBEATS_MAX: Final = 3
+"""A voter that is silent for more heartbeat intervals is missing. However distant it is, one reply should
+arrive in each."""
 
 
 class FollowerCommit:
@@ -59,12 +70,29 @@ class FollowerCommit:
         index = self._durable_part(leadership.forwarded_index)
         if index <= core.commit_index or self._is_reconfiguring() or self._has_ack_policy():
             return
+        if leadership.pending_bytes() > BACKLOG_BYTES_MAX or not self._voters_keep_up(leadership):
+            return
         for member, progress in leadership.progress.items():
             if progress.can_send_commit(index) and self._may_commit(member, leadership):
                 core.send(CommitOffer(core.node_id, member, core.term, index))
                 progress.sent_commit = index
                 leadership.offered_index = index
                 self.last_offer = LogPosition(core.term, index)
+
+    def _voters_keep_up(self, leadership: Leadership) -> bool:
+        """Whether each other voter answers, was sent all that is committed, and has little in flight.
+        One would do for the commit, but then reads would depend on its disk and link alone."""
+        config = self._core.config
+        oldest_ticks = leadership.age_ticks - SILENT_HEARTBEATS_MAX * config.heartbeat_ticks
+        return all(
+            progress.flow is Flow.REPLICATE
+            and progress.heard_ticks is not None
+            and progress.heard_ticks >= oldest_ticks
+            and progress.next_index > self._core.commit_index
+            and progress.inflights.bytes <= BACKLOG_BYTES_MAX
+            for member, progress in leadership.progress.items()
+            if member != config.node_id and member in leadership.membership.voters
+        )
 
     def _may_commit(self, member: NodeId, leadership: Leadership) -> bool:
         progress = leadership.progress.get(member)

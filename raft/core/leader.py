@@ -213,14 +213,19 @@ class Leadership:
 
     def _check_room(self, size_bytes: int) -> None:
         """Raise Overloaded if too much is uncommitted."""
-        pending, bytes_max = self._pending, self._config.uncommitted_bytes_max
+        pending_bytes, bytes_max = self.pending_bytes(), self._config.uncommitted_bytes_max
+        # A batch larger than the whole limit may go when nothing waits: otherwise it never could.
+        if pending_bytes and pending_bytes + size_bytes > bytes_max:
+            raise Overloaded(f"more than {bytes_max} bytes are waiting to be committed")
+
+    def pending_bytes(self) -> int:
+        """Return the size of this term's entries that are not yet both committed and durable here."""
+        pending = self._pending
         # What the others have committed stays in memory until our own disk has it, which may be slower.
         done_index = min(self._log.commit_index, self._log.stable_index)
         while pending and pending[0][0] <= done_index:
             self._uncommitted_bytes -= pending.popleft()[1]
-        # A batch larger than the whole limit may go when nothing waits: otherwise it never could.
-        if pending and self._uncommitted_bytes + size_bytes > bytes_max:
-            raise Overloaded(f"more than {bytes_max} bytes are waiting to be committed")
+        return self._uncommitted_bytes
 
     def _record_pending(self, last_index: LogIndex, size_bytes: int) -> None:
         self._pending.append((last_index, size_bytes))

@@ -21,7 +21,7 @@ IGNORED = frozenset(
         *("_core", "_log", "_reader", "_placement", "_leadership", "_configurations"),
         # Copies of entries that the disk or the queue of writes has too
         *("_recent", "_recent_index", "_recent_bytes"),
-        # Accounting for a limit that no model reaches
+        # Accounting for limits that no model reaches
         *("_pending", "_uncommitted_bytes"),
         # Only reported
         *("reason", "_reason", "_has_had_leader", "counts", "views", "_last_view", "ticks", "last_offer"),

@@ -67,7 +67,9 @@ _CORES = {
     ),
     "offers-in-a-change": _offers(_is_reconfiguring=lambda _: False),
     "offers-under-a-policy": _offers(_has_ack_policy=lambda _: False),
-    "offers-before-acknowledgement": _offers(_has_acknowledged_term=lambda *_: True),
+    "offers-before-acknowledgement": _offers(
+        _has_acknowledged_term=lambda *_: True, _voters_keep_up=lambda *_: True
+    ),
     "takes-offer-before-sync": _ignores_own_disk(at_leader=False),
     "takes-offer-of-earlier-term": _offers(_is_offer_current=lambda _: True),
     "takes-offer-while-recovering": _offers(
@@ -86,3 +88,6 @@ _CORES = {
 }
 
 OFFER_BUGS = {name: CoreBug(name, core) for name, core in _CORES.items()}
+
+OFFERS_WHILE_VOTERS_LAG = CoreBug("offers-while-voters-lag", _offers(_voters_keep_up=lambda *_: True))
+"""Slow, but safe. That guard hides most offers before an acknowledgement, so their mutant lacks it too."""

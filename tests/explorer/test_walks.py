@@ -11,6 +11,7 @@ from raft.testing.core_bug import CoreBug
 from tests.explorer.__main__ import main
 from tests.explorer.member import EVENTS
 from tests.explorer.planted_bugs import BUGS
+from tests.explorer.planted_offer_bugs import OFFERS_WHILE_VOTERS_LAG
 from tests.explorer.planted_recovery_bugs import RECOVERY_BUGS
 from tests.explorer.walks.swarm import ALWAYS, FEATURES
 from tests.explorer.walks.trace import minimise
@@ -50,6 +51,11 @@ def test_further_walks_pass(first, capsys):
 def test_the_short_run_finds_the_bug_several_times(bug):
     failures = filter(None, (walk(seed, BUGS[bug]) for seed in range(SHORT_RUN_SEEDS)))
     assert len(list(islice(failures, 3))) == 3
+
+
+@pytest.mark.slow
+def test_safety_does_not_depend_on_withholding_offers_while_voters_lag():
+    assert not [seed for seed in range(SHORT_RUN_SEEDS) if walk(seed, OFFERS_WHILE_VOTERS_LAG)]
 
 
 def test_a_cluster_that_never_serves_fails():

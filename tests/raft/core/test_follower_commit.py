@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from raft.core.follower_commit import BACKLOG_BYTES_MAX, SILENT_HEARTBEATS_MAX
 from raft.core.messages import AppendEntries, AppendEntriesReply, CommitOffer
 from raft.core.reads import HELD_ANSWERS_MAX, ReadRequests
 from raft.core.ready import Ready, Role, SoftState
 from raft.runtime.quiet_time import QuietTime
-from tests.raft.core.helpers.group import Group
+from tests.raft.core.helpers.group import Group, adds_learners
 from tests.raft.core.helpers.node import Node
 
 
@@ -86,12 +87,94 @@ def test_an_append_that_a_busy_leader_held_back_is_offered_too():
     assert round_trips_until(group, lambda: group[2].core.applied_index == 3) == 1.5
 
 
+def test_an_append_that_is_held_back_for_the_other_voter_delays_no_offer():
+    group = led_by_1()
+    group[1].core.set_coalescing(True)
+    group[1].core.propose([b"first"])
+    group.run(lambda message: message.sender != 3)
+    group[2].core.propose([b"second"])
+    assert round_trips_until(group, lambda: group[2].core.applied_index == 3) == 1
+
+
 def test_offers_do_not_pile_up_for_a_member_that_hangs():
     group, window, lost = led_by_1(), 64, []
     for _ in range(2 * window):
         group[2].core.propose([b"w"])
         group.run(lambda message: message.to != 3 or lost.append(type(message)))
     assert 0 < lost.count(CommitOffer) <= window
+
+
+def large_write(group):
+    group[2].core.propose([bytes(BACKLOG_BYTES_MAX)])
+
+
+def many_small_writes(group):
+    group[1].core.propose([bytes(BACKLOG_BYTES_MAX // 100)] * 100)
+
+
+def backlog_that_is_not_sent_yet(group):
+    group[1].core.propose([b"in flight"])
+    group.run(without(AppendEntriesReply))
+    group[1].core.set_coalescing(True)
+    many_small_writes(group)
+
+
+def committed_backlog_of_one_voter(group):
+    many_small_writes(group)
+    group.run(lambda message: message.to != 3)
+
+
+def full_window_of_one_voter(group):
+    for _ in range(group[1].config.inflight_messages_max + 1):
+        group[1].core.propose([b"w"])
+        group.run(lambda message: message.to != 3)
+
+
+def broken_connection(group):
+    group.cut(3)
+    group[1].core.report_messages_lost(3)
+
+
+def silent_voter(group):
+    group.cut(3)
+    group.tick(SILENT_HEARTBEATS_MAX * group[1].config.heartbeat_ticks + 1, [1])
+
+
+@pytest.mark.parametrize(
+    "trouble",
+    [
+        large_write,
+        many_small_writes,
+        backlog_that_is_not_sent_yet,
+        committed_backlog_of_one_voter,
+        full_window_of_one_voter,
+        broken_connection,
+        silent_voter,
+    ],
+)
+def test_reads_wait_for_no_write_while_a_voter_lags_or_is_missing(trouble):
+    group = led_by_1()
+    trouble(group)
+    group[2].core.propose([b"w"])
+    group.run(without(AppendEntriesReply))
+    for reader in (1, 2):
+        group[reader].core.read_index()
+        group.run(without(AppendEntriesReply))
+        assert group[reader].reads == [(1, group[1].core.commit_index)]
+
+    group.heal()
+    group.tick(2, [1])
+    index = group[1].core.log.last_index + 1
+    group[2].core.propose([b"offered again"])
+    assert round_trips_until(group, lambda: group[2].core.applied_index == index) == 1
+
+
+def test_a_missing_learner_prevents_no_offer():
+    group = led_by_1()
+    group.cut(4)
+    index = group.change(1, adds_learners(4)) + 1
+    group[2].core.propose([b"w"])
+    assert round_trips_until(group, lambda: group[2].core.applied_index == index) == 1
 
 
 def test_a_read_ends_although_its_offer_is_never_committed():
