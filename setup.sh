@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Creates or updates .venv. `./setup.sh` installs the program, and `./setup.sh dev` also the tools for tests.
-# With `--only-python` it leaves out Debian's: browser, databases and network tools.
+# With `--only-python` it leaves out Debian's: browser, databases and network tools. To get only some of these,
+# name them: `./setup.sh dev browser sql fault-tools curl`.
 # `./setup.sh drivers` adds Patroni and the database drivers that only the slow tests use.
 #
 # cluster.sh and tests/run call this script, so you need not. It returns at once if .venv is up to date. It also
@@ -16,6 +17,7 @@ venv=$top/.venv
 
 say() { printf 'setup: %s\n' "$*" >&2; }
 die() { say "$@"; exit 1; }
+usage() { die "usage: ./setup.sh [dev [--only-python | {browser,sql,fault-tools,curl}...] | drivers]"; }
 
 # debian PACKAGE... : installs them. Returns 1 if it may not, or if that fails.
 debian() {
@@ -143,16 +145,26 @@ debian_postgresql() (
 # coordinator's page run it in chromium, and those of participants start databases of their own. The manual's
 # commands, which tests run, include curl.
 ensure_tools() {
-    local missing=()
+    local missing=() group
+    [[ $# -gt 0 ]] || set -- browser sql fault-tools
     command -v curl >/dev/null || missing+=(curl)
-    command -v strace >/dev/null || missing+=(strace)
-    command -v nft >/dev/null || missing+=(nftables)
-    command -v ip >/dev/null || missing+=(iproute2)
-    compgen -G '/usr/lib/*/faketime/libfaketime.so.1' >/dev/null || missing+=(libfaketime)
-    command -v chromium >/dev/null || missing+=(chromium)
-    [[ -x /usr/sbin/mariadbd ]] || command -v mariadbd >/dev/null || missing+=(mariadb-server-core)
+    for group in "$@"; do
+        case $group in
+            curl) ;;
+            browser) command -v chromium >/dev/null || missing+=(chromium) ;;
+            sql) [[ -x /usr/sbin/mariadbd ]] || command -v mariadbd >/dev/null || missing+=(mariadb-server-core) ;;
+            fault-tools)
+                command -v strace >/dev/null || missing+=(strace)
+                command -v nft >/dev/null || missing+=(nftables)
+                command -v ip >/dev/null || missing+=(iproute2)
+                compgen -G '/usr/lib/*/faketime/libfaketime.so.1' >/dev/null || missing+=(libfaketime)
+                ;;
+            *) usage ;;
+        esac
+    done
     [[ ${#missing[@]} -eq 0 ]] || debian "${missing[@]}" ||
-        say "without the Debian packages ${missing[*]} the tests of power cuts, partitions, databases and the coordinator's page are skipped."
+        say "without the Debian packages ${missing[*]} the tests that need them are skipped."
+    [[ " $* " == *" sql "* ]] || return 0
     command -v postgres >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || debian_postgresql ||
         say "without the Debian package postgresql the tests on PostgreSQL are skipped."
 }
@@ -314,9 +326,9 @@ install_drivers() {
 main() {
     case $1 in
         runtime) set -- runtime dev ;; # either of them is enough
-        dev) [[ ${2:-} == --only-python ]] || ensure_tools; set -- dev ;;
-        drivers) main dev; install_drivers; return ;;
-        *) die "usage: ./setup.sh [dev [--only-python] | drivers]" ;;
+        dev) [[ ${2:-} == --only-python ]] || ensure_tools "${@:2}"; set -- dev ;;
+        drivers) main dev --only-python; install_drivers; return ;;
+        *) usage ;;
     esac
     warn_of_another_python
     is_current "$@" && return
@@ -324,4 +336,4 @@ main() {
     is_current "$@" || install "$1"
 }
 
-main "${1:-runtime}" "${2:-}"
+main "${@:-runtime}"
