@@ -35,7 +35,7 @@ def run_tests(name: str, options: list[str]) -> int:
         return ExitCode.INTERNAL_ERROR
     return call(
         *("pytest", "-q", *options, f"--suites={name}", "-m", "slow or hypothesis"),
-        *("--hypothesis-profile=thorough", f"-n{suite.workers}", "--dist=worksteal"),
+        *("--hypothesis-profile=thorough", f"-n{suite.workers}", f"--dist={suite.distribution}"),
         *("--durations=5", "-o", "tmp_path_retention_policy=failed"),
     )
 

@@ -16,6 +16,8 @@ class Suite(NamedTuple):
     """The arguments of tests/install-servers."""
     workers: int = 3
     """Processes of pytest. Tests of real servers mostly wait, but too many would cause elections."""
+    distribution: str = "worksteal"
+    """The `--dist` of pytest-xdist. With "loadfile", the fixtures of a module are built only once."""
 
 
 SUITES: Final = {
@@ -78,6 +80,7 @@ SUITES: Final = {
         tests="install/ release/ deploy/ support/ server/monitoring/test_alerts",
         sources="deploy/ release/ release.sh",
         needs="fault-tools promtool kubernetes",
+        distribution="loadfile",
     ),
 }
 
