@@ -1,7 +1,8 @@
 """Authenticates and authorizes callers. guards.py does so for every call, by the rules in access_rules.py.
 
 The member that receives a call checks it against its own state, which may lag behind the log. Still, a change
-of users or roles that has been acknowledged applies to every later request, on every member:
+of users or roles that has been acknowledged applies to every later write and linearizable read, on every
+member:
 
     a write     is checked optimistically: its command is skipped if users or roles have changed by the time
                 it is applied. Then, or if `check_optimistically` declines, it waits at the read barrier
@@ -10,7 +11,8 @@ of users or roles that has been acknowledged applies to every later request, on 
                 it is checked against a state at least as new as the data that it returns
     a refusal   is reconsidered after a read barrier, since the permission may just have been granted
 
-Renewals of leases are the exception: they are checked against this member's state alone.
+Serializable reads, the status, watches and renewals of leases are allowed by this member's state alone. A
+revocation reaches them when this member applies it, which even the leader may do after its acknowledgement.
 
 ADR 0035 has the safety argument, and the one case in which a member does not know yet that it must check.
 """
