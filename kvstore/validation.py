@@ -220,6 +220,10 @@ class IntervalSet:
         for start, stop in zip(other._starts, other._stops, strict=True):
             self.add(start, stop)
 
+    def covers(self, start: bytes, stop: bytes) -> bool:
+        at = bisect_right(self._starts, start) - 1
+        return at >= 0 and stop <= self._stops[at]
+
     def __contains__(self, key: bytes) -> bool:
         at = bisect_right(self._starts, key) - 1
         return at >= 0 and key < self._stops[at]
@@ -250,6 +254,11 @@ def is_serializable(request: TxnRequest) -> bool:
     """
     ranges = list(_ranges(request))
     return bool(ranges) and all(op.serializable for op in ranges)
+
+
+def highest_revision(request: TxnRequest) -> int:
+    """Return the highest revision at which a read-only `request` reads, children included."""
+    return max((op.revision for op in _ranges(request)), default=0)
 
 
 def _ranges(request: TxnRequest) -> Iterable[RangeRequest]:

@@ -12,8 +12,8 @@ in a value file, 24 more bytes hold its pointer, so that it can be prefetched an
     complete      it equals LevelDB, and is used
     overflowed    it has outgrown `index_limit_bytes`, and is dropped until the next start
 
-Unless it is complete, LevelDB is read instead, with the same results. The cache holds the records that were
-last read or written: up to 4,096 of at most 2 KiB, then it is cleared.
+Unless it is complete, LevelDB is read instead, with the same results (but see exact_ranges.py). The cache
+holds the records that were last read or written: up to 4,096 of at most 2 KiB, then it is cleared.
 
 A wrong entry would make the members' states diverge. So any code that changes an indexed record in LevelDB
 must call `record_write`. The engine then reports the stubs that it has written. Changes that are still in a

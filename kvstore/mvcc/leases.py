@@ -35,7 +35,7 @@ The keys of a lease
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain, islice, takewhile
+from itertools import chain, islice
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -192,15 +192,17 @@ def bounds_of(view: View, lease_id: int) -> Span | None:
 def has_keys_outside(view: View, lease_id: int, start: bytes, end: bytes) -> bool:
     """Return whether a key outside [start, end) is attached to this lease. An empty `end` is no bound. The
     keys inside are not scanned. Stale entries of the index, which differ between members, do not count."""
-    below = takewhile(lambda key: key < start, _indexed_keys(view, lease_id))
+    below = _indexed_keys(view, lease_id, end=start) if start else ()
     above = _indexed_keys(view, lease_id, end) if end else ()
     return any(has_lease(view, key, lease_id) for key in chain(below, above))
 
 
-def _indexed_keys(view: View, lease_id: int, start: bytes = b"") -> Iterator[bytes]:
-    """Yield the keys from `start` on in this lease's index, in order, including stale entries."""
+def _indexed_keys(view: View, lease_id: int, start: bytes = b"", end: bytes = b"") -> Iterator[bytes]:
+    """Yield the keys of [start, end) in this lease's index, in order, including stale entries. An empty `end`
+    is no bound."""
     names = leased_meta(lease_id)
-    return (name[len(names) :] for name in view.keys(names + start, names[:-1] + b"0"))  # "0" follows "/"
+    stop = names + end if end else names[:-1] + b"0"  # "0" follows "/"
+    return (name[len(names) :] for name in view.keys(names + start, stop))
 
 
 def has_lease(view: View, key: bytes, lease_id: int) -> bool:

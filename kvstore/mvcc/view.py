@@ -31,6 +31,7 @@ from itertools import islice
 from time import perf_counter
 from typing import Any, Protocol, TypeAlias
 
+from kvstore.mvcc.exact_ranges import ExactRanges
 from kvstore.mvcc.keys import (
     EVENT,
     INDEX,
@@ -39,6 +40,7 @@ from kvstore.mvcc.keys import (
     INDEXED,
     INDEXED_PREFIXES,
     LATEST,
+    META_LEASED,
     NO_COMPACTION,
     REVISION_BYTES,
     leased_meta,
@@ -121,7 +123,7 @@ class View(Protocol):
 
 class KnownKeys(Protocol):
     """The in-memory index and cache of a state (kvstore.mvcc.known_keys). `head`, `count` and `records` may
-    be used only while it `is_complete`."""
+    be used only while it `is_complete`, or within `ExactRanges`."""
 
     is_complete: bool
     has_overflowed: bool
@@ -411,6 +413,7 @@ class Overlay:
     """
 
     __slots__ = (
+        "_exact_ranges",
         "_has_values",
         "_journal",
         "_new_range_tombstones_before",
@@ -438,8 +441,10 @@ class Overlay:
         compact_revision: int = NO_COMPACTION,
         range_tombstones: Sequence[RangeTombstone] = (),
         known_keys: KnownKeys | None = None,
+        exact_ranges: ExactRanges | None = None,
     ) -> None:
-        """`known_keys`: None to always read LevelDB."""
+        """`known_keys`: None to always read LevelDB. `exact_ranges`: where it may be used while it loads."""
+        self._exact_ranges = exact_ranges
         self.db = db
         self._has_values = True
         self.known_keys = known_keys
@@ -540,8 +545,12 @@ class Overlay:
         return self._merge(stored, changed) if changed else stored
 
     def _index(self, start: bytes, stop: bytes) -> KnownKeys | None:
-        known = self.known_keys
-        return known if known is not None and known.is_complete and _is_indexed(start, stop) else None
+        known, exact = self.known_keys, self._exact_ranges
+        if known is None or known.has_overflowed or not _is_indexed(start, stop):
+            return None
+        if known.is_complete or (exact and start.startswith(META_LEASED) and exact.covers(start, stop)):
+            return known
+        return None
 
     def _stored(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield what LevelDB holds in [start, stop). The sweeper may remove deleted records meanwhile."""

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from kvstore.mvcc.alarms import Alarm, unpack_alarms
 from kvstore.mvcc.compaction import NOTHING_SWEPT
+from kvstore.mvcc.exact_ranges import ExactRanges
 from kvstore.mvcc.keys import (
     FORMAT,
     FORMAT_WITH_VALUE_FILES,
@@ -82,6 +83,7 @@ class Database:
         """The number of open views."""
         self._when_unused: Callable[[], None] | None = None
         self.leases = LeaseTable()
+        self.exact_ranges = ExactRanges(level_db)
         try:
             self.facts = read_facts(level_db, slot)
             self.known_keys = known_keys(is_empty=self.facts.is_empty)

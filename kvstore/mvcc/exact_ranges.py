@@ -1,0 +1,37 @@
+"""The ranges in which an index that is still loading (kvstore.mvcc.known_keys) already equals LevelDB.
+
+Even a scan of an empty range makes LevelDB step over all deleted records up to the next live one. A replay
+runs while the index loads, and may scan the records of a lease for each put (`leases.has_keys_outside`). That
+would take quadratic time.
+
+The index notes every write from the start. So once a range of LevelDB has been seen empty, the index has all
+records that it will ever hold.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from kvstore.validation import IntervalSet
+
+ADDED_MAX: Final = 65_536
+"""After this many ranges, which take about 10 MB, all are forgotten."""
+
+
+class ExactRanges:
+    def __init__(self, db: Any) -> None:
+        self._db = db
+        self._ranges, self._added = IntervalSet(), 0
+
+    def covers(self, start: bytes, stop: bytes) -> bool:
+        """Return whether LevelDB has no record in [start, stop), or was once seen to have none."""
+        if self._ranges.covers(start, stop):
+            return True
+        with self._db.raw.raw_iterator(verify_checksums=True) as iterator:
+            iterator.seek(start)
+            following: bytes = iterator.key() if iterator.valid() else stop
+        if self._added >= ADDED_MAX:
+            self._ranges, self._added = IntervalSet(), 0
+        self._ranges.add(start, following)
+        self._added += 1
+        return stop <= following
