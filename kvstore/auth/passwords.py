@@ -20,8 +20,10 @@ PASSWORD_BYTES_MAX: Final = 72
 """bcrypt's limit."""
 
 WAITING_MAX: Final = 64
-"""How many passwords may wait for the thread. That is about as many as it gets through before clients time
-out."""
+"""How many logins may wait for the thread. That is about as many as it gets through before clients time
+out. Others are told to retry."""
+NEW_WAITING_MAX: Final = 4096
+"""How many new passwords may wait for it. Only administrators set them, and their clients do not retry."""
 
 _HASH: Final = re.compile(rb"\$2[aby]\$(0[4-9]|1[0-4])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 """A bcrypt hash. With a cost above 14, a single login would occupy the thread for seconds."""
@@ -54,6 +56,10 @@ def is_empty(password: str) -> bool:
     return not password.strip("\0")
 
 
+def _salted_hash(password: bytes) -> bytes:
+    return bcrypt.hashpw(password, bcrypt.gensalt(COST))
+
+
 class Passwords:
     """Has one thread of its own, so that a flood of logins takes at most one processor."""
 
@@ -66,7 +72,7 @@ class Passwords:
         encoded = password.encode()
         if len(encoded) > PASSWORD_BYTES_MAX:
             raise TOO_LONG.error()
-        return await self._run(lambda: bcrypt.hashpw(encoded, bcrypt.gensalt(COST)))
+        return await self._run(lambda: _salted_hash(encoded), NEW_WAITING_MAX)
 
     async def verify(self, password: str, password_hash: bytes) -> bool:
         """Return whether `password` is right. Raises ApiError.
@@ -78,12 +84,12 @@ class Passwords:
         if len(encoded) > PASSWORD_BYTES_MAX or is_empty(password):
             return False
         if not password_hash:
-            await self.hash(password)
+            await self._run(lambda: _salted_hash(encoded), WAITING_MAX)
             return False
-        return await self._run(lambda: bcrypt.checkpw(encoded, password_hash))
+        return await self._run(lambda: bcrypt.checkpw(encoded, password_hash), WAITING_MAX)
 
-    async def _run(self, work: Callable[[], T]) -> T:
-        if self._waiting >= WAITING_MAX:
+    async def _run(self, work: Callable[[], T], waiting_max: int) -> T:
+        if self._waiting >= waiting_max:
             raise TOO_MANY_REQUESTS.error()
         self._waiting += 1
         try:

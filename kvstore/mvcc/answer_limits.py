@@ -12,10 +12,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Final, TypeVar
 
-from kvstore.errors import TOO_MANY_REQUESTS, ApiError
+from kvstore.errors import RESPONSE_TOO_LARGE, TOO_MANY_REQUESTS, ApiError
 
 T = TypeVar("T")
 
@@ -33,7 +32,7 @@ HEADROOM_BYTES: Final = 64 * MIB
 """Responses of up to `MEDIUM_BYTES` may exceed the budget by this, since large pages can take all of it."""
 
 WAITING_READS_MAX: Final = 4096
-WAIT_S_MAX: Final = 30.0
+"""Further reads get `too many requests`. Whenever memory is freed, all that wait are examined."""
 
 
 def _budget_for(size_bytes: int) -> int:
@@ -71,13 +70,11 @@ class AnswerShare:
         self._taken_bytes = 0
         self._is_exhausted = False
 
-    async def run(self, read: Callable[[], Awaitable[T]], time_left_s: float | None) -> T:
+    async def run(self, read: Callable[[], Awaitable[T]]) -> T:
         """Run `read`, which grows this share, and retry it whenever it had to wait for memory.
 
-        Raises TOO_MANY_REQUESTS after half of `time_left_s`, so that the client can still try another member.
+        It waits until its call is cancelled, as at the deadline: etcd's clients would not retry a refusal.
         """
-        wait_s = WAIT_S_MAX if time_left_s is None else min(WAIT_S_MAX, time_left_s / 2)
-        end_s = asyncio.get_running_loop().time() + wait_s
         try:
             while True:
                 try:
@@ -86,7 +83,7 @@ class AnswerShare:
                 except ApiError:
                     if not self._is_exhausted:
                         raise
-                await self._wait(end_s)  # outside the handler, whose traceback holds the items
+                await self._wait()  # outside the handler, whose traceback holds the items
         except BaseException:
             self._shrink()
             raise
@@ -114,20 +111,21 @@ class AnswerShare:
         self._size_bytes, self._is_exhausted = 0, False
         return True
 
-    async def _wait(self, end_s: float) -> None:
-        """Free this share, and wait until memory is reserved for a retry. Raises TOO_MANY_REQUESTS."""
+    async def _wait(self) -> None:
+        """Free this share, and wait until memory is reserved for a retry. Raises ApiError."""
         waiting = self._memory.waiting
-        if len(waiting) < WAITING_READS_MAX and self._size_bytes <= _budget_for(self._size_bytes):
-            self._shrink()
-            granted = waiting[self] = asyncio.Event()
-            try:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout_at(end_s):
-                        await granted.wait()
-            finally:
-                waiting.pop(self, None)
-        if self._is_exhausted:
+        if self._size_bytes > _budget_for(self._size_bytes):
+            raise RESPONSE_TOO_LARGE.error()
+        self._shrink()
+        if self.reserve_for_retry():  # others may have freed theirs since the attempt failed
+            return
+        if len(waiting) >= WAITING_READS_MAX:
             raise TOO_MANY_REQUESTS.error()
+        granted = waiting[self] = asyncio.Event()
+        try:
+            await granted.wait()
+        finally:
+            waiting.pop(self, None)
 
     def _free_bytes(self) -> int:
         return _budget_for(self._size_bytes) - self._memory.taken_bytes

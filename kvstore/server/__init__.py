@@ -6,6 +6,7 @@
     kv.py             etcdserverpb.KV: Range, Put, DeleteRange, Txn, Compact
     direct.py         the fast path for small reads and writes
     write_batches.py  writes that arrive together go into the log as one command
+    large_writes.py   large writes take turns, so that the log does not refuse them
     responses.py      builds the responses of both paths
     sessions.py       quorumlogpb.Sessions: writes that are safe to retry
     lease.py          etcdserverpb.Lease

@@ -1,7 +1,8 @@
 """The Snapshot methods of etcdserverpb.Maintenance and quorumlogpb.Maintenance, which stream a backup.
 
 Both send the same backup (kvstore.snapshots.backup). etcd's adds the footer that its clients check, and ours
-can send the old format.
+can send the old format. At a busy member, etcd's waits for its turn, since its clients do not retry. Ours is
+refused, and our client tries the other members until its timeout.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from kvstore.snapshots.backup import DIGEST_BYTES
 
 BACKUPS_MAX: Final = 4
 """How many backups may be sent at a time. Each pins the files of the state in which it began."""
+WAITING_BACKUPS_MAX: Final = 64
+"""How many more may wait. They pin nothing, but few clients would outwait a longer queue."""
 
 BLOB_BYTES_MAX: Final = 256 * 1024
 """The limit for etcd's responses. A chunk with a large value may exceed what its clients accept."""
@@ -32,7 +35,9 @@ BURST_S: Final = 0.005
 class BackupService:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._running = 0
+        self._turns = asyncio.Semaphore(BACKUPS_MAX)
+        self._admitted = 0
+        """How many backups run or wait."""
 
     def methods(self) -> list[StreamMethod]:
         return [
@@ -58,7 +63,7 @@ class BackupService:
         """The size of a backup is unknown until its end. So `remaining_bytes` is a lower bound, which is 0
         only in the last response. As in etcd, that one holds just the SHA-256."""
         last = b""
-        async with aclosing(self._pieces(call, has_footer=True)) as pieces:
+        async with aclosing(self._pieces(call, has_footer=True, waiting_max=WAITING_BACKUPS_MAX)) as pieces:
             async for piece in pieces:
                 for start in range(0, len(last), BLOB_BYTES_MAX):
                     blob = last[start : start + BLOB_BYTES_MAX]
@@ -68,27 +73,31 @@ class BackupService:
         yield rpc_pb2.SnapshotResponse(blob=last[-DIGEST_BYTES:])
 
     async def _pieces(
-        self, call: Call, *, old_format: bool = False, has_footer: bool = False
+        self, call: Call, *, old_format: bool = False, has_footer: bool = False, waiting_max: int = 0
     ) -> AsyncGenerator[bytes, None]:
         """Yield the state as of a moment after the call came in, including all that was acknowledged by then.
         Any member may be asked."""
         context = self._context
         context.admit(call, for_learners=True)
-        if self._running >= BACKUPS_MAX:
+        if self._admitted >= BACKUPS_MAX + waiting_max:
             raise TOO_MANY_REQUESTS.error()
-        self._running += 1
+        self._admitted += 1
         try:
-            await context.read_barrier(call)
-            replica, now_ms = context.replica, int(time.time() * 1000)
-            backup = context.store.backup(
-                replica.cluster_id, replica.node_id, now_ms, old_format=old_format, has_footer=has_footer
-            )
-            async with aclosing(backup), aclosing(paced(backup, lambda: self._running)) as pieces:
-                async for piece in pieces:
-                    yield piece
+            async with self._turns:
+                await context.read_barrier(call)
+                replica, now_ms = context.replica, int(time.time() * 1000)
+                backup = context.store.backup(
+                    replica.cluster_id, replica.node_id, now_ms, old_format=old_format, has_footer=has_footer
+                )
+                async with aclosing(backup), aclosing(paced(backup, self._count_running)) as pieces:
+                    async for piece in pieces:
+                        yield piece
             context.last_backup_unix_s = max(context.last_backup_unix_s, now_ms / 1000)
         finally:
-            self._running -= 1
+            self._admitted -= 1
+
+    def _count_running(self) -> int:
+        return min(self._admitted, BACKUPS_MAX)
 
 
 async def paced(pieces: AsyncIterator[bytes], running: Callable[[], int]) -> AsyncGenerator[bytes, None]:

@@ -78,16 +78,31 @@ def predates_checked_commands(record: PublishRequest) -> bool:
     return record.predates_checked_commands or CommandKind.CHECKED not in record.command_kinds
 
 
-async def allow(member: Member, kind: CommandKind, timeout_s: Callable[[], float]) -> None:
+async def allow(
+    member: Member, kind: CommandKind, lock: asyncio.Lock, timeout_s: Callable[[], float]
+) -> None:
     """Return when the log may hold commands of `kind`. `timeout_s` returns how long each wait may take from
-    now on. Raises ApiError, RaftError."""
+    now on. Raises ApiError, RaftError.
+
+    A member's requests for one kind share `lock`, so that a crowd of them makes one membership change. If its
+    holder fails or is cancelled, the next takes over.
+    """
     replica = member.replica
     if kind in replica.command_kinds:
         return
     await replica.read_barrier(timeout_s=timeout_s())
     await check_known(member, kind, timeout_s())
-    await replica.allow_command_kind(kind, timeout_s=timeout_s())
-    await replica.read_barrier(timeout_s=timeout_s())
+    try:
+        async with asyncio.timeout(timeout_s()):
+            await lock.acquire()
+    except TimeoutError:
+        raise TIMEOUT.error() from None
+    try:
+        if kind not in replica.command_kinds:
+            await replica.allow_command_kind(kind, timeout_s=timeout_s())
+            await replica.read_barrier(timeout_s=timeout_s())
+    finally:
+        lock.release()
     if kind not in replica.command_kinds:  # a member that runs release 0.1.0 has just become the leader
         raise TIMEOUT.error()
 

@@ -7,6 +7,7 @@ at the read barrier and reads the store.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -48,9 +49,10 @@ from kvstore.server.ack_metadata import (
     trailers_of,
 )
 from kvstore.server.calls import RETRY_KEY, SLOW_TRAILERS, Call, DirectCall
+from kvstore.server.large_writes import LargeWrites
 from kvstore.server.reserved import SPARED_TRAILER, Narrowed, ReservedKeys
 from kvstore.server.room import Room
-from kvstore.server.write_batches import WriteBatches
+from kvstore.server.write_batches import REQUEST_BYTES_MAX, WriteBatches
 from kvstore.store import Store
 from kvstore.watch.hub import WatchHub
 from raft import AckedResult, PolicyUnmet, RaftError
@@ -75,6 +77,9 @@ its own DeadlineExceeded."""
 DEADLINE_MARGIN_S = 0.15
 """A wait ends at least this long before the deadline, but may always use half of the remaining time. The log
 checks deadlines once a tick, so a wait may last two ticks too long."""
+
+REVISION_POLL_S = 0.05
+"""How often a read that waits for a revision checks whether it has arrived, or the leader is lost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +144,8 @@ class ApiContext:
         self.settings = settings or ApiSettings()
         self.publishing = asyncio.Lock()
         """Held while what this member publishes changes (kvstore.tasks.publication)."""
+        self._kind_locks: defaultdict[CommandKind, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._large_writes = LargeWrites(self.settings.request_timeout_s)
         self._answers = AnswerMemory()
         self._header, self._header_facts = b"", (-1, -1)
         self.write_batches = WriteBatches(
@@ -240,13 +247,15 @@ class ApiContext:
         trailers that report them. If `request` is simple enough, the client may ask for the leader's
         acknowledgement alone. Then this returns the revision LEADER_ACKED.
         """
+        data = call.request_bytes if data is None else data
         if narrowed := self.reserved.guard(request, call):
-            result, trailers = await self._propose_narrowed(narrowed, call, tag)
+            write = partial(self._propose_narrowed, narrowed, call, tag)
         else:
-            data = call.request_bytes if data is None else data
-            result, trailers = await self._propose_if_it_fits(
-                kind, call, request, request, data, tag, timeout_s
-            )
+            write = partial(self._propose_if_it_fits, kind, call, request, request, data, tag, timeout_s)
+        if REQUEST_BYTES_MAX < len(data) <= self.settings.max_request_bytes:
+            result, trailers = await self._large_writes.run(write, len(data), self._queue_timeout_s(call))
+        else:
+            result, trailers = await write()
         if isinstance(call, OptimisticCall):  # its handler has had an effect now, and must not run again
             call.precondition = None
         if trailers := trailers + self.hints():
@@ -305,7 +314,7 @@ class ApiContext:
         if self.room.is_plenty:
             return await self._propose(kind, call, asked, data, tag, timeout_s)
         needed_bytes = await self.room.needed_bytes(proposed, len(data))
-        await self.room.wait(needed_bytes, (timeout_s or self.timeout_s(call)) / 2)
+        await self.room.wait(needed_bytes, self._queue_timeout_s(call))
         with self.room.taken(needed_bytes, self.settings.request_timeout_s):
             return await self._propose(kind, call, asked, data, tag, timeout_s)
 
@@ -360,7 +369,7 @@ class ApiContext:
     async def allow(self, kind: CommandKind, call: Call) -> None:
         """Return when the log may hold commands of `kind`. Raises ApiError."""
         try:
-            await command_kinds.allow(self, kind, partial(self.timeout_s, call))
+            await command_kinds.allow(self, kind, self._kind_locks[kind], partial(self.timeout_s, call))
         except RaftError as error:
             raise self.api_error(error) from error
 
@@ -381,6 +390,24 @@ class ApiContext:
         except RaftError as error:
             raise self.api_error(error) from error
         self.access.has_caught_up = True
+
+    async def wait_for_revision(self, revision: int, call: Call) -> None:
+        """Wait for a revision that another member may have acknowledged already. Return without it if a read
+        barrier shows that none has, or if there is no leader to ask. Raises ApiError."""
+
+        def is_awaited() -> bool:
+            return revision > self.store.revision and bool(self.replica.leader)
+
+        if not is_awaited():
+            return
+        barrier = asyncio.create_task(self.read_barrier(call))
+        try:
+            while is_awaited():
+                if barrier.done():
+                    return barrier.result()
+                await asyncio.wait([barrier], timeout=REVISION_POLL_S)
+        finally:
+            barrier.cancel()
 
     async def _before_checked_write(self, call: Call) -> None:
         self.admit(call)
@@ -411,6 +438,11 @@ class ApiContext:
         if wait_s:  # a new leader waits for the whole timeout again before it degrades the policy
             longest = max(longest, 2 * wait_s + self.settings.election_timeout_s)
         return longest if call is None else self.timeout_s(call, longest)
+
+    def _queue_timeout_s(self, call: Call) -> float:
+        """Return how long a write may wait before it is proposed: until shortly before its deadline, or for
+        the request timeout if it has none. Raises ApiError if no time is left."""
+        return self.timeout_s(call, call.time_left_s() or 0.0)
 
     def timeout_s(self, call: Call | DirectCall, longest: float = 0.0) -> float:
         """Return how long this request may wait for the log, which `raft` enforces (Proposals.expire). Raises

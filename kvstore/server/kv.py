@@ -46,6 +46,7 @@ from kvstore.validation import (
     check_range,
     check_range_stream,
     check_txn,
+    highest_revision,
     is_plain_get,
     is_read_only,
     is_serializable,
@@ -115,7 +116,9 @@ class KvService:
         if call.metadata_under(ACK_KEY):
             refuse_ack_options(call)
         check_range(request)
-        if not request.serializable:
+        if request.serializable:
+            await context.wait_for_revision(request.revision, call)
+        else:
             await context.read_barrier(call)
         if hints := context.hints():
             call.set_trailers(hints)
@@ -133,8 +136,7 @@ class KvService:
         page_bytes = RESPONSE_BYTES_MAX if request.limit > 0 else 0
         share = context.share_for(call)
         result = await share.run(
-            lambda: context.store.range(request, share, context.access.hidden_from(call), page_bytes),
-            call.time_left_s(),
+            lambda: context.store.range(request, share, context.access.hidden_from(call), page_bytes)
         )
         response = RangeResponse(count=result.count, more=result.more)
         context.fill_header(response.header, result.revision)
@@ -196,12 +198,12 @@ class KvService:
         if not is_read_only(request):
             return await self._write(CommandKind.TXN, request, call, tag)
         refuse_ack_options(call)
-        if not is_serializable(request):
+        if is_serializable(request):
+            await context.wait_for_revision(highest_revision(request), call)
+        else:
             await context.read_barrier(call)
         share = context.share_for(call)
-        return context.with_header(
-            await share.run(lambda: context.store.txn(request, share), call.time_left_s())
-        )
+        return context.with_header(await share.run(lambda: context.store.txn(request, share)))
 
     async def _write(self, kind: CommandKind, request: Message, call: Call, tag: bytes) -> Reply:
         """Propose a checked write, and return its response. `tag`: that of its session, if it has one."""

@@ -152,8 +152,7 @@ class MaintenanceService:
         """Hash the changes up to a revision (0: up to now), for comparison between members."""
         self._context.admit(call)
         store = self._context.store
-        if request.revision > store.revision:  # another member may have acknowledged it already
-            await self._context.access.catch_up()
+        await self._context.wait_for_revision(request.revision, call)
         found, revision, compact_revision = await store.hash_revisions(request.revision)
         return self._context.with_header(
             HashKVResponse(hash=found, compact_revision=compact_revision), revision

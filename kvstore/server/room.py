@@ -13,7 +13,8 @@ An admitted request keeps its space reserved until it is applied. Other members 
 time, so each may use an equal share of the room. kvstore.tasks.space measures it.
 
 A request that does not fit waits while garbage is being collected, so writers slow down to the collector's
-pace. It also waits briefly if it lacks only what recent writes *may* have taken, until that is measured.
+pace, and while it lacks only what requests in flight have reserved. It also waits briefly if it lacks only
+what recent writes *may* have taken, until that is measured.
 """
 
 from __future__ import annotations
@@ -144,7 +145,7 @@ class Room:
         self._waiting += 1
         try:
             while now_s() < end_s and self._may_fit_later(needed_bytes, now_s() - idle_since_s):
-                if any(each.is_collecting for each in self._limits):
+                if any(each.is_collecting for each in self._limits) or not self._exceeded(needed_bytes):
                     idle_since_s = now_s()
                 await asyncio.sleep(POLL_S)
         finally:
@@ -152,11 +153,11 @@ class Room:
 
     def _may_fit_later(self, needed_bytes: int, waited_s: float) -> bool:
         """Whether a request lacks room, but only on disks that may have more soon. `waited_s`: how long it
-        has waited since any collection ended."""
+        has waited for nothing but a measurement."""
         exceeded = () if self._is_short else self._exceeded(needed_bytes + self._reserved_bytes)
         measured_bytes = needed_bytes * self._count_members() if waited_s < MEASUREMENT_WAIT_S else math.inf
         return bool(exceeded) and all(
-            each.is_collecting or measured_bytes <= each.room_bytes for each in exceeded
+            each.is_collecting or measured_bytes <= each.room_bytes for each in self._exceeded(needed_bytes)
         )
 
     def _exceeded(self, needed_bytes: int) -> Sequence[Limit]:

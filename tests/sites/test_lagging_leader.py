@@ -6,12 +6,16 @@ import asyncio
 
 import pytest
 
-from kvstore.client import ClientError, RequestRefused
-from kvstore.pb.rpc_pb2 import AlarmRequest
+import ngrpc
+from kvstore.client import ClientError
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.history_pb2 import HistoryReadableRequest
+from kvstore.server.kv import KvService
 from kvstore.server.maintenance import MaintenanceService
 from raft import AckPolicy
-from tests.sites.cluster import Member, Sites, run_sites
+from tests.sites.cluster import Member, Sites, now_s, run_sites
 from tests.support.kvstore.auth import user
+from tests.support.kvstore.channel import Channel
 from tests.support.kvstore.replicas import LocalCall, command_of
 
 
@@ -35,7 +39,7 @@ async def enable(sites: Sites) -> None:
 
 
 async def activate(sites: Sites) -> None:
-    request = AlarmRequest(action="ACTIVATE", alarm="NOSPACE")
+    request = pb.AlarmRequest(action="ACTIVATE", alarm="NOSPACE")
     await MaintenanceService(sites.running["n3"].context).alarm(request, LocalCall())
 
 
@@ -98,8 +102,74 @@ def test_the_leader_knows_acknowledged_leases_and_revisions(tmp_path) -> None:
             _, revision = await write()
             await leader.compact(revision)
             _, revision = await write()
-            with pytest.raises(RequestRefused, match="future revision"):
-                await leader.range("key", revision=revision, serializable=True)
             assert (await leader.range("key", revision=revision)).kvs[0].mod_revision == revision
+
+    run_sites(tmp_path, AckPolicy(), script)
+
+
+def read_at(revision: int) -> pb.RangeRequest:
+    return pb.RangeRequest(key=b"key", revision=revision, serializable=True)
+
+
+def call(member: Member, path: str, request):
+    """Call without retries, as etcd's STM does."""
+    return Channel(lambda: member.server).unary_unary(path)(request.SerializeToString(), timeout=30)
+
+
+async def stream(member: Member, request: pb.RangeRequest) -> bytes:
+    pages = KvService(member.context).range_stream(request, LocalCall())
+    return b"".join([page.SerializeToString() async for page in pages])
+
+
+@pytest.mark.parametrize("name", ["n1", "n2"], ids=["leader", "follower"])
+def test_every_request_can_use_an_acknowledged_revision(tmp_path, name) -> None:
+    async def script(sites: Sites) -> None:
+        member = sites.running[name]
+        async with sites.client(["n3"]) as follower:
+            await follower.put("key")
+            await call(member, "/etcdserverpb.KV/Range", pb.RangeRequest(key=b"key"))
+            hold_back(member, 4)
+            revision = (await follower.put("key", "new")).header.revision
+        assert member.store.revision < revision, "it does not lag"
+        read = {"request_range": read_at(revision)}
+        txns = [read], [{"request_txn": {"success": [read]}}], [read, {"request_put": {"key": b"other"}}]
+        watch = Channel(lambda: member.server).stream_stream("/etcdserverpb.Watch/Watch")()
+        create = pb.WatchRequest(create_request={"key": b"key", "start_revision": revision})
+        await watch.write(create.SerializeToString())
+        assert pb.WatchResponse.FromString(await watch.read()).created
+        *replies, _, _ = await asyncio.gather(
+            watch.read(),
+            call(member, "/etcdserverpb.KV/Range", read_at(revision)),
+            stream(member, read_at(revision)),
+            *(call(member, "/etcdserverpb.KV/Txn", pb.TxnRequest(success=ops)) for ops in txns),
+            call(member, "/etcdserverpb.Maintenance/HashKV", pb.HashKVRequest(revision=revision)),
+            call(member, "/quorumlogpb.History/Readable", HistoryReadableRequest(revision=revision)),
+        )
+        watch.cancel()
+        assert all(b"new" in reply for reply in replies)
+
+    run_sites(tmp_path, AckPolicy(), script)
+
+
+@pytest.mark.parametrize("leader", ["n1", "n3"], ids=["follower", "leader"])
+def test_an_unknown_revision_is_refused_promptly(tmp_path, leader) -> None:
+    async def script(sites: Sites) -> None:
+        await sites.lead(leader)
+        for is_cut, limit_s in (False, 0.5), (True, 2.5), (True, 0.01):
+            sites.is_cut, began_s = is_cut, now_s()
+            with pytest.raises(ngrpc.AioRpcError, match="future revision"):
+                await call(sites.running["n3"], "/etcdserverpb.KV/Range", read_at(1000))
+            assert now_s() - began_s < limit_s
+
+    run_sites(tmp_path, AckPolicy(), script)
+
+
+def test_a_stuck_member_lets_the_client_try_another(tmp_path) -> None:
+    async def script(sites: Sites) -> None:
+        hold_back(sites.running["n2"], 20)
+        revision = await sites.leader.node.propose(command_of(pb.PutRequest(key=b"key")))
+        with pytest.raises(ngrpc.AioRpcError) as caught:
+            await call(sites.running["n2"], "/etcdserverpb.KV/Range", read_at(revision))
+        assert caught.value.code().name == "UNAVAILABLE"
 
     run_sites(tmp_path, AckPolicy(), script)

@@ -146,6 +146,12 @@ async def test_passwords_are_verified_off_the_loop_and_only_so_many_wait(monkeyp
     assert await asyncio.gather(*waiting) == [True, False]
 
 
+async def test_more_new_passwords_may_wait_than_logins(monkeypatch) -> None:
+    monkeypatch.setattr(passwords.bcrypt, "hashpw", lambda *_: HASH)
+    hasher = passwords.Passwords()
+    assert await asyncio.gather(*(hasher.hash(PASSWORD) for _ in range(300))) == [HASH] * 300
+
+
 async def test_unusual_passwords() -> None:
     verifier = passwords.Passwords()
     for password in ("a\0b", "\N{SNOWMAN}" * 24):

@@ -8,11 +8,12 @@ from collections.abc import Callable
 import pytest
 
 from kvstore import ApiContext, ApiError, Store, build_methods
+from kvstore.errors import TOO_MANY_REQUESTS
 from kvstore.mvcc import answer_limits
 from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.server import answer
-from tests.support.kvstore.helpers import everything, fill, until
+from tests.support.kvstore.helpers import DEADLINE_S, everything, fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalReplica
 
 LARGE = 100_000
@@ -45,7 +46,7 @@ def test_a_share_grows_while_there_is_memory_and_is_given_back() -> None:
 
 async def test_reads_that_are_not_sent_yet_hold_their_memory(store: Store, monkeypatch) -> None:
     """For ranges, sorted ranges, and ranges in a txn. Small answers are not counted."""
-    monkeypatch.setattr(answer_limits, "WAIT_S_MAX", 0)
+    monkeypatch.setattr(answer_limits, "WAITING_READS_MAX", 0)
     fill(store, *(PutRequest(key=b"%d" % i, value=bytes(LARGE)) for i in range(6)))
     methods = build_methods(ApiContext(store, LocalReplica(store)))
 
@@ -121,7 +122,6 @@ async def test_reads_wait_for_memory_and_return_the_same(store, read):
 @pytest.mark.parametrize("is_granted", [False, True])
 async def test_the_queue_is_limited_and_a_cancelled_read_leaves_it(store, monkeypatch, is_granted):
     monkeypatch.setattr(answer_limits, "WAITING_READS_MAX", 1)
-    monkeypatch.setattr(answer_limits, "WAIT_S_MAX", 3600)
     member = Member(store)
     _, send = await member.read_unsent(everything())
     waiting = asyncio.create_task(member.read(everything()))
@@ -134,3 +134,23 @@ async def test_the_queue_is_limited_and_a_cancelled_read_leaves_it(store, monkey
     await asyncio.wait([waiting])
     send()
     assert (member.memory.taken_bytes, member.memory.waiting) == (0, {})
+
+
+async def test_a_read_that_can_never_fit_is_not_told_to_retry(store):
+    member = Member(store)
+    with pytest.raises(ApiError, match="response is too large"):
+        await member.read(TxnRequest(success=[RequestOp(request_range=everything())] * 2))
+    assert member.memory.taken_bytes == 0
+
+
+async def test_a_read_does_not_miss_memory_that_is_freed_just_before_it_waits():
+    memory, sent = AnswerMemory(), []
+    other, share = (AnswerShare(memory, sent.append) for _ in range(2))
+    assert other.try_grow(1_000_000)
+
+    async def read():
+        if not share.try_grow(LARGE):
+            sent[0]()
+            raise TOO_MANY_REQUESTS.error()
+
+    await asyncio.wait_for(share.run(read), DEADLINE_S)

@@ -115,3 +115,20 @@ async def test_a_member_that_has_never_run_delays_no_kind(context: ApiContext) -
     assert command_kinds.can_allow(context, LATER)
     await context.allow(LATER, LocalCall())
     assert context.replica.command_kinds == (LATER,)
+
+
+async def test_requests_share_one_change_and_outlast_the_one_that_began_it(context: ApiContext) -> None:
+    for member_id in (OWN, 0xB):
+        publish(context, member_id, "n", later_kinds())
+    context.replica.change_gate.clear()
+    first, *others = (asyncio.create_task(context.allow(LATER, LocalCall())) for _ in range(100))
+    await context.replica.change_asked.wait()
+    hasty = LocalCall()
+    hasty.time_left_s = lambda: 0.001
+    assert len(context.replica.changes) == 1
+    with pytest.raises(ApiError, match="timed out"):
+        await context.allow(LATER, hasty)
+    first.cancel()
+    context.replica.change_gate.set()
+    await asyncio.gather(*others)
+    assert len(context.replica.changes) == 2

@@ -61,7 +61,7 @@ def member(store: Store) -> Member:
 
 
 class Gate:
-    """Holds proposals back until it is opened."""
+    """Holds proposals back until it is opened. Other writes have no time to wait for them."""
 
     def __init__(self, member: Member, monkeypatch: pytest.MonkeyPatch) -> None:
         self.is_open = asyncio.Event()
@@ -74,6 +74,7 @@ class Gate:
             return await propose(command, timeout_s=timeout_s)
 
         monkeypatch.setattr(member.replica, "propose", later)
+        monkeypatch.setattr(member.context, "_queue_timeout_s", lambda _: 0.0)
 
 
 async def turns(until: Callable[[], bool]) -> None:

@@ -349,7 +349,7 @@ async def test_a_reader_that_takes_nothing_is_given_up(store: Store) -> None:
         try:
             # The server's end shows in its list of running calls, not in ours: we read nothing.
             async with asyncio.timeout(20):
-                while service._running:  # noqa: ASYNC110
+                while service._admitted:  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 while await call.read() is not grpc.aio.EOF:
