@@ -16,7 +16,8 @@ A voter is *sound* if it has a state that is not suspect. Calls at a suspect mem
 digests alone needs a restart, since it would come back, and reads would show it until the next comparison.
 
 Only a majority of sound voters overrules a state, and copies do not count (digest_history.py). Without one,
-each member keeps its state, and `problem` asks the operator to choose.
+each member keeps its state, and `problem` asks the operator to choose. A disputed state is sent to other
+members only if the operator has marked it as trusted (files.py).
 
 A member votes in elections and stores the log in all of these states, so the cluster keeps its quorum.
 """
@@ -44,6 +45,7 @@ from raft.json_machine.voter_versions import VoterVersions, too_new
 from raft.json_machine.votes import Electorate, Vote, copy_unanimous, follow_decisions, reconcile
 from raft.runtime.components import Components
 from raft.runtime.state_check import StateCheck
+from raft.runtime.worker import run_in
 
 logger = logging.getLogger(__name__)
 
@@ -67,6 +69,12 @@ CHOOSE_A_SIDE: Final = (
     "What to do: start the voters that are down. If that does not settle it, decide which state is right. "
     "Stop each member that is wrong, move its state/state.json away, and start it with the right program; "
     "or remove it"
+)
+
+FIX_NONDETERMINISM: Final = (
+    "What to do: to let members join or catch up now, create that file at the leader, while it runs. To end "
+    "the dispute, make `apply` deterministic, and then propose a command that overwrites the values that "
+    "differ"
 )
 
 
@@ -514,7 +522,10 @@ class Comparison(StateCheck):
         members = ", ".join(f"{node_id:x}" for node_id in sorted(self._replica.history.disputers))
         return (
             f"this member's state differs from that of member {members}, and no majority of independent "
-            f"states confirms it, so it is sent to nobody. {CHOOSE_A_SIDE}"
+            f"states confirms it, so it is sent to nobody unless the file {self._replica.files.trusted_path} "
+            "exists. If all members have always run the same program, its `apply` is not deterministic: it "
+            f"may depend on a clock, random numbers or the order of a set. {FIX_NONDETERMINISM}. "
+            f"If they have run different programs, one of those may be faulty. {CHOOSE_A_SIDE}"
         )
 
     def _record_mismatch(self, node_id: NodeId, reason: str) -> None:
@@ -621,6 +632,8 @@ class Comparison(StateCheck):
             while not self._is_compared(index, receiver) and self._ticks < end_ticks:
                 self._ticked.clear()
                 await self._ticked.wait()
+        if self._dispute and await run_in(self._parts.snapshot_worker, self._replica.files.is_trusted):
+            return self._deadlock
         return self._deadlock or self._dispute
 
     def _is_compared(self, index: LogIndex, receiver: NodeId) -> bool:

@@ -5,6 +5,7 @@
     rebuild.json      exists while the state must be replaced by another member's, and says why
     discarded         accompanies the rebuild.json of a state that has diverged
     digests.json      whether the state is a copy, and who disputes it (digest_history.py)
+    trusted           created by an operator: the state is sent although it is disputed
     diverged-*.json   the images of states that differed from another member's, and were replaced
     replaced-*.json   the images of states that were too far behind to be compared, and were replaced
 
@@ -15,6 +16,8 @@ asks for another snapshot. Without a usable image, the log is replayed or anothe
 An operator keeps a diverged state by deleting rebuild.json and failures.json. `discarded` tells that from the
 accidental loss of failures.json: it is written after rebuild.json and removed before it, so no crash leaves
 it alone.
+
+`trusted` vouches for one state and one program, so a snapshot and a start both remove it.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ IMAGE_NAME: Final = "state.json"
 REBUILD_NAME: Final = "rebuild.json"
 DISCARDED_NAME: Final = "discarded"
 DIGESTS_NAME: Final = "digests.json"
+TRUSTED_NAME: Final = "trusted"
 
 DIVERGED_KEPT_MAX: Final = 10
 """Older images of each kind are removed, since a faulty program may diverge again and again."""
@@ -116,6 +120,7 @@ class Files:
     def __init__(self, path: str) -> None:
         self.path = path
         self.image_path = f"{path}/{IMAGE_NAME}"
+        self.trusted_path = f"{path}/{TRUSTED_NAME}"
         self.image_problem = ""
         """Why there is no usable image on disk, if `read_image` found none and none was saved since."""
         self._disk = OsDisk()
@@ -225,6 +230,16 @@ class Files:
     def remove_history(self) -> None:
         self._remove(DIGESTS_NAME)
 
+    def is_trusted(self) -> bool:
+        """Whether an operator lets this member send a disputed state. An I/O error counts as no."""
+        return os.path.exists(self.trusted_path)
+
+    def revoke_trust(self) -> None:
+        """Raises OSError."""
+        if self._has(TRUSTED_NAME):
+            logger.warning("removing %s, which a start or a snapshot invalidates", self.trusted_path)
+            self._remove(TRUSTED_NAME)
+
     def _has(self, name: str) -> bool:
         return self._disk.exists(f"{self.path}/{name}")
 
@@ -285,6 +300,7 @@ class Sink:
     def commit(self) -> None:
         self._set_aside()
         self._files.remove_history()
+        self._files.revoke_trust()
         self._files.commit_image("incoming")
         self._files.remove_rebuild()
 

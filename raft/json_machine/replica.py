@@ -91,6 +91,7 @@ class Replica(Generic[S]):
             image = files.read_image() or self._first_image
             self.vote, self.has_complete_vote = files.read_vote(image.outcomes)
             rebuild, history = files.read_rebuild(), files.read_history()
+            files.revoke_trust()
         except OSError as error:
             raise StorageError(f"the state cannot be read: {os_reason(error, path)}") from error
         self._require_version(image.version)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from contextlib import suppress
 from pathlib import Path
 
@@ -32,6 +33,18 @@ def forgetful(jobs: list, command: list) -> None:
 def tolerant(jobs: list, command: list) -> None:
     with suppress(raft.Refused):
         old(jobs, command)
+
+
+CLOCK = itertools.count()
+
+
+def stamped(jobs: list, command: list) -> None:
+    jobs.append([command[1], next(CLOCK)])
+
+
+def unstamped(jobs: list, command: list) -> None:
+    """The fix of `stamped`, which also overwrites its timestamps."""
+    jobs[:] = [*([job, 0] for job, _ in jobs), [command[1], 0]]
 
 
 class Growing(VirtualJobs):
@@ -100,6 +113,53 @@ def test_a_new_member_waits_until_the_operator_has_chosen_a_side(tmp_path: Path)
         (tmp_path / "n1/state/state.json").unlink()
         await cluster.restart(1, old, version=1)
         assert [await cluster.read(i) for i in (1, 2, 4)] == [["fire"]] * 3
+
+    Growing(tmp_path, version=1).run(scenario)
+
+
+@pytest.mark.parametrize("compacts", [True, pytest.param(False, marks=slow)])
+def test_the_advice_for_a_program_that_reads_the_clock_works(tmp_path: Path, compacts: bool) -> None:
+    async def scenario(cluster: Growing) -> None:
+        leader, trusted = cluster.nodes[1], tmp_path / "n1/state/trusted"
+        await cluster.write(1, "add", "fire")
+        problem = await cluster.problem(1)
+        assert "not deterministic" in problem and "clock" in problem and str(trusted) in problem
+        await cluster.stop(3)
+        await leader.remove_member(3)
+        if compacts:
+            await leader.compact_log()
+        await cluster.add_learner(4, stamped, version=1)
+        await until(lambda: leader.stats.snapshots_failed > 1, "it has withheld its state")
+        assert cluster.machines[4].is_lost
+
+        trusted.touch()
+        await cluster.write(2, "add", "mow")
+        assert [job for job, _ in await cluster.read(4)] == ["fire", "mow"]
+        await leader.promote_member(4)
+
+        for node_id in (4, 2, 1):
+            await cluster.restart(node_id, unstamped, version=2)
+        await cluster.problem(1)
+        await cluster.write(1, "add", "wash")
+        await until(lambda: not any(n.status().state_problem for n in cluster.nodes.values()), "all agree")
+        await cluster.add_learner(5, unstamped, version=2)
+        assert await cluster.read(5) == [["fire", 0], ["mow", 0], ["wash", 0]] and not trusted.exists()
+
+    cluster = Growing(tmp_path)
+    cluster.make_machine = lambda _: raft.JsonMachine(stamped, [], version=1)
+    cluster.run(scenario)
+
+
+def test_only_the_trusted_side_is_sent_and_a_canary_inherits_no_trust(tmp_path: Path) -> None:
+    async def scenario(cluster: Growing) -> None:
+        (tmp_path / "n1/state/trusted").touch()
+        await split(cluster)
+        await cluster.add_learner(4, old, version=1)
+        await until(lambda: cluster.nodes[1].stats.snapshots_failed, "it has withheld its state")
+        for node_id in (2, 4):
+            (tmp_path / f"n{node_id}/state/trusted").touch()
+        assert await cluster.read(4) == ["fire"]
+        assert not (tmp_path / "n4/state/trusted").exists()
 
     Growing(tmp_path, version=1).run(scenario)
 
