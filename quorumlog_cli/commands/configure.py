@@ -46,6 +46,12 @@ examples:
 _COMMAND: Final = "quorumlog configure"
 _HOST_FILES: Final = ("quorumlog.service", "install.sh")
 
+_UPDATE_OTHER_HOSTS: Final = (
+    "once that member serves, install each other host's folder with --replace-settings too, one at a time, "
+    "since it restarts the member. First copy into the folder what you have changed on the host. A restore "
+    "fails if a host still has the old address in initial-cluster"
+)
+
 
 def add_arguments(subparsers: Any) -> None:
     """Register configure."""
@@ -134,6 +140,8 @@ def run_configure(args: argparse.Namespace) -> Exit:
     status = print_locally(args, lambda output: _print(output, changes), default_output="table")
     if advice := _advice_after_move(hosts[0], changes[-1].folder) if args.move else _advice(changes):
         complain(_COMMAND, advice)
+    if args.move:
+        complain(_COMMAND, _UPDATE_OTHER_HOSTS)
     return status
 
 

@@ -486,11 +486,25 @@ def run_restore(args: argparse.Namespace) -> Exit:
             output.line(backup_recovery(summary.header).report)
 
     status = print_locally(args, show, default_output="simple")
+    if len(config.members) > 1:
+        complain(command, _same_members_advice(config))
     _warn(args, summary.warnings)
     if not args.bump_revision:
         advice = f"restore all members with --bump-revision {safe_bump(revision, time.time())}"
         _warn(args, [f"{reused_revisions(summary.header)}. To prevent that, {advice}"])
     return status
+
+
+def _same_members_advice(config: NewMember) -> str:
+    """Name the members of a restored cluster. A restore sees only one host's list, which may be outdated."""
+    members = sorted(
+        f"{each.name} at {' and '.join(url.partition('://')[2] for url in each.peer_urls)}"
+        for each in config.members.values()
+    )
+    return (
+        f"the members are {', '.join(members)}. Each restore must print this same list, or they reject each "
+        "other. If a host has moved, joined or left, correct initial-cluster and restore again"
+    )
 
 
 def _warn_of_space(args: argparse.Namespace, config: NewMember, file: BinaryIO) -> None:

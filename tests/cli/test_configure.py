@@ -13,7 +13,7 @@ import shutil
 import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import redirect_stderr, redirect_stdout, suppress
+from contextlib import closing, redirect_stderr, redirect_stdout, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -24,6 +24,8 @@ from quorumlog_cli.hosts import certificates, directory
 from quorumlog_cli.hosts.names import Host
 from quorumlog_cli.main import main
 from quorumlog_server.settings import flags
+from raft import DataDirectory
+from tests.cli.backups import snapshot_file
 from tests.cli.helpers import Outcome, assert_one_line
 from tests.support import ROOT
 
@@ -222,6 +224,24 @@ def test_a_moved_host_keeps_its_edits_and_founds_no_cluster(old: Host, address: 
     handshake(new.name, address, "hosts/n4/member", trusted="members-ca.crt")
     with pytest.raises(ssl.SSLError, match="mismatch"):
         handshake(new.name, old.address, "hosts/n4/member", trusted="members-ca.crt")
+
+
+def test_after_a_move_the_hosts_restore_one_cluster_and_an_outdated_list_is_shown(tmp_path: Path) -> None:
+    def restore(settings: Path) -> tuple[int, str]:
+        options = f"--config-file={settings}", f"--data-dir={settings}.data", "--bump-revision=1"
+        outcome = quorumlog("snapshot", "restore", str(backup), *options)
+        assert outcome.status == 0, outcome
+        with closing(DataDirectory.open(f"{settings}.data")) as restored:
+            return restored.identity.cluster_id, outcome.stderr
+
+    backup = snapshot_file(tmp_path)
+    configure(*THREE)
+    outdated = shutil.copy(TOP / "hosts/n1/quorumlog.toml", Path("outdated.toml"))
+    assert "install each other host's folder" in quorumlog("configure", "--move", "n3=10.0.0.6").stderr
+
+    [(_, printed)] = {restore(TOP / "hosts" / host.name / "quorumlog.toml") for host in HOSTS}
+    assert "n1 at 10.0.0.1:2380, n3 at 10.0.0.6:2380" in printed
+    assert "n3 at [fd00::3]:2380" in restore(outdated)[1]
 
 
 def test_settings_with_an_unknown_address_are_not_reported_as_moved() -> None:

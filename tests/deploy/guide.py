@@ -156,6 +156,8 @@ def change_addresses(you: Workstation, hosts: Hosts) -> None:
     you.wait_until_serving("10.0.0.1")  # n2 may have been the leader
     you.follow(commands("deploy", "Replace a lost host"))
     you.wait_until_serving("10.0.0.7")
+    assert "n3=https://10.0.0.6:2380" in you.follow(commands("deploy", "Update the other hosts"))
+    you.wait_until_serving("10.0.0.1")
     you.type("quorumlog doctor")
     assert you.member_id("n3") == moved and you.member_id("n2") != lost
 
