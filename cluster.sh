@@ -12,5 +12,8 @@ case $1 in
     # The others work without a network, even after an update. They find the nodes with psutil.
     *) [[ -x $top/.venv/bin/python ]] && compgen -G "$top/.venv/lib/*/site-packages/psutil" >/dev/null || "$top/setup.sh" ;;
 esac
+# In a tree that was moved or copied, .venv names the old path until setup.sh has run.
+grep -qsxF "$top/packages/client" "$top"/.venv/lib/*/site-packages/*.pth ||
+    export PYTHONPATH=$top:$top/packages/client${PYTHONPATH:+:$PYTHONPATH}
 # -P: a directory called quorumlog, where the user is, is not this program.
 exec "$top/.venv/bin/python" -P -m quorumlog_cli.cluster_sh "$@"

@@ -18,6 +18,7 @@ of the nodes.
     defaults     where commands send their requests unless they are told
     names        resolves the node names that users type
     launch       starts a node
+    stale        finds the nodes whose directory has moved, or whose code has changed
     shadowing    keeps an application's modules from shadowing our packages
     child        starts processes that do not outlive this one, for temporary clusters and tests
     temporary    a cluster that ends with this process, for tests and the benchmark

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore.printable import printable
-from quorumlog_cli.cluster import faults
+from quorumlog_cli.cluster import faults, stale
 from quorumlog_cli.cluster.launch import last_log_lines, launch
 from quorumlog_cli.cluster.node import ClusterError, Node, State
 from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT, PORT_VARIABLE, SIZE_MAX
@@ -50,6 +50,9 @@ def start_nodes(cluster: Cluster, output: Output, size: int | None) -> None:
         _plan(cluster, size)
     elif size not in (None, len(cluster.numbers)):
         raise ClusterError(_how_to_resize(cluster, size))
+    if moved := list(filter(stale.has_moved, cluster.nodes)):
+        complain(cluster.name, f"restarting {_names(moved)}, since the cluster's directory has moved")
+        _end(moved, output)
     read_is_linearizable = not has_faults(cluster, output)
     check_ports(node for node in cluster.nodes if node.state == "stopped")
     if is_new or all(node.state == "stopped" for node in cluster.nodes):
@@ -157,19 +160,44 @@ def status(cluster: Cluster, output: Output) -> int:
     else:
         for cells in (_HEADER, *rows):
             _say(output, _ROW.format(*("-" if cell is None else cell for cell in cells)))
+    warn_if_stale(cluster)
     return int(len(running) < len(processes))
+
+
+def warn_if_stale(cluster: Cluster) -> None:
+    program = cluster.program
+    if moved := list(filter(stale.has_moved, cluster.nodes)):
+        complain(
+            cluster.name,
+            f"warning: the cluster's directory has moved, so {_names(moved)} will fail without a restart. "
+            f"Run `{program} start`",
+        )
+    elif older := stale.with_older_code(cluster.nodes):
+        complain(
+            cluster.name,
+            f"warning: quorumlog has changed, but the older code still runs on {_names(older)}. To use the "
+            f"new code, run `{program} stop`, then `{program} start`. The data is kept",
+        )
+
+
+def _names(nodes: Sequence[Node]) -> str:
+    return ", ".join(node.name for node in nodes)
 
 
 def stop(cluster: Cluster, output: Output, node: Node | None = None) -> None:
     """Stop one node or all of them, cleanly if possible."""
-    nodes = cluster.nodes if node is None else [node]
+    _end(cluster.nodes if node is None else [node], output)
+    _say(output, "stopped" if node is None else f"{node.name} is stopped")
+
+
+def _end(nodes: Sequence[Node], output: Output) -> None:
+    """Stop those of the nodes that run, and say nothing if all goes well."""
     # Signal all nodes before waiting for any, or a leader that stops last would lose its followers first.
     told = [one for one in nodes if one.signal(signal.SIGTERM)]
     for one in told:
         one.signal(signal.SIGCONT)
     for one in told:
         _await_end(one, output)
-    _say(output, "stopped" if node is None else f"{node.name} is stopped")
 
 
 def _await_end(node: Node, output: Output) -> None:
@@ -198,7 +226,7 @@ def send(output: Output, node: Node, number: int, expected: State) -> None:
 def restart(cluster: Cluster, output: Output, node: Node) -> None:
     from quorumlog_cli.cluster.members import voters
 
-    _end(node, output)
+    _end([node], output)
     check_ports([node])
     launch(cluster, node, os.environ)
     wait_until_serving(cluster, [node], linearizable=False)
@@ -213,13 +241,6 @@ def restart(cluster: Cluster, output: Output, node: Node) -> None:
         )
     wait_until_serving(cluster, [node], linearizable=has_majority and not has_faults(cluster, output))
     _say(output, f"{node.name} serves at {node.client_url}")
-
-
-def _end(node: Node, output: Output) -> None:
-    """Stop a node if it runs, and say nothing if all goes well."""
-    if node.signal(signal.SIGTERM):
-        node.signal(signal.SIGCONT)
-        _await_end(node, output)
 
 
 def add(cluster: Cluster, output: Output, option: str | None = None) -> None:
@@ -261,7 +282,7 @@ def remove(cluster: Cluster, output: Output, node: Node) -> None:
     member = member_of(cluster, node)
     if member is not None:  # None if an earlier call was killed after removing it
         request(cluster, lambda client: client.member_remove(member), f"{node.name} was not removed")
-    _end(node, output)  # most removed nodes exit by themselves as soon as they learn of it
+    _end([node], output)  # most removed nodes exit by themselves as soon as they learn of it
     check_unused(node)
     cluster.leaves(node.number)
     _remove(node.data_dir)
@@ -279,7 +300,7 @@ def replace(cluster: Cluster, output: Output, node: Node) -> None:
             f"no member is at {node.peer_url}: {cluster.program} remove {node.number}, then add"
         )
     was_stopped = node.state == "stopped"
-    _end(node, output)
+    _end([node], output)
     check_unused(node)
     check_ports([node])
     try:

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from quorumlog_cli.cluster import stale
 from quorumlog_cli.cluster.node import process_state
 from quorumlog_cli.commands.cluster.subcommands import main
 from quorumlog_cli.demo.run import SCENARIOS
@@ -256,3 +257,28 @@ def test_wipe_removes_only_what_is_its_own(script: Script) -> None:
     script.ok("wipe")
     assert sorted(path.name for path in script.directory.iterdir()) == ["notes.txt", "restoring"]
     assert [stranger.read_text() for stranger in strangers] == ["mine", "mine"]
+
+
+@pytest.mark.parametrize(
+    ("file", "age_s", "warns"),
+    [
+        ("raft/core/raft.py", 10, True),
+        ("packages/client/quorumlog/names.py", 10, True),
+        ("raft/core/raft.py", 1000, False),
+        ("raft/core/raft.py", -100_000, False),
+        ("raft/__pycache__/raft.pyc", 10, False),
+        ("examples/shop.py", 10, False),
+    ],
+)
+def test_status_names_the_nodes_with_older_code(
+    script, sleeper, tmp_path, monkeypatch, file, age_s, warns
+) -> None:
+    monkeypatch.setattr(stale, "_TOP", tmp_path)
+    script.pretend(sleeper.pid, started_at(sleeper.pid))
+    script.ok("pause", "1")  # so that `status` waits for no answer
+    (tmp_path / file).parent.mkdir(parents=True)
+    (tmp_path / file).touch()
+    now_s = time.time()
+    os.utime(tmp_path / file, (now_s, now_s - age_s))
+    os.utime(script.directory / "n1/pid", (now_s, now_s - 100))
+    assert ("the older code still runs on n1." in script.run("status").stderr) == warns

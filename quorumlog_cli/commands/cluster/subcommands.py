@@ -164,6 +164,8 @@ def _ui(cluster: Cluster, output: Output, size: int | None = None) -> None:
         # A node that somebody has killed or paused is what the view is for.
         if size not in (None, len(now.numbers)) or all(node.state == "stopped" for node in now.nodes):
             operations.start_nodes(now, output, size)
+        else:
+            operations.warn_if_stale(now)
     now.login = cluster.login
     asyncio.run(serve(now, announce))
 
