@@ -72,9 +72,9 @@ CHOOSE_A_SIDE: Final = (
 )
 
 FIX_NONDETERMINISM: Final = (
-    "What to do: to let members join or catch up now, create that file at the leader, while it runs. To end "
-    "the dispute, make `apply` deterministic, and then propose a command that overwrites the values that "
-    "differ"
+    "What to do: to let members join or catch up now, create state/trusted in the leader's data directory, "
+    "while it runs. To end the dispute, make `apply` deterministic, and then propose a command that "
+    "overwrites the values that differ"
 )
 
 
