@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -21,6 +22,8 @@ from kvstore.mvcc.txn import PUTS_AT_ONCE, is_plain
 from kvstore.pb.command_pb2 import PutsRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.validation import is_plain_put
+
+PLAIN_BATCHES: Final = {CommandKind.PUT: CommandKind.PUTS, CommandKind.TXN: CommandKind.TXNS}
 
 
 def encode_txn(revisions: Mapping[str, int], puts: Mapping[str, bytes], deletes: Iterable[str]) -> bytes:
@@ -51,17 +54,20 @@ def split_batch(command: bytes) -> Sequence[bytes]:
     return PutsRequest.FromString(command[KIND_BYTES:]).puts
 
 
-def check_small_write(kind: CommandKind, request: bytes, ops_max: int, reserved: bytes) -> bool | None:
-    """Check a serialized put, delete or txn, and return whether it is plain.
+def check_small_write(kind: CommandKind, request: bytes, ops_max: int, reserved: bytes) -> CommandKind | None:
+    """Validate a serialized put, delete or txn, and return the kind of batch that can carry it.
 
     Returns None unless it is certainly valid, may write, and changes only single keys that do not begin with
     `reserved`. Without the compiled code, only plain puts and plain txns are recognized.
     """
     if accelerated.routines is not None:
-        return accelerated.routines.check_write(kind, request, ops_max, reserved)
+        plain = accelerated.routines.check_write(kind, request, ops_max, reserved)
+        if plain is None:
+            return None
+        return PLAIN_BATCHES[kind] if plain and kind in PLAIN_BATCHES else CommandKind.WRITES
     keys = _keys_of_plain_write(kind, request, ops_max)
     is_reserved = reserved and any(key.startswith(reserved) for key in keys)
-    return True if keys and not is_reserved else None
+    return PLAIN_BATCHES[kind] if keys and not is_reserved else None
 
 
 def _keys_of_plain_write(kind: CommandKind, data: bytes, ops_max: int) -> list[bytes]:

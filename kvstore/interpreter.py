@@ -41,7 +41,7 @@ from kvstore.mvcc.view import Overlay
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand, PublishRequest, SessionCommand
 from kvstore.pb.rpc_pb2 import AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest
-from kvstore.results import Result, split_result
+from kvstore.results import FirstRevision, Result, split_result
 from kvstore.slices import Sliced, run_at_once
 from kvstore.validation import OPS_UNLIMITED, check_delete_range, check_txn, check_txn_ops, is_plain_put
 from raft import Command
@@ -173,7 +173,7 @@ class Interpreter:
         requests = [PutRequest.FromString(data) for data in split_batch(command.data)]
         if not requests or not all(map(is_plain_put, requests)):
             raise INVALID_COMMAND.error()
-        first_revision = overlay.base_revision + 1
+        first_revision = FirstRevision(overlay.base_revision + 1)
         for request in requests:
             txn.put(overlay, request)
             overlay.end_command()

@@ -4,7 +4,7 @@
     PUT                its `Revision`, or a `PutResponse` if that has a previous value
     DELETE_RANGE       `DeleteRangeResponse`, or `DeferredDelete` for many keys
     TXN                `TxnResponse`; so does OVERLAPPING_TXN
-    PUTS               the `Revision` of the first put. The others have the following ones
+    PUTS               `FirstRevision`
     TXNS               a list with a `PlainOutcome` for each txn
     WRITES             a list with the result of each write
     SESSION            the result of the write that it wraps; for a batch, always a list
@@ -14,6 +14,7 @@
     any other          the store's `Revision`
 
 A command that fails, or one request of a batch, has an `ApiError` instead, and has changed no key.
+A caller that waits only for the leader's disk gets `LeaderAcked`.
 """
 
 from __future__ import annotations
@@ -37,6 +38,14 @@ RESPONSE_TYPES: Final[dict[int, type[WriteResponse]]] = {
 
 PUT, DELETED, NOTHING_THERE = range(3)
 """The outcomes of an op in a plain txn. The compiled code uses the same numbers."""
+
+
+class FirstRevision(int):
+    """The result of a batch of puts: the revision of the first. The others have the following ones."""
+
+
+class LeaderAcked:
+    """Stands for the result of a write that only the leader has acknowledged. It may never be applied."""
 
 
 class PlainOutcome(NamedTuple):
@@ -90,6 +99,8 @@ class Renewed(NamedTuple):
 
 Result: TypeAlias = (
     Revision
+    | FirstRevision
+    | LeaderAcked
     | WriteResponse
     | PlainOutcome
     | DeferredDelete
@@ -102,7 +113,7 @@ Result: TypeAlias = (
 
 def split_result(result: Result) -> Iterable[Result]:
     """Return the result of each request in a command, in order. The iterable may be endless."""
-    if isinstance(result, Revision):
+    if isinstance(result, FirstRevision):
         return count(result)
     return result if isinstance(result, list) else repeat(result)
 
@@ -113,5 +124,5 @@ def revision_of(result: Result) -> Revision:
         return result
     if isinstance(result, PlainOutcome | DeferredDelete | Renewed):
         return result.revision
-    assert not isinstance(result, ApiError | list)
+    assert not isinstance(result, ApiError | LeaderAcked | list)
     return result.header.revision

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from kvstore.accelerated.interface import Routines
 from kvstore.commands import CommandKind
-from kvstore.results import RESPONSE_TYPES, PlainOutcome, Result
+from kvstore.results import RESPONSE_TYPES, FirstRevision, PlainOutcome, Result
 from ngrpc.extensions import load
 from raft import Command
 
@@ -37,7 +37,8 @@ def apply(overlay: object, command: Command) -> Result | None:
         result = routines.write(overlay, data, command.is_awaited)
         return RESPONSE_TYPES[kind].FromString(result) if isinstance(result, bytes) else result
     if kind == CommandKind.PUTS:
-        return routines.puts(overlay, data)
+        first = routines.puts(overlay, data)
+        return None if first is None else FirstRevision(first)
     if kind == CommandKind.TXNS:
         return routines.txns(overlay, data, PlainOutcome)
     if kind == CommandKind.WRITES and (results := routines.writes(overlay, data, command.is_awaited)):

@@ -58,10 +58,6 @@ _KEYS: Final = (ACK_KEY, REPLICAS_KEY, STAGE_KEY, TIMEOUT_KEY)
 _KEY_CHARS_SHOWN: Final = 40
 
 
-LEADER_ACKED: Final = 0
-"""The revision of a write that only the leader has acknowledged. It is not applied yet, and may never be."""
-
-
 class AckOptions(NamedTuple):
     """What a request asks for."""
 

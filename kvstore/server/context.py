@@ -35,12 +35,11 @@ from kvstore.mvcc.sessions import in_sessions
 from kvstore.pb.ack_pb2 import Recovery
 from kvstore.pb.rpc_pb2 import PutResponse, ResponseHeader
 from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_barrier, ack_wait_s, is_slow
-from kvstore.results import Result, revision_of
+from kvstore.results import LeaderAcked, Result, revision_of
 from kvstore.server import alarms, command_kinds
 from kvstore.server.access import Access, OptimisticCall
 from kvstore.server.ack_metadata import (
     ACK_KEY,
-    LEADER_ACKED,
     check_leader_ack,
     check_possible,
     leader_trailers,
@@ -245,7 +244,7 @@ class ApiContext:
 
         If the request's metadata or the cluster's ack policy ask for acknowledgements, the answer has
         trailers that report them. If `request` is simple enough, the client may ask for the leader's
-        acknowledgement alone. Then this returns the revision LEADER_ACKED.
+        acknowledgement alone. Then this returns LeaderAcked.
         """
         data = call.request_bytes if data is None else data
         if narrowed := self.reserved.guard(request, call):
@@ -342,7 +341,7 @@ class ApiContext:
         withdraw = None
         try:
             if options is None:
-                if batch_kind := self.write_batches.kind_for(kind, data):
+                if batch_kind := self.write_batches.validate(kind, data):
                     proposed: asyncio.Future[AckedResult] = asyncio.get_running_loop().create_future()
                     withdraw = self.write_batches.propose(
                         batch_kind, kind, data, tag, precondition, timeout_s, proposed
@@ -352,7 +351,7 @@ class ApiContext:
             elif options.is_leader:
                 check_leader_ack(request, is_allowed=self.settings.allows_leader_ack)
                 acked = await replica.propose_leader_acked(command(), timeout_s=timeout_s)
-                return LEADER_ACKED, leader_trailers(acked)
+                return LeaderAcked(), leader_trailers(acked)
             else:
                 check_possible(options.request, replica.acks)
                 proposed = replica.propose_acked_nowait(command(), timeout_s=timeout_s, ack=options.request)

@@ -8,8 +8,7 @@ from kvstore.commands import CommandKind
 from kvstore.errors import SESSION_EXPIRED
 from kvstore.mvcc.ranges import encoded_items
 from kvstore.pb.rpc_pb2 import PutResponse, RangeResponse
-from kvstore.results import RESPONSE_TYPES, Result, Revision, WriteResponse
-from kvstore.server.ack_metadata import LEADER_ACKED
+from kvstore.results import RESPONSE_TYPES, LeaderAcked, Result, Revision, WriteResponse
 from kvstore.server.context import ApiContext
 
 _COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()
@@ -18,10 +17,12 @@ _COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()
 def write_response(context: ApiContext, kind: CommandKind, result: Result) -> WriteResponse:
     """Return the response to a put, delete or txn. Raises ApiError."""
     response_type = RESPONSE_TYPES[kind]
-    if isinstance(result, Revision) and (response_type is PutResponse or result == LEADER_ACKED):
+    if isinstance(result, Revision) and response_type is PutResponse:
         return context.with_header(response_type(), result)
     if isinstance(result, response_type):
         return context.with_header(result)
+    if isinstance(result, LeaderAcked):
+        return context.with_header(response_type())
     raise SESSION_EXPIRED.error()  # its session has stored this for the same bytes, sent to another method
 
 

@@ -7,7 +7,7 @@ Each write keeps its own revision, and each txn its own conditions.
 Plain puts, plain txns and all other small writes have a kind of batch each. Plain writes in sessions have
 batches of their own, and other writes in sessions are proposed alone.
 
-The fast path and the general path both call `kind_for` and `propose`, so their writes share batches. So do
+The fast path and the general path both call `validate` and `propose`, so their writes share batches. So do
 the writes of different users, whose permissions are checked before they get here.
 """
 
@@ -19,7 +19,7 @@ from math import floor, log
 from typing import Final, Protocol, TypeAlias, cast
 
 from kvstore.auth.checked import Precondition, only_if
-from kvstore.batches import check_small_write, encode_batch
+from kvstore.batches import PLAIN_BATCHES, check_small_write, encode_batch
 from kvstore.commands import PREFIXES, CommandKind
 from kvstore.mvcc.sessions import in_sessions
 from kvstore.replica import Replica
@@ -39,8 +39,7 @@ TIMEOUT_SPREAD_MAX: Final = 0.05
 moment."""
 
 _WRITE_KINDS: Final = frozenset({CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN})
-_PLAIN_BATCHES: Final = {CommandKind.PUT: CommandKind.PUTS, CommandKind.TXN: CommandKind.TXNS}
-_PLAIN_PREFIXES: Final = {batch: PREFIXES[kind] for kind, batch in _PLAIN_BATCHES.items()}
+_PLAIN_PREFIXES: Final = {batch: PREFIXES[kind] for kind, batch in PLAIN_BATCHES.items()}
 
 BatchKey: TypeAlias = tuple[CommandKind, bool, Precondition | None, int]
 """What the writes of a batch share: its kind, whether they have tags, their precondition, and their
@@ -166,15 +165,12 @@ class WriteBatches:
         self._reserved_prefix = reserved_prefix
         self._open: dict[BatchKey, _Batch] = {}
 
-    def kind_for(self, kind: CommandKind, data: bytes) -> CommandKind | None:
-        """Return the kind of batch for a serialized request. Return None unless it is a small, valid write
-        that changes only single keys, and no reserved one."""
+    def validate(self, kind: CommandKind, data: bytes) -> CommandKind | None:
+        """Validate a serialized request, and return the kind of batch that can carry it. Return None unless
+        it is a small, valid write that changes only single keys, and no reserved one."""
         if kind not in _WRITE_KINDS or len(data) > REQUEST_BYTES_MAX:
             return None
-        is_plain = check_small_write(kind, data, self._max_txn_ops, self._reserved_prefix)
-        if is_plain is None:
-            return None
-        return _PLAIN_BATCHES[kind] if is_plain and kind in _PLAIN_BATCHES else CommandKind.WRITES
+        return check_small_write(kind, data, self._max_txn_ops, self._reserved_prefix)
 
     def propose(
         self,
@@ -189,7 +185,7 @@ class WriteBatches:
         """Propose a serialized request, in the batch of this loop iteration if it can join that. Return the
         function to call after `waiter` was cancelled.
 
-        `batch_kind` comes from `kind_for`. `tag`: that of its session, if it has one. `precondition`: as for
+        `batch_kind` comes from `validate`. `tag`: that of its session, if it has one. `precondition`: as for
         `only_if`. `waiter` gets what `propose_acked` returns or raises.
         """
         is_mixed = batch_kind == CommandKind.WRITES

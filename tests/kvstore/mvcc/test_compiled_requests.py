@@ -257,12 +257,12 @@ def test_ordinary_writes_are_taken(request_, is_taken):
 @given(WRITES)
 def test_a_small_write_is_valid_and_outside_the_reserved_prefix(request):
     kind, data = CommandKind(command_of(request)[0]), request.SerializeToString()
-    is_plain = check_small_write(kind, data, 2, b"b")
-    if is_plain is None:
+    batch_kind = check_small_write(kind, data, 2, b"b")
+    if batch_kind is None:
         return
     if isinstance(request, TxnRequest):
         check_txn(request, 2)
-        assert not is_plain or txn.is_plain(request)
+        assert batch_kind == CommandKind.WRITES or txn.is_plain(request)
         ops = [getattr(op, op.WhichOneof("request")) for op in (*request.success, *request.failure)]
     else:
         ops = [request]

@@ -282,10 +282,10 @@ async def test_a_txn_that_asks_for_more_goes_alone(txns: Txns) -> None:
 @pytest.mark.parametrize(
     ("write", "expected"),
     [
-        (PutRequest(key=b"a"), True),
+        (PutRequest(key=b"a"), CommandKind.PUTS),
         (PutRequest(), None),
         (PutRequest(key=b"reserved"), None),
-        (create(b"a", RequestOp(request_delete_range={"key": b"b"})), True),
+        (create(b"a", RequestOp(request_delete_range={"key": b"b"})), CommandKind.TXNS),
         (create(b"a", RequestOp(request_delete_range={"key": b"reserved"})), None),
         (create(b"a", *create(b"a").success), None),
         (create(b"a", *create(b"b").success, *create(b"c").success), None),
@@ -293,7 +293,9 @@ async def test_a_txn_that_asks_for_more_goes_alone(txns: Txns) -> None:
     ],
     ids=["put", "no key", "reserved", "txn", "reserved in txn", "key twice", "too long", "read-only"],
 )
-def test_only_valid_writes_may_join_a_batch(applied_by: None, write: Any, expected: bool | None) -> None:
+def test_only_valid_writes_may_join_a_batch(
+    applied_by: None, write: Any, expected: CommandKind | None
+) -> None:
     kind, data = CommandKind(command_of(write)[0]), write.SerializeToString()
     assert check_small_write(kind, data, 2, b"r") is expected
     assert check_small_write(kind, data + b"\xff", 2, b"r") is None
