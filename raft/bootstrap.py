@@ -8,7 +8,9 @@ from raft.runtime.membership.auto_join import Discovery, JoinPolicy, finish_join
 from raft.runtime.membership.evictions import former_members
 from raft.runtime.membership.join_rules import Decision, EmptyMember, Step, founder_id, has_name, id_with_name
 from raft.runtime.membership.joining import Place
+from raft.runtime.membership.members import logged_owner
 from raft.runtime.membership.rejoining import Rejoining
+from raft.runtime.membership.tolerance import fault_tolerance, zones_of
 from raft.storage.blank import discard_blank, is_blank
 from raft.storage.unusable import DAMAGE_ERRORS, MEMBER_FILES, Owner, find_owner, locked
 from raft.transport.empty_member import EmptyMemberTransport
@@ -27,6 +29,7 @@ __all__ = [
     "Rejoining",
     "Step",
     "discard_blank",
+    "fault_tolerance",
     "find_owner",
     "finish_joining",
     "former_members",
@@ -36,4 +39,6 @@ __all__ = [
     "id_with_name",
     "is_blank",
     "locked",
+    "logged_owner",
+    "zones_of",
 ]

@@ -701,11 +701,13 @@ class Client:
         return results.member_add_from(response)
 
     async def member_remove(
-        self, member_id: int, *, timeout_s: float | None = None
+        self, member_id: int, *, evicted_name: str = "", timeout_s: float | None = None
     ) -> results.MemberListResult:
-        """Remove a member permanently. Return the remaining members."""
+        """Remove a member permanently. Return the remaining members. If the leader has evicted it already,
+        this keeps its machine from rejoining. Such a member can also be given as id 0 and `evicted_name`."""
         request = build(rpc_pb2.MemberRemoveRequest, ID=member_id)
-        response = await self._write(wire.MEMBER_REMOVE, request, timeout_s)
+        metadata = wire.member_name(evicted_name)
+        response, _ = await self._calls.write(wire.MEMBER_REMOVE, request, timeout_s, metadata)
         return results.member_list_from(response)
 
     async def member_update(

@@ -92,5 +92,5 @@ class ReadingReplica:
         raise DISK_FULL.error()
 
     propose = propose_acked = propose_leader_acked = confirm_write = _refuse
-    add_member = remove_member = promote_member = update_member = replace_member = _refuse
+    add_member = remove_member = retire_member = promote_member = update_member = replace_member = _refuse
     allow_command_kind = set_ack_policy = set_labels = transfer_leadership = _refuse

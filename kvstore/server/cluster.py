@@ -21,6 +21,8 @@ from kvstore.errors import (
     PEER_URLS_EXIST,
     TIMEOUT,
     ApiError,
+    Code,
+    Fault,
 )
 from kvstore.pb.cluster_pb2 import MemberReplaceRequest, MemberReplaceResponse
 from kvstore.pb.rpc_pb2 import (
@@ -58,7 +60,14 @@ SECOND_VOTER_S: Final = 0.5
 
 NAME_KEY: Final = "quorumlog-member-name"
 """Metadata with a percent-encoded name, for which etcd's requests have no field. With an addition it names
-the new member. With MemberList, a member of that name is listed with it even if it has never run."""
+the new member. With MemberList, a member of that name is listed with it even if it has never run. With
+MemberRemove, it names an evicted member."""
+
+LEADER_CANNOT_RETIRE: Final = Fault(
+    Code.FAILED_PRECONDITION,
+    "etcdserver: the member was evicted, and the leader's release cannot retire it. Nothing was changed: "
+    "retry once the leader is upgraded",
+)
 
 _Change: TypeAlias = Callable[[float], Awaitable[None]]
 """Proposes a change, with the seconds that it may take."""
@@ -128,17 +137,20 @@ class ClusterService:
         return context.with_header(MemberAddResponse(member=member, members=self._listed(added=member)))
 
     async def member_remove(self, request: MemberRemoveRequest, call: Call) -> MemberRemoveResponse:
-        """Remove a member permanently. Its process exits when it learns of that."""
+        """Remove a member permanently, even if the leader has evicted it already. Its process exits when it
+        learns of that."""
         context = self._context
         context.admit(call)
 
         async def change(timeout_s: float) -> None:
-            await context.replica.remove_member(
-                request.ID, is_strict=context.settings.strict_reconfig_check, timeout_s=timeout_s
-            )
+            if request.ID in context.replica.members:
+                await context.replica.remove_member(
+                    request.ID, is_strict=context.settings.strict_reconfig_check, timeout_s=timeout_s
+                )
+            else:
+                await self._retire(request.ID, _name_in(call), timeout_s)
 
-        voters = self._voters() - {request.ID}
-        await self._make(call, lambda: self._check_known(request.ID), change, voters=voters)
+        await self._make(call, lambda: None, change, voters=self._voters() - {request.ID})
         return context.with_header(MemberRemoveResponse(members=self._listed(without=request.ID)))
 
     async def member_update(self, request: MemberUpdateRequest, call: Call) -> MemberUpdateResponse:
@@ -242,6 +254,23 @@ class ClusterService:
             raise context.api_error(error) from error
         finally:
             self._change_lock.release()
+
+    async def _retire(self, member_id: int, name: str, timeout_s: float) -> None:
+        """Keep out the machine of the evicted member with this id, or else with this name."""
+        replica, published = self._context.replica, self._context.store.published_members()
+        names = {**self._context.initial_names, **{i: each.name for i, each in published.items()}}
+        if member_id in replica.removed_members:
+            name = names.get(member_id, "")
+        former = [i for i in replica.removed_members if name and bootstrap.has_name(i, name, names)]
+        # If the machine has rejoined under a new id, a success would be untrue.
+        if not former or any(bootstrap.has_name(i, name, names) for i in replica.members):
+            raise MEMBER_NOT_FOUND.error()
+        try:
+            await replica.retire_member(former[-1], name, timeout_s=timeout_s)
+        except ChangeRefused as error:
+            if error.refusal is ChangeRefusal.NOTHING_TO_DO:
+                raise LEADER_CANNOT_RETIRE.error() from error
+            raise
 
     async def _add_second_voter(self, call: Call, check: Callable[[], None], change: _Change) -> None:
         """Add a voter to a cluster of one, which is this member.

@@ -57,6 +57,8 @@ example:
 _REMOVE_HELP = """\
 Remove a member permanently. Its process exits as soon as it learns of that, and its data directory is useless
 then. The cluster refuses if the remaining members that are reachable would not form a majority.
+
+This also works for a member that --target-voters has evicted already: its machine then no longer rejoins.
 """
 
 _UPDATE_HELP = """\
@@ -218,9 +220,19 @@ def run_replace(args: argparse.Namespace) -> Exit:
 
 def run_remove(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
-        member_id = await find_member(client, args.member)
-        result = await client.member_remove(member_id)
-        _print_changed(output, result, f"member {member_id:x} removed from")
+        from kvstore.client import RequestRefused
+
+        members = (await client.member_list(unstarted_name=args.member)).members
+        is_listed = any(member.name == args.member for member in members)
+        member_id = _found_in(members, args.member) if is_listed else _id_in(args.member)
+        try:
+            result = await client.member_remove(member_id, evicted_name=args.member)
+        except RequestRefused as error:
+            if error.code == "NOT_FOUND" and not member_id:
+                raise _unknown_name(members, args.member) from None
+            raise
+        shown = f"{member_id:x}" if member_id else args.member
+        _print_changed(output, result, f"member {shown} removed from")
         return Exit.OK
 
     return run(args, action, is_write=True)
@@ -291,10 +303,7 @@ async def find_member(client: Client, text: str) -> int:
 
 def _found_in(members: Sequence[Member], text: str) -> int:
     """Prefer an id to a name. Return an unknown id as it is: the server will refuse it."""
-    try:
-        member_id = int(text, 16) if not text.startswith(("-", "+")) else 0
-    except ValueError:
-        member_id = 0
+    member_id = _id_in(text)
     named = [member.member_id for member in members if member.name == text]
     if any(member.member_id == member_id for member in members):
         return member_id
@@ -303,11 +312,24 @@ def _found_in(members: Sequence[Member], text: str) -> int:
     if named:
         ids = ", ".join(f"{member_id:x}" for member_id in named)
         raise UsageError(f"several members are called {text}: {ids}; give the id")
-    if not 0 < member_id < 2**64:
-        nameless = [f"{m.member_id:x} ({', '.join(m.peer_urls)})" for m in members if not m.name]
-        hint = f". A member may have no name until it has started: {'; '.join(nameless)}" if nameless else ""
-        raise UsageError(f"no member is called {text}, and it is not an id in hexadecimal{hint}")
+    if not member_id:
+        raise _unknown_name(members, text)
     return member_id
+
+
+def _id_in(text: str) -> int:
+    """Return the id that `text` spells in hexadecimal, or 0."""
+    try:
+        member_id = int(text, 16) if not text.startswith(("-", "+")) else 0
+    except ValueError:
+        return 0
+    return member_id if 0 < member_id < 2**64 else 0
+
+
+def _unknown_name(members: Sequence[Member], text: str) -> UsageError:
+    nameless = [f"{m.member_id:x} ({', '.join(m.peer_urls)})" for m in members if not m.name]
+    hint = f". A member may have no name until it has started: {'; '.join(nameless)}" if nameless else ""
+    return UsageError(f"no member is called {text}, and it is not an id in hexadecimal{hint}")
 
 
 def _check_name(name: str) -> None:

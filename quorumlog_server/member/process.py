@@ -84,7 +84,7 @@ from quorumlog_server.member.certificates import check_certificates, monitored_c
 from quorumlog_server.member.data_directory import has_founded, open_directory, warn_of_outdated_beginning
 from quorumlog_server.member.join import StoreJoinPolicy
 from quorumlog_server.member.loop_watchdog import LoopWatchdog
-from quorumlog_server.member.rejoin import delete_outdated, may_rejoin, rejoin
+from quorumlog_server.member.rejoin import finish_rejoining, may_rejoin, rejoin
 from quorumlog_server.member.waiting import Waiting
 from quorumlog_server.monitoring.aside import AsideStatus, Cause
 from quorumlog_server.monitoring.forecast import DISK, QUOTA
@@ -467,7 +467,7 @@ class Member:
         node.serve_joins(StoreJoinPolicy(config, store))
         if config.auto_join:
             self._run_in_background(stack, bootstrap.finish_joining(node, config.name), "promotion")
-            self._run_in_background(stack, delete_outdated(node), "outdated directories")
+            self._run_in_background(stack, finish_rejoining(config, node, context), "rejoining")
 
     def _log_addresses(self, directory: DataDirectory) -> None:
         config = self._config

@@ -1,7 +1,7 @@
 """With --auto-join, replaces a member whose data directory is unusable, and sets that aside (ADR 0047).
 
 A directory is unusable if it is damaged, if its member was replaced while the volume was missing, or if the
-leader has evicted its member as dead.
+leader has evicted its member.
 
     waiting     the directory is locked and unchanged. raft/runtime/membership/rejoining.py asks the peers
     replaced    the leader has committed a new member in the place of the old one
@@ -21,10 +21,12 @@ import os
 import shutil
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
+from kvstore import ApiContext, publish_labels
 from quorumlog_server.files import second_cluster, set_aside
 from quorumlog_server.files.disk_reserve import free_bytes
 from quorumlog_server.files.restored_note import DamagedNote
@@ -46,6 +48,8 @@ from raft import (
 )
 
 logger = logging.getLogger("quorumlog.serve")
+
+_Labels: TypeAlias = tuple[tuple[str, str], ...]
 
 SET_ASIDE_MAX: Final = 3
 """With this many directories set aside, a member waits for an operator. Otherwise a disk that keeps damaging
@@ -73,13 +77,14 @@ async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> Non
             await asyncio.to_thread(_size_bytes, Path(data_dir, "state")) + config.disk_reserve_bytes
         )
         transport = bootstrap.EmptyMemberTransport(transport_options(config))
+        urls, labels = await asyncio.to_thread(_logged_urls_and_labels, data_dir)
         rejoining = bootstrap.Rejoining(
-            empty_member(config),
+            replace(empty_member(config), labels=config.labels or labels or None),
             transport,
             owner,
             is_removed=isinstance(error, MemberRemoved),
             obstacle=partial(_obstacle, data_dir, needed_bytes),
-            logged_urls=await asyncio.to_thread(_logged_urls, data_dir),
+            logged_urls=urls,
         )
         async with transport.listening(
             [address_of(url) for url in config.listen_peer_urls],
@@ -107,9 +112,20 @@ async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> Non
     take_place(config, place, rejoining.incarnation).close()
 
 
+async def finish_rejoining(config: ServeConfig, node: Node, context: ApiContext) -> None:
+    """Complete the return of an evicted machine, if this is one. Run this as a task after every start."""
+    old = set_aside.outdated(config.data_dir).get(node.node_id)
+    if old and config.labels is None and (labels := await asyncio.to_thread(_logged_labels, old)):
+        await _catch_up(node)
+        own = node.members.get(node.node_id)
+        if own is not None and not own.labels:  # a leader of release 0.8.0 adds a learner without labels
+            await publish_labels(context, labels)
+    await delete_outdated(node)
+
+
 async def delete_outdated(node: Node) -> None:
-    """Delete the directories of this machine's evicted members, once `node` has all of their data and more.
-    Run this as a task after every start."""
+    """Delete the directories of this machine's evicted members, once `node` has all of their data and
+    more."""
     outdated = set_aside.outdated(node.config.data_dir)
     if outdated:
         await _catch_up(node)
@@ -133,11 +149,20 @@ async def _catch_up(node: Node) -> None:
         await asyncio.sleep(RETRY_INTERVAL_S)
 
 
-def _logged_urls(data_dir: str) -> dict[NodeId, tuple[str, ...]]:
-    """Return the members' peer URLs, as far as the directory still tells them. Blocks."""
+def _logged_urls_and_labels(data_dir: str) -> tuple[dict[NodeId, tuple[str, ...]], _Labels]:
+    """Return all members' peer URLs and this one's labels, as far as the directory tells them. Blocks."""
     found = inspect_directory(data_dir)
     members = logged_members(found) if found.directory is not None else {}
-    return {node_id: member.peer_urls for node_id, member in members.items()}
+    if own := bootstrap.logged_owner(found):
+        members[own.node_id], labels = own, own.labels
+    else:  # it never caught up, so the directory of its predecessor may still be there
+        labels = next(filter(None, map(_logged_labels, set_aside.outdated(data_dir).values())), ())
+    return {node_id: member.peer_urls for node_id, member in members.items()}, labels
+
+
+def _logged_labels(data_dir: str) -> _Labels:
+    own = bootstrap.logged_owner(inspect_directory(data_dir))
+    return own.labels if own else ()
 
 
 def _owner_to_replace(data_dir: str, error: Exception) -> bootstrap.Owner | None:

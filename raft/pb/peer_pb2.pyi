@@ -402,7 +402,7 @@ class ChangeRequest(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., run_id: _Optional[int] = ..., change: _Optional[_Union[MembershipChange, _Mapping]] = ...) -> None: ...
 
 class MembershipChange(_message.Message):
-    __slots__ = ("voters", "learners", "removes", "details", "auto_leave", "leaves", "is_strict", "labels", "ack_policy", "ack_policy_before", "command_kinds")
+    __slots__ = ("voters", "learners", "removes", "details", "auto_leave", "leaves", "is_strict", "labels", "ack_policy", "ack_policy_before", "command_kinds", "retires")
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
     REMOVES_FIELD_NUMBER: _ClassVar[int]
@@ -414,6 +414,7 @@ class MembershipChange(_message.Message):
     ACK_POLICY_FIELD_NUMBER: _ClassVar[int]
     ACK_POLICY_BEFORE_FIELD_NUMBER: _ClassVar[int]
     COMMAND_KINDS_FIELD_NUMBER: _ClassVar[int]
+    RETIRES_FIELD_NUMBER: _ClassVar[int]
     voters: _containers.RepeatedScalarFieldContainer[int]
     learners: _containers.RepeatedScalarFieldContainer[int]
     removes: _containers.RepeatedScalarFieldContainer[int]
@@ -425,7 +426,8 @@ class MembershipChange(_message.Message):
     ack_policy: bytes
     ack_policy_before: bytes
     command_kinds: bytes
-    def __init__(self, voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., removes: _Optional[_Iterable[int]] = ..., details: _Optional[_Iterable[_Union[MemberDetails, _Mapping]]] = ..., auto_leave: _Optional[bool] = ..., leaves: _Optional[bool] = ..., is_strict: _Optional[bool] = ..., labels: _Optional[_Iterable[_Union[MemberLabels, _Mapping]]] = ..., ack_policy: _Optional[bytes] = ..., ack_policy_before: _Optional[bytes] = ..., command_kinds: _Optional[bytes] = ...) -> None: ...
+    retires: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., removes: _Optional[_Iterable[int]] = ..., details: _Optional[_Iterable[_Union[MemberDetails, _Mapping]]] = ..., auto_leave: _Optional[bool] = ..., leaves: _Optional[bool] = ..., is_strict: _Optional[bool] = ..., labels: _Optional[_Iterable[_Union[MemberLabels, _Mapping]]] = ..., ack_policy: _Optional[bytes] = ..., ack_policy_before: _Optional[bytes] = ..., command_kinds: _Optional[bytes] = ..., retires: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MemberLabels(_message.Message):
     __slots__ = ("node_id", "labels")

@@ -45,7 +45,7 @@ from raft.runtime.factories import NodeFactories
 from raft.runtime.json_commands import CommandData, encode_command
 from raft.runtime.log_entries import LogEntry
 from raft.runtime.log_stalls import LogStalled
-from raft.runtime.membership import evictions, joining
+from raft.runtime.membership import evictions, join_rules, joining
 from raft.runtime.membership.auto_join import JoinPolicy, JoinRequests
 from raft.runtime.membership.dead_voters import Removals
 from raft.runtime.membership.leader_changes import LeaderChange
@@ -667,6 +667,13 @@ class Node:
         committed."""
         change = MembershipChange(removes=frozenset({node_id}), is_strict=is_strict)
         await self._change(change, timeout_s, removed=node_id)
+
+    async def retire_member(self, node_id: NodeId, name: str, *, timeout_s: float = TIMEOUT_S) -> None:
+        """Keep the machine of an evicted member from rejoining under `name` (raft.bootstrap). Refused as
+        UNKNOWN_MEMBER unless it could, and as NOTHING_TO_DO by a leader of release 0.8.0 or earlier."""
+        if not join_rules.may_return(node_id, name, self._driver.group.members.view.committed.removed):
+            raise ChangeRefused(ChangeRefusal.UNKNOWN_MEMBER, node_id)
+        await self._change(join_rules.retirement(node_id, name), timeout_s)
 
     async def replace_member(
         self,

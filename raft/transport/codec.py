@@ -268,6 +268,7 @@ def _change_request(message: m.ChangeRequest, _: BlockCache) -> pb.ChangeRequest
         ack_policy=None if change.ack is None else encode_policy(change.ack),
         ack_policy_before=None if change.ack_before is None else encode_policy(change.ack_before),
         command_kinds=bytes(change.command_kinds),
+        retires=sorted(change.retires),
     )
     return pb.ChangeRequest(request_id=message.request_id, run_id=message.run_id, change=body)
 
@@ -542,7 +543,7 @@ def _decode_change_request(e: pb.PeerMessage, body: pb.ChangeRequest) -> m.Chang
     named = body.change
     lists = (named.voters, named.learners, named.removes)
     # Check this first: lists on the wire may have any length.
-    _check_counts(*lists, named.details, named.labels)
+    _check_counts(*lists, named.details, named.labels, named.retires)
     voters, learners, removes = map(frozenset, lists)
     if len(voters) + len(learners) + len(removes) < sum(map(len, lists)):
         raise CodecError("a change that names a member twice")
@@ -558,6 +559,7 @@ def _decode_change_request(e: pb.PeerMessage, body: pb.ChangeRequest) -> m.Chang
         ack=decode_policy(named.ack_policy) if named.HasField("ack_policy") else None,
         ack_before=decode_policy(named.ack_policy_before) if named.HasField("ack_policy_before") else None,
         command_kinds=tuple(named.command_kinds),
+        retires=frozenset(named.retires),
     )
     check_change(change)
     return m.ChangeRequest(e.sender, e.to, e.term, body.request_id, body.run_id, change)
@@ -565,7 +567,7 @@ def _decode_change_request(e: pb.PeerMessage, body: pb.ChangeRequest) -> m.Chang
 
 def check_change(change: MembershipChange) -> None:
     """Raise CodecError for a change that exceeds the limits. The core decides whether it makes sense."""
-    sets = (change.voters, change.learners, change.removes)
+    sets = (change.voters, change.learners, change.removes, change.retires)
     _check_counts(*sets, change.details, change.labels)
     noted = (*change.details, *change.labels)
     if any(NO_NODE in ids for ids in sets) or any(pair[0] == NO_NODE for pair in noted):

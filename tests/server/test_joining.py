@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 
 from kvstore.client import Client
-from quorumlog_cli.commands.members import find_member
+from quorumlog_cli.commands.members import _move, find_member
 from quorumlog_server.backup.restore import check_is_new
 from quorumlog_server.files import set_aside
 from quorumlog_server.member.process import Member
@@ -213,6 +213,32 @@ async def test_machines_return_after_any_number_of_reboots_beside_a_spare(pods: 
         pods.start(rebooted)
         await pods.logs("returns once that needs a voter")
         assert pods.has_identity(rebooted)
+
+
+@pytest.mark.parametrize("leader", ["n1", "n4"])
+async def test_a_rebooted_voter_gets_its_vote_and_its_labels_back(pods: Pods, leader: str) -> None:
+    pods.flags = TARGET_FLAGS
+    await serve_with_data(pods)
+    await pods.serve("n4")
+    zones = {"n1": "a", "n2": "b", "n3": "c", "n4": "a"}
+    async with pods.client("n1") as client:
+        for name, zone in zones.items():
+            await client.ack_set_labels(await find_member(client, name), [("zone", zone)])
+        for rebooted, spare in ("n4", "n3"), ("n3", "n4"):
+            await assert_has_data(pods, rebooted)
+            await pods.stop(rebooted)
+            await wait_for_voters(pods, "n1", "n2", spare)
+            if spare == "n4":
+                members = (await client.member_list()).members
+                await _move(client, members, await find_member(client, leader))
+            pods.caplog.clear()
+            pods.start(rebooted)
+            await pods.logs("n4 was removed from the cluster, and returns once")
+        await wait_for_voters(pods, *THREE)
+        [status] = (await client.ack_status_all()).values()
+        assert all(each.labels == (("zone", zones[each.name]),) for each in status.members)
+    await pods.stop("n1", "n4")
+    await assert_has_data(pods, "n3")
 
 
 async def test_a_member_that_an_operator_removed_stays_out_below_the_target(pods: Pods) -> None:

@@ -1,4 +1,4 @@
-"""Removes dead voters while the cluster has more than `target_voters`. `removal` in join_rules.py decides.
+"""Removes dead or displaced voters beyond `target_voters`. `removal` in join_rules.py decides.
 
 A removal is an ordinary change of the members, so a majority of the old voters must commit it. Nothing else
 is stored: after a crash or an election, the leader decides afresh.
@@ -50,12 +50,13 @@ class DeadVoters:
             self._remove_one()
 
     def propose(self, change: MembershipChange) -> None:
-        """Append a change of this leader's own, which may remove dead members. They are counted once it is
+        """Append a change of this leader's own, which may remove members. Dead ones are counted once it is
         committed. Raises ChangeRefused."""
         if self._target:
             change = evictions.with_markers(change, self._core.membership.effective)
+        dead = change.removes & self.detector.silent()
         self._core.propose_change(change)
-        self._uncommitted = self._uncommitted | change.removes
+        self._uncommitted = self._uncommitted | dead
 
     def _count_committed(self) -> None:
         view = self._core.membership
@@ -70,13 +71,13 @@ class DeadVoters:
         )
 
     def _remove_one(self) -> None:
-        current = self._core.membership.effective
+        current, liveness = self._core.membership.effective, self.detector.liveness()
         try:
-            change = join_rules.removal(current, self._target, self.detector.liveness())
+            change = join_rules.removal(current, self._target, liveness)
             if change is not None:
                 self.propose(change)
         except ChangeRefused as error:
-            logger.debug("the removal of a dead voter is deferred: %s", error)
+            logger.debug("the removal of a voter is deferred: %s", error)
             return
         except NotYet as obstacle:
             if str(obstacle) != self._logged_obstacle:
@@ -84,10 +85,11 @@ class DeadVoters:
                 logger.warning("%s", obstacle)
             return
         self._logged_obstacle = ""
-        if change is not None:
+        for node_id in change.removes if change else ():
             logger.info(
-                "removing the dead voter %x: the cluster has %d voters, and needs %d",
-                *change.removes,
+                "removing the %s voter %x: the cluster has %d voters, and needs %d",
+                "dead" if node_id in liveness.dead else "spare",
+                node_id,
                 len(current.voters),
                 self._target,
             )

@@ -1,4 +1,4 @@
-"""Tells an eviction, the leader's removal of a dead member, from an operator's removal (ADR 0046).
+"""Tells an eviction, the leader's own removal of a member, from an operator's removal (ADR 0046).
 
 The change that evicts a member also adds a marker to the removed ids of the configuration. Earlier releases
 take it for one more id, so they store it and pass it on. Markers are stored, so their formula never changes.

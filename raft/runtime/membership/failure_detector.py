@@ -47,6 +47,7 @@ class FailureDetector:
             answering=frozenset(answering),
             suspected=frozenset((late | silence.keys()) - answering - {*dead}),
             dead=tuple(sorted(dead, key=lambda node_id: (-silence[node_id], node_id))),
+            leader=status.node_id,
         )
 
     def _silence_ticks(self) -> dict[NodeId, int]:

@@ -23,12 +23,14 @@ first rule that fits:
 With a target number of voters, a dead voter makes way for a new one. `admission_with_target` differs thus:
 
     a dead member has this name or one of these URLs              replace it, under a new id
-    a member of this name was removed, but a voter is needed      go on
+    a member of this name was removed, but a voter is needed      go on, provisionally (spares.py)
+    a running voter should give its vote to this member           likewise
     the target is reached, and a voter may turn out to be dead    change nothing until that is known
     a learner that joined by itself is dead                       remove it with the same change
 
 And `removal` takes out a dead voter whenever there are more voters than the target, provided that those that
-answer are a majority, and that the ack policy remains possible without it.
+answer are a majority, and that the ack policy remains possible without it. If all voters answer, it takes out
+the one that a provisional voter displaces, or else the provisional voter.
 """
 
 from __future__ import annotations
@@ -42,7 +44,8 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raft.core.changes import apply_change
 from raft.core.errors import ChangeRefused
-from raft.core.types import Labels, Membership, MembershipChange, NodeId
+from raft.core.types import NO_NODE, Labels, Membership, MembershipChange, NodeId
+from raft.runtime.membership import evictions, spares
 from raft.runtime.membership.joining import NotYet, Place, overlap, place_of, started_ids
 from raft.runtime.membership.members import MemberInfo, encode_details, infos_of
 from raft.storage.directory import InitialMember
@@ -103,6 +106,7 @@ class Liveness(NamedTuple):
     """Silent, but not yet for the dead-voter timeout, as far as this leader knows."""
     dead: tuple[NodeId, ...] = ()
     """Silent for that long, the longest first."""
+    leader: NodeId = NO_NODE
 
 
 # The empty member
@@ -302,43 +306,100 @@ def admission_with_target(
     if len(named | located) > 1:
         raise NotYet("its name and its peer URLs belong to different members: remove one of them")
     for node_id in named | located:
-        old = members[node_id]
+        old, note = members[node_id], spares.note_of(current, node_id)
         if named and addresses_of(old.peer_urls) == addresses_of(request.peer_urls):
-            return admission(request, current, names, silent)
+            return _with_note(admission(request, current, names, silent), note)
         if node_id not in dead:
             shared = "name" if named else "peer URL"
             raise NotYet(f"member {node_id:x} has the same {shared}, and is replaced only once it is dead")
         # Another machine may be in another zone. Inherited labels could then fool the ack policy.
         inherited = old.labels if named else ()
-        return _addition(request, old, inherited if request.labels is None else request.labels)
+        labels = inherited if request.labels is None else request.labels
+        return _with_note(_addition(request, old, labels), note)
     joining = {node_id for node_id, each in members.items() if _joined_by_itself(each)}
     has_dead_voter = not current.voters.isdisjoint(dead)
     is_needed = has_dead_voter or len(current.voters | joining.difference(dead)) < target_voters
-    if not is_needed and any(has_name(node_id, request.name, names) for node_id in current.removed):
+    change = _addition(request, None, request.labels or ())
+    change = replace(change, removes=frozenset(joining.intersection(dead)))
+    namesakes = [node_id for node_id in current.removed if has_name(node_id, request.name, names)]
+    if _displaces(change, current, namesakes, liveness) or (namesakes and is_needed):
+        return _with_note(change, spares.Note(is_provisional=True))
+    if namesakes:
         raise NotYet(f"{request.name} was removed from the cluster, and returns once that needs a voter")
-    change = admission(request, replace(current, removed=()), names, silent)
     if not is_needed and (suspected := liveness.suspected & _started(current) & current.voters):
         # Ready beside a voter that is about to be removed, it would invite the next replacement too early.
         raise NotYet(f"member {min(suspected):x} does not answer: waiting until it returns, or is dead")
-    return replace(change, removes=frozenset(joining.intersection(dead)))
+    return change
+
+
+def _displaces(
+    addition: MembershipChange, current: Membership, namesakes: Sequence[NodeId], liveness: Liveness
+) -> bool:
+    """Whether the learner in `addition` should get the vote of a running member. `namesakes`: the former
+    members of its name. A new machine displaces only a stand-in, and one that an operator removed nobody."""
+    is_busy = current.is_joint or spares.provisional(current) - addition.removes
+    if is_busy or not current.voters <= liveness.answering:
+        return False
+    if not evictions.are_evicted(namesakes[-1:], current.removed):
+        return False
+    [learner] = addition.learners
+    added = apply_change(current, addition, len(current.learners) + 1)
+    return spares.displaced(added, learner, liveness.leader, only_stand_in=not namesakes) is not None
 
 
 def removal(current: Membership, target_voters: int, liveness: Liveness) -> MembershipChange | None:
-    """Return the change that removes a dead voter beyond `target_voters`, or None if there is no such voter.
-    Raises NotYet with the reason if it must stay."""
-    if not liveness.dead or current.is_joint or len(current.voters & _started(current)) <= target_voters:
+    """Return the change that removes a voter beyond `target_voters`, confirms a provisional voter, or does
+    both. None if there is nothing to do. Raises NotYet with the reason if a dead voter must stay."""
+    provisional = sorted(spares.provisional(current) & current.voters)
+    if current.is_joint or not (liveness.dead or provisional):
         return None
-    dead = [node_id for node_id in _dead(current, liveness) if node_id in current.voters]
-    if not dead:
+    confirmed = (current.voters & _started(current)).difference(provisional)
+    if provisional and len(confirmed) < target_voters:
+        return _confirmation(current, provisional[0], spares.Note())
+    if len(confirmed) + len(provisional) <= target_voters:
         return None
-    if not current.has_quorum(liveness.answering):
-        raise NotYet(f"the dead voter {dead[0]:x} stays, since no majority answers")
-    for node_id in dead:
-        change = MembershipChange(removes=frozenset({node_id}), is_strict=True)
+    if dead := [node_id for node_id in _dead(current, liveness) if node_id in current.voters]:
+        if not current.has_quorum(liveness.answering):
+            raise NotYet(f"the dead voter {dead[0]:x} stays, since no majority answers")
+        return _dead_voter_removal(current, dead, provisional if len(confirmed) == target_voters else ())
+    if not provisional or not confirmed.union(provisional) <= liveness.answering:
+        return None
+    spare = provisional[0]
+    if displaced := spares.displaced(current, spare, liveness.leader):
+        return _confirmation(current, spare, displaced.successor, displaced.node_id)
+    return MembershipChange(removes=frozenset({spare}))
+
+
+def _dead_voter_removal(
+    current: Membership, dead: Sequence[NodeId], provisional: Sequence[NodeId]
+) -> MembershipChange:
+    """Return the removal of one of `dead`, whose vote goes to one of `provisional` if there are any."""
+    changes = [MembershipChange(removes=frozenset({i})) for i in dead if i in provisional or not provisional]
+    successions = [
+        (spare, spares.succession(current, spare, voter), voter)
+        for voter in dead
+        for spare in provisional
+        if spare not in dead and voter not in provisional
+    ]
+    successions.sort(key=lambda each: each[1].stands_in_for is not None)
+    for change in (*changes, *(_confirmation(current, *each) for each in successions)):
         with suppress(ChangeRefused):
             apply_change(current, change, len(current.learners))
             return change
     raise NotYet(f"the dead voter {dead[0]:x} stays, since the others could never meet the ack policy")
+
+
+def _confirmation(
+    current: Membership, spare: NodeId, note: spares.Note, *removes: NodeId
+) -> MembershipChange:
+    """Return the change after which `spare` is no longer provisional."""
+    change = MembershipChange(removes=frozenset(removes), details=((spare, current.details_of(spare)),))
+    return _with_note(change, note)
+
+
+def _with_note(change: MembershipChange, note: spares.Note) -> MembershipChange:
+    [(node_id, details)] = change.details
+    return replace(change, details=((node_id, spares.with_note(details, note)),))
 
 
 def _started(current: Membership) -> set[NodeId]:
@@ -419,6 +480,18 @@ def id_with_name(node_id: NodeId, name: str) -> NodeId:
 def has_name(node_id: NodeId, name: str, names: Mapping[NodeId, str]) -> bool:
     """Whether a member is called `name`: according to `names`, or else to an id from `id_with_name`."""
     return names[node_id] == name if node_id in names else id_with_name(node_id, name) == node_id
+
+
+def may_return(node_id: NodeId, name: str, removed: Sequence[NodeId]) -> bool:
+    """Whether the leader has evicted this member, and no operator has removed a namesake since. Its marker is
+    enough: that is committed one configuration before its id is among `removed`."""
+    later = removed[removed.index(node_id) :] if node_id in removed else ()
+    return evictions.are_evicted([node_id, *(each for each in later if has_name(each, name, {}))], removed)
+
+
+def retirement(node_id: NodeId, name: str) -> MembershipChange:
+    """Return the change after which an evicted member may not return: it records a namesake as removed."""
+    return MembershipChange(retires=frozenset({id_with_name(_hash(f"retired {node_id:x}"), name)}))
 
 
 def _joined_id(name: str, incarnation: int, *, promotes: bool) -> NodeId:

@@ -132,6 +132,13 @@ def logged_members(found: Inspection) -> dict[NodeId, MemberInfo]:
     return infos_of(logged_membership(found))
 
 
+def logged_owner(found: Inspection) -> MemberInfo | None:
+    """Return the member of a data directory, from the newest configuration in its log that lists it."""
+    own_id = found.directory.identity.node_id if found.directory is not None else NO_NODE
+    listing = [membership for _, membership in found.memberships() if own_id in membership.members]
+    return infos_of(listing[-1])[own_id] if listing else None
+
+
 class Members:
     """The members of this node's group, as of the core's last report."""
 

@@ -4,7 +4,7 @@ It leaves the directory as it is, and asks like an empty member (join_rules.py),
 and asks only its own. It applies the first rule that fits:
 
     no peer answers for the directory's cluster          wait; refuse if it knows that it was removed
-    it was evicted as dead (evictions.py)                ask the leader, which admits it once it needs a voter
+    it was evicted (evictions.py), and not retired       ask the leader, which admits it once it is needed
     it was removed, and no successor has started         refuse: an operator has decided
     the cluster lists it at other peer URLs              wait
     no member has dialled it yet                         wait: its URL may lead to another process
@@ -27,7 +27,7 @@ from raft.runtime.membership.join_rules import (
     Step,
     addresses_of,
     clusters_in,
-    has_name,
+    may_return,
 )
 from raft.runtime.membership.joining import Place, overlap, started_ids
 from raft.storage.unusable import Owner
@@ -119,12 +119,9 @@ class Rejoining(Discovery):
 
 
 def _is_evicted(old_id: NodeId, name: str, clusters: Sequence[ClusterDescription]) -> bool:
-    """Whether the leader has evicted the old member, and no operator has removed a namesake since."""
+    """Whether the old member may return by itself, according to the newest description."""
     removed = max(clusters, key=lambda each: (len(each.removed), each.applied_index)).removed
-    if old_id not in removed:
-        return False
-    namesakes = [each for each in removed[removed.index(old_id) :] if has_name(each, name, {})]
-    return evictions.are_evicted([old_id, *namesakes], removed)
+    return may_return(old_id, name, removed)
 
 
 def _has_met(cluster: ClusterDescription, incarnations: Mapping[NodeId, int]) -> bool:

@@ -131,6 +131,7 @@ async def test_it_does_not_undo_a_removal(answers, is_removed: bool) -> None:
     "answers",
     [
         [SAME, cluster(*OTHERS, removed=EVICTION)],
+        [replace(SAME, removed=EVICTION[:1])],
         [cluster(*OTHERS, removed=(NAMESAKE, *EVICTION, 8))],
         [cluster(*OTHERS, removed=(*EVICTION, marker(NAMESAKE, 1), NAMESAKE))],
         [cluster(member(5, 50, host=1), member(6, 60, host=2), removed=(*EVICTION, 1, 2))],

@@ -67,6 +67,7 @@ CHANGES = st.builds(
     ack=st.none() | policies(),
     ack_before=st.none() | policies(),
     command_kinds=st.lists(st.integers(0, 255), max_size=2).map(tuple),
+    retires=st.frozensets(st.integers(1, 2**64 - 1), max_size=2),
 )
 
 MEMBER_ACKS = st.builds(m.MemberAcks, IDS, NUMBERS, NUMBERS, st.booleans())

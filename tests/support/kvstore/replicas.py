@@ -268,6 +268,9 @@ class LocalReplica:
         await self._change("remove", node_id, is_strict)
         self.members = {i: member for i, member in self.members.items() if i != node_id}
 
+    async def retire_member(self, node_id: int, name: str, *, timeout_s: float) -> None:
+        await self._change("retire", node_id, name)
+
     async def promote_member(self, node_id: int, *, is_strict: bool, timeout_s: float) -> None:
         await self._change("promote", node_id, is_strict)
         self.members = {**self.members, node_id: LocalMember(self.members[node_id].peer_urls)}

@@ -34,7 +34,7 @@ class Leader:
 def test_members_are_grouped_by_their_silence() -> None:
     leader = Leader(n2=19, n3=20, n4=199, n5=200, n6=300, n7=None, n8=300)
     leader.streams = frozenset({2, 3, 8})
-    assert leader.detector.liveness() == Liveness(frozenset({1, 2}), frozenset({3, 4, 7}), (6, 5))
+    assert leader.detector.liveness() == Liveness(frozenset({1, 2}), frozenset({3, 4, 7}), (6, 5), leader=1)
     assert leader.detector.silent() == {4, 5, 6}
 
 

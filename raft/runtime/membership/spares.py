@@ -1,0 +1,100 @@
+"""Whose vote a spare takes while all voters run: pure functions, for join_rules.py (ADR 0046).
+
+A spare is a machine that has returned after its eviction. It joins provisionally: once it votes, the leader
+evicts a dead voter, or else the one that `displaced` names, or else the spare again. So it never enlarges the
+cluster. If it takes the vote of a member with other labels, it is a stand-in for those labels.
+
+Both facts are stored in the member's details, so a new leader carries on. Earlier releases ignore them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from dataclasses import replace
+from typing import NamedTuple
+
+from raft.core.changes import unsatisfiable_reasons
+from raft.core.types import Labels, Membership, NodeId
+from raft.runtime.membership.tolerance import survives_more
+
+
+class Note(NamedTuple):
+    """What a member's details say about its vote. The names of the fields are stored."""
+
+    is_provisional: bool = False
+    stands_in_for: Labels | None = None
+
+
+class Displaced(NamedTuple):
+    node_id: NodeId
+    successor: Note
+    """The note of the member that takes its vote."""
+
+
+def note_of(current: Membership, node_id: NodeId) -> Note:
+    try:
+        content = json.loads(current.details_of(node_id))
+        stored = content.get("stands_in_for")
+        labels = None if stored is None else tuple((str(name), str(value)) for name, value in stored)
+    except (ValueError, TypeError, AttributeError, RecursionError):  # details that this release cannot read
+        return Note()
+    return Note(bool(content.get("is_provisional")), labels)
+
+
+def with_note(details: bytes, note: Note) -> bytes:
+    """Return a member's details with `note` in place of their present one."""
+    content = {key: value for key, value in json.loads(details).items() if key not in Note._fields}
+    content |= {key: value for key, value in note._asdict().items() if value != Note._field_defaults[key]}
+    return json.dumps(content, separators=(",", ":")).encode()
+
+
+def provisional(current: Membership) -> frozenset[NodeId]:
+    """Return the members that have joined provisionally, and have not taken anybody's vote yet."""
+    return frozenset(node_id for node_id in current.members if note_of(current, node_id).is_provisional)
+
+
+def succession(current: Membership, spare: NodeId, voter: NodeId) -> Note:
+    """Return the note with which `spare` takes the vote of `voter`."""
+    wanted = _wanted_labels(current, voter)
+    return Note(stands_in_for=None if wanted == labels_of(current, spare) else wanted)
+
+
+def displaced(
+    current: Membership, spare: NodeId, leader: NodeId, *, only_stand_in: bool = False
+) -> Displaced | None:
+    """Return the running voter that should give its vote to the member `spare`, if any.
+
+    That is a stand-in, if the voters lack the labels of `spare`, unless the cluster would survive less. Or
+    else it is a voter without which the cluster would survive more. The leader is the last choice.
+    """
+    joining = provisional(current) | {spare}
+    voters = current.voters - joining
+    before = replace(current, voters=voters, learners=current.learners - joining)
+    stand_ins = {i for i in voters if note_of(current, i).stands_in_for is not None}
+    options = {
+        i: replace(before, voters=voters - {i} | {spare})
+        for i in sorted(voters, key=lambda i: (i not in stand_ins, i == leader, i))
+    }
+    required = current.ack.policy.requirement
+    options = {i: after for i, after in options.items() if not unsatisfiable_reasons(required, after)}
+    lacking = Counter(_wanted_labels(current, i) for i in voters)
+    lacking.subtract(labels_of(current, i) for i in voters)
+    if lacking[labels_of(current, spare)] > 0:
+        for voter, after in options.items():
+            is_surplus = voter in stand_ins and lacking[labels_of(current, voter)] < 0
+            if is_surplus and not survives_more(before, after):
+                return Displaced(voter, succession(current, spare, voter))
+    if only_stand_in:
+        return None
+    return next((Displaced(i, Note()) for i, after in options.items() if survives_more(after, before)), None)
+
+
+def labels_of(current: Membership, node_id: NodeId) -> Labels:
+    return dict(current.labels).get(node_id, ())
+
+
+def _wanted_labels(current: Membership, voter: NodeId) -> Labels:
+    """Return the labels for which `voter` stands in, or else its own."""
+    labels = note_of(current, voter).stands_in_for
+    return labels_of(current, voter) if labels is None else labels

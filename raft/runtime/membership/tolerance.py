@@ -1,0 +1,66 @@
+"""Which losses of members and zones a configuration survives: pure functions, for the leader and for tools.
+
+A zone is the set of members with one value of the label `zone`, or of a label that the ack policy names.
+Other labels may mean anything, so they are not interpreted.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Set
+from typing import Final, NamedTuple
+
+from raft.core.changes import counting
+from raft.core.types import Membership, NodeId
+
+ZONE_LABEL: Final = "zone"
+
+
+class Tolerance(NamedTuple):
+    """How many more members can fail, whichever they are. Negative if too many have failed already."""
+
+    majority: int
+    policy: int
+    """For writes that meet the ack policy, which need a majority too."""
+
+
+def fault_tolerance(membership: Membership, lost: Set[NodeId] = frozenset()) -> Tolerance:
+    """Return how many more failures the majority and the ack policy survive, once `lost` have failed."""
+    majority = len(membership.voters - lost) - (len(membership.voters) // 2 + 1)
+    required = membership.ack.policy.requirement
+    left = counting(required, membership) - lost
+    labels = [label for node_id, labels in membership.labels if node_id in left for label in labels]
+    margins = [majority, len(left) - 1 - required.replicas]
+    for rule in required.rules:
+        sizes = Counter(value for name, value in labels if name == rule.label)
+        if rule.value:
+            margins.append(sizes[rule.value] - rule.count)
+        else:  # the rule fails once only the largest `count - 1` zones are left
+            margins.append(sum(size for _, size in sizes.most_common()[rule.count - 1 :]) - 1)
+    return Tolerance(majority, min(margins))
+
+
+def zones_of(membership: Membership) -> dict[str, dict[str, set[NodeId]]]:
+    """Return the members of each zone, by the name of the label and then by its value."""
+    names = {ZONE_LABEL, *(rule.label for rule in membership.ack.policy.requirement.rules)}
+    zones: dict[str, dict[str, set[NodeId]]] = {}
+    for node_id, labels in membership.labels:
+        for name, value in labels:
+            if name in names:
+                zones.setdefault(name, {}).setdefault(value, set()).add(node_id)
+    return zones
+
+
+def survives_more(one: Membership, other: Membership) -> bool:
+    """Whether `one` comes closer than `other` to surviving some loss, and is no worse for any. Both must have
+    the labels of all members of either. False if the zone of a voter is unknown."""
+    zones = zones_of(one).values()
+    if any((one.voters | other.voters).difference(*by_value.values()) for by_value in zones):
+        return False
+
+    def margins(membership: Membership) -> list[int]:
+        without_zone = [fault_tolerance(membership, zone) for by_value in zones for zone in by_value.values()]
+        return [*fault_tolerance(membership), *(min(margin, 0) for each in without_zone for margin in each)]
+
+    gains = [a - b for a, b in zip(margins(one), margins(other), strict=True)]
+    return any(gains) and min(gains) >= 0
