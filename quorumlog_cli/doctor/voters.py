@@ -28,7 +28,8 @@ def diagnose_voters(facts: Facts, names: Mapping[int, str]) -> Iterator[Finding]
             yield _finding(
                 f"{name} removed a dead member {max(ago_s, 0) / 60:.0f} min ago, in favour of a new one",
                 "Its log says which. Remove that member's address from the settings of clients. If it was "
-                "only restarting, raise --dead-voter-timeout.",
+                "only restarting, raise --dead-voter-timeout. If its machine must never return: quorumlog "
+                "member remove NAME",
             )
     voters, target = sum(not member.is_learner for member in facts.members), max(targets.values(), default=0)
     if len(set(targets.values())) > 1:
