@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvstore.client.client import Client
 from kvstore.client.connection import HISTORY_SOURCE
 from kvstore.client.errors import RequestRefused
+from kvstore.client.failover import Failover
 from kvstore.pb.history_pb2 import HistorySourceRequest
 
 
@@ -21,10 +21,10 @@ class Source(NamedTuple):
         return self.cluster_id if 0 < revision <= self.revision else 0
 
 
-async def source_of(client: Client) -> Source:
+async def source_of(calls: Failover) -> Source:
     """Ask a member. etcd and members of 0.8.0 and earlier releases report no source. Raises ClientError."""
     try:
-        found = await client._calls.read(HISTORY_SOURCE, HistorySourceRequest(), None)
+        found = await calls.read(HISTORY_SOURCE, HistorySourceRequest(), None)
     except RequestRefused as error:
         if error.code != "UNIMPLEMENTED":
             raise

@@ -68,7 +68,7 @@ def run_export(args: argparse.Namespace) -> Exit:
         found = await client.range(key, range_end, revision=args.rev, count_only=True)
         revision = args.rev or found.header.revision
         scan = KeyScan(client, key, range_end, revision=revision, include_reserved=args.include_reserved)
-        source = await source_of(client)
+        source = await source_of(client._calls)
         output.line(formats.first_line(revision))
         exported, ttls = 0, {0: 0}
         with Progress() as progress:

@@ -54,7 +54,7 @@ class Origin:
         """`key` has the lease in the file. Raises ClientError."""
         in_file = self._in_file[lease]
         if in_file.cluster_id and not self._cluster_id:
-            self._source = await source_of(self._client)
+            self._source = await source_of(self._client._calls)
             self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
         revisions, scan_revision = in_file.revisions, next(iter(in_file.revisions), None)
         if in_file.put_revision and (not revisions or in_file.cluster_id not in (0, self._cluster_id)):
