@@ -50,7 +50,7 @@ def apply_change(current: Membership, change: MembershipChange, learners_max: in
     labels = _merged_labels(current, change, voters | learners)
     if voters == current.voters:
         new = _simple(current, voters, learners, details, labels)
-        if new == current:
+        if new == current and not retired:
             raise ChangeRefused(ChangeRefusal.NOTHING_TO_DO)
     else:
         new = Membership(

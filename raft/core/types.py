@@ -210,7 +210,7 @@ class MembershipChange:
     is_strict: bool = True
     """Refuse the change if the voters that are heard from would be no majority after it."""
     retires: frozenset[NodeId] = frozenset()
-    """Ids of non-members to add to the removed ones. Only the leader may set this: it is not forwarded."""
+    """Ids of non-members to add to the removed ones. A leader of release 0.8.0 ignores forwarded ones."""
 
 
 @dataclass(frozen=True, slots=True)

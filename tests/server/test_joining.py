@@ -241,6 +241,26 @@ async def test_a_rebooted_voter_gets_its_vote_and_its_labels_back(pods: Pods, le
     await assert_has_data(pods, "n3")
 
 
+@pytest.mark.parametrize("leader", ["n1", "n2"])
+async def test_an_evicted_machine_is_retired(pods: Pods, leader: str) -> None:
+    pods.flags = TARGET_FLAGS
+    await serve_with_data(pods)
+    await pods.serve("n4")
+    await pods.stop("n3")
+    await wait_for_voters(pods, "n1", "n2", "n4")
+    pods.start("n3")
+    await pods.logs("returns once that needs a voter")
+    async with pods.client("n1") as client:
+        await _move(client, (await client.member_list()).members, await find_member(client, leader))
+    remove = [sys.executable, "-m", "quorumlog", "member", "remove", "n3"]
+    for status in 0, 2:
+        done = await asyncio.to_thread(subprocess.run, [*remove, f"--endpoints={pods.endpoints['n1']}"])
+        assert done.returncode == status
+    with pytest.raises(MemberRemoved):
+        await pods.exits("n3")
+    await pods.is_refused("n3", MemberRemoved, "removed")
+
+
 async def test_a_member_that_an_operator_removed_stays_out_below_the_target(pods: Pods) -> None:
     pods.flags = TARGET_FLAGS
     await serve_with_data(pods)

@@ -11,7 +11,7 @@ from raft.core.acks.types import AckPolicy, AckRequirement, AckSettings, LabelRu
 from raft.core.changes import apply_change, leave_joint
 from raft.core.membership_codec import decode_membership, encode_membership
 from raft.core.types import Membership, MembershipChange
-from raft.runtime.membership import evictions
+from raft.runtime.membership import evictions, join_rules
 from raft.runtime.membership.join_rules import Liveness, admission_with_target, promotes_itself, removal
 from raft.runtime.membership.joining import NotYet
 from raft.runtime.membership.members import encode_details, infos_of
@@ -98,6 +98,12 @@ def test_an_eviction_is_recorded_with_the_removal() -> None:
     assert after.removed == (9, 0xF85AEC44F2F85AEC, 3), "markers are stored"
     assert evictions.are_evicted([3], after.removed) and not evictions.are_evicted([9], after.removed)
     assert (evictions.former_members(joint), evictions.former_members(after)) == ((9,), (9, 3))
+
+
+def test_a_retired_member_may_not_return() -> None:
+    before = replace(cluster("abc"), removed=(evictions.marker(8, 8), 8, evictions.marker(9, 9), 9))
+    after = apply_change(before, join_rules.retirement(9, "n9"), 1)
+    assert [join_rules.may_return(i, NAMES[i], after.removed) for i in (8, 9)] == [True, False]
 
 
 def test_a_suspected_voter_is_not_removed() -> None:
