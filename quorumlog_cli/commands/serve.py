@@ -19,7 +19,8 @@ from quorumlog_cli.console.exits import complain
 from quorumlog_server.descriptors import raise_limit, warn_if_few, with_limit_advice
 from quorumlog_server.event_loop import run_to_end
 from quorumlog_server.log_lines import log_to_standard_error
-from quorumlog_server.member.process import EXIT_FATAL, LEADER_ACK_STATEMENT, Member
+from quorumlog_server.member.ports import LEADER_ACK_STATEMENT
+from quorumlog_server.member.process import EXIT_FATAL, MemberProcess
 from quorumlog_server.settings.flags import ServeConfig, add_options, load
 from raft import ConfigError, CopyOfMember, InvariantViolation, MemberRemoved, RaftError
 
@@ -98,7 +99,7 @@ def run(args: argparse.Namespace) -> int:
     raise_limit()
     warn_if_few()
     try:
-        run_to_end(Member(config, owns_process=True, complain=_complain).run())
+        run_to_end(MemberProcess(config, _complain).run())
     except ConfigError as error:
         for fault in error.faults:
             _complain(fault)

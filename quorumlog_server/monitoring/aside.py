@@ -1,4 +1,4 @@
-"""What a member says while it has stepped aside (quorumlog_server.member.process), and afterwards.
+"""What a member says while it has stepped aside (quorumlog_server.member.member), and afterwards.
 
 Its client ports then speak only HTTP/1.1. So gRPC clients find it down, and send it nothing: etcd's would not
 retry a write that it refused. Probes, monitors and `quorumlog doctor` still learn why.
@@ -51,6 +51,9 @@ class AsideStatus:
     steps: int = 0
     """How often it has stepped aside."""
     states_discarded: int = 0
+    is_state_discarded: bool = False
+    """Whether the state was discarded to make room, and no snapshot has replaced it yet. It must not be
+    rebuilt from the log, which would fill the disk again."""
 
     @contextmanager
     def lasting(self, cause: Cause) -> Iterator[None]:

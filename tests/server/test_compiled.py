@@ -24,7 +24,7 @@ def test_a_member_reports_every_module_that_it_does_not_use(module: str, reason:
 import json, sys
 from types import SimpleNamespace
 sys.modules.update(dict.fromkeys({names}, {module}))
-from quorumlog_server.member.process import missing_modules
+from quorumlog_server.member.ports import missing_modules
 print(json.dumps(missing_modules()))
 """
     reported = json.loads(subprocess.check_output([sys.executable, "-c", script]))

@@ -18,8 +18,8 @@ import pytest
 from kvstore import StateFailed
 from kvstore.client import Client, ClientError
 from quorumlog_server.files import disk_reserve
-from quorumlog_server.member import full_disk
-from quorumlog_server.member import process as member_module
+from quorumlog_server.member import full_disk, node
+from quorumlog_server.member.member import Member
 from tests.support.members import config_for, running, served
 
 
@@ -28,7 +28,7 @@ class Disk:
 
     def __init__(self, place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.is_full = False
-        open_state = member_module.open_provisionally
+        open_state = node.open_provisionally
 
         def open_provisionally(path: str, **how: Any) -> Any:
             if self.is_full:
@@ -36,7 +36,7 @@ class Disk:
             return open_state(path, **how)
 
         place.mkdir()
-        monkeypatch.setattr(member_module, "open_provisionally", open_provisionally)
+        monkeypatch.setattr(node, "open_provisionally", open_provisionally)
         monkeypatch.setattr(disk_reserve, "free_bytes", lambda _: 0 if self.is_full else 1 << 40)
         monkeypatch.setattr(full_disk, "_roomy_place", lambda _: str(place))
         monkeypatch.setattr(full_disk, "_places", lambda: [str(place)])
@@ -93,7 +93,7 @@ async def test_other_errors_end_it(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     disk.is_full = True
     (tmp_path / "n1" / "identity.json").write_text("{}")
     with pytest.raises(Exception, match=r"identity\.json"):
-        await member_module.Member(config).run()
+        await Member(config).run()
 
 
 def test_what_a_killed_process_has_left_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from kvstore.client import Client
 from quorumlog_cli.commands.members import _move, find_member
 from quorumlog_server.backup.restore import check_is_new
 from quorumlog_server.files import set_aside
-from quorumlog_server.member.process import Member
+from quorumlog_server.member.member import Member
 from quorumlog_server.member.rejoin import SET_ASIDE_MAX
 from raft import (
     ConfigError,

@@ -16,11 +16,9 @@ from quorumlog_cli.commands.tx.options import COORDINATOR_VARIABLE, TOKEN_VARIAB
 from quorumlog_cli.console.arguments import ENDPOINTS_VARIABLE
 from quorumlog_server.environment import unknown_variables
 from quorumlog_server.ids import cluster_id, member_id
-from quorumlog_server.member.process import LEADER_ACK_STATEMENT
+from quorumlog_server.member.ports import LEADER_ACK_STATEMENT
 from quorumlog_server.settings.addresses import TlsFiles
-from quorumlog_server.settings.flags import (
-    OPTIONS,
-)
+from quorumlog_server.settings.flags import OPTIONS
 from raft import ConfigError, DataDirectory, InitialMember
 from tests.server.settings import CERTIFICATE, CLIENTS_TOO, N1, N2, N3, PEERS, faults, new_member, settings
 from tests.support.ports import free_port

@@ -23,7 +23,12 @@ from kvstore.mvcc.keys import INDEX
 from kvstore.storage import repair
 from kvstore.storage.leveldb import mark_corrupt
 from quorumlog_cli.commands import serve
-from quorumlog_server.member import process as member_module
+from quorumlog_server.files.disk_reserve import DiskReserve
+from quorumlog_server.member import node, ports
+from quorumlog_server.member.host import Host
+from quorumlog_server.member.member import Member
+from quorumlog_server.member.run import Run
+from quorumlog_server.monitoring.aside import AsideStatus
 from quorumlog_server.release import release
 from raft import DataDirectory, IdentityRefused, InitialMember, MemberRemoved, RaftError
 from raft.storage.errors import CorruptLog
@@ -46,13 +51,13 @@ async def test_a_member_with_a_rebuilt_state_answers_only_after_the_replay(
     mark_corrupt(str(tmp_path / "state" / "slot-000001"), "damaged by this test")
 
     opened: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-    build_methods = member_module.build_methods
+    build_methods = ports.build_methods
 
     def build(context: ApiContext, *arguments: Any) -> Any:
         opened.set_result(context.store.revision)
         return build_methods(context, *arguments)
 
-    monkeypatch.setattr(member_module, "build_methods", build)
+    monkeypatch.setattr(ports, "build_methods", build)
     async with running(config), asyncio.timeout(20):
         # Only the last write may need a leader, because no later entry records its commit.
         assert await opened >= last.header.revision - 1
@@ -78,7 +83,7 @@ def test_the_last_message_of_a_lost_member_names_the_command_that_helps(
 
     config = config_for(tmp_path / "n1")
     monkeypatch.setattr(serve, "load", lambda *_: config)
-    monkeypatch.setattr(member_module.Member, "run", fail)
+    monkeypatch.setattr(serve.MemberProcess, "run", fail)
     assert serve.run(argparse.Namespace()) == 1
     (line,) = (line for line in capsys.readouterr().err.splitlines() if line.startswith("quorumlog serve: "))
     assert f"`quorumlog member {command} --peer-urls {config.advertise_peer_urls[0]}`" in line
@@ -127,7 +132,9 @@ async def test_signals_and_probes_work_during_the_upgrade_of_an_old_state(
         return 0
 
     monkeypatch.setattr(repair, "repair_state", look)
-    await member_module.Member(config).run()
+    member = Member(config)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, member.stop)
+    await member.run()
     assert not repair.is_repaired(slot)
     assert answers == {"/livez": 200, "/readyz": 503, "/health?serializable=true": 200, "/health": 503}
 
@@ -182,7 +189,7 @@ def test_members_flush_their_states_at_different_times(tmp_path: Path) -> None:
         with closing(
             DataDirectory.open(str(tmp_path / str(node_id)), node_id=node_id, members=members)
         ) as directory:
-            limits.append(member_module._own_flush_bytes(1000, directory))
+            limits.append(node._own_flush_bytes(1000, directory))
     assert limits == [900, 1000, 800]
 
 
@@ -191,7 +198,7 @@ async def test_without_ngrpc_the_advice_is_to_reinstall_from_the_source(
 ) -> None:
     """The project is on no package index, where its name could belong to anybody."""
     missing = {"ngrpc._http2": "it was not compiled"}
-    monkeypatch.setattr("quorumlog_server.member.process.missing_modules", lambda: missing)
+    monkeypatch.setattr("quorumlog_server.member.ports.missing_modules", lambda: missing)
     caplog.set_level("INFO", "quorumlog.serve")
 
     async def has_started() -> bool:
@@ -202,18 +209,20 @@ async def test_without_ngrpc_the_advice_is_to_reinstall_from_the_source(
     assert "reinstall quorumlog from its source" in caplog.text and "pip install" not in caplog.text
 
 
-@pytest.mark.parametrize("reader", ["_catch_up", "_publish"], ids=["the start", "a background task"])
+@pytest.mark.parametrize("is_in_background", [False, True])
 async def test_a_node_that_ends_during_the_start_gives_the_reason(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reader: str
+    tmp_path: Path, is_in_background: bool
 ) -> None:
     """It closes the store before it reports why, so others may notice that first."""
-    member = member_module.Member(config_for(tmp_path))
 
-    async def read_closed_store(*_: object) -> None:
+    async def read_closed_store(run: Run) -> None:
         loop = asyncio.get_running_loop()  # two iterations, since a task's callback runs in the next
-        loop.call_soon(loop.call_soon, member._fail, RaftError("n1 refuses this member"))
+        loop.call_soon(loop.call_soon, run.fail, RaftError("n1 refuses this member"))
         raise SERVER_STOPPED.error()
 
-    monkeypatch.setattr(member, reader, read_closed_store)
+    async def spawn_reader(run: Run) -> None:
+        run.spawn(read_closed_store(run), "reader")
+
+    run = Run(config_for(tmp_path), Host(), DiskReserve(str(tmp_path), 0), AsideStatus())
     with pytest.raises(RaftError, match="refuses this member"):
-        await member.run()
+        await run.serve(spawn_reader if is_in_background else read_closed_store)

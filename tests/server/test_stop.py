@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from quorumlog_server.member import process as member_module
+from quorumlog_server.member.member import Member
+from quorumlog_server.member.process import EXIT_FATAL
 from raft import StorageError
 from raft.storage.log_store import LogStore
 from tests.support.members import config_for, served
@@ -28,7 +29,7 @@ async def test_a_log_that_cannot_be_closed_is_no_clean_stop(
         raise StorageError("the log could not be written: Input/output error")
 
     monkeypatch.setattr(LogStore, "close", fail)
-    server = member_module.Member(config)
+    server = Member(config)
     task = asyncio.create_task(server.run())
     async with Client(config.listen_client_urls, timeout_s=15) as client:
         await served(client)
@@ -49,4 +50,4 @@ ctypes.PyDLL(None).sleep(600)
 def test_a_process_ends_even_if_python_is_blocked() -> None:
     """If its disk hangs, closing LevelDB waits for its thread and blocks all other threads of Python."""
     done = subprocess.run([sys.executable, "-c", HANG], capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stdout, done.stderr) == (member_module.EXIT_FATAL, "", "")
+    assert (done.returncode, done.stdout, done.stderr) == (EXIT_FATAL, "", "")

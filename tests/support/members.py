@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from kvstore.client import Client, ClientError
-from quorumlog_server.member.process import Member
+from quorumlog_server.member.member import Member
 from quorumlog_server.settings.flags import ServeConfig, add_options, load
 from tests.support.ports import free_port
 

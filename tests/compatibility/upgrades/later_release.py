@@ -15,7 +15,7 @@ from kvstore.interpreter import Interpreter
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
 from kvstore.server import Method
 from quorumlog_cli.main import main
-from quorumlog_server.member import process as member
+from quorumlog_server.member import ports
 
 LATER = max(CommandKind) + 1
 METHOD = "Later/Put"
@@ -37,9 +37,9 @@ def _apply_one(self: Any, state: Any, command: Any) -> object:
 
 
 if __name__ == "__main__":
-    build_methods, apply_one = member.build_methods, Interpreter.apply
+    build_methods, apply_one = ports.build_methods, Interpreter.apply
     commands.CommandKind = [*CommandKind, LATER]
     commands.PREFIXES[LATER] = bytes([LATER])
-    member.build_methods = _build_methods
+    ports.build_methods = _build_methods
     Interpreter.apply = _apply_one
     sys.exit(main())

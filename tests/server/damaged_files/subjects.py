@@ -11,7 +11,7 @@ from pathlib import Path
 import raft
 from kvstore import StateError
 from kvstore.client import Client, ClientError
-from quorumlog_server.member.process import Member
+from quorumlog_server.member.member import Member
 from tests.support.members import config_for, served
 from tests.support.ports import free_port
 

@@ -47,7 +47,7 @@ def without_privileges():
 def short_waits(monkeypatch):
     """A single member waits after its directory was copied, and one without a majority before it stops."""
     monkeypatch.setattr("raft.runtime.membership.first_vote.WAIT_AFTER_COPY_S", 0.05)
-    monkeypatch.setattr("quorumlog_server.member.process.STOP_DRAIN_S", 0.1)
+    monkeypatch.setattr("quorumlog_server.member.node.STOP_DRAIN_S", 0.1)
 
 
 def is_unused(path: Path) -> bool:

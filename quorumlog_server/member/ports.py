@@ -1,0 +1,158 @@
+"""The ports on which a member answers clients and probes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Final
+
+import ngrpc
+from coordinator import RECORDS_PREFIX
+from kvstore import (
+    ApiContext,
+    ApiSettings,
+    GrpcServer,
+    GrpcServerSettings,
+    Store,
+    build_methods,
+    shown_with_tls,
+)
+from kvstore.server import AnyMethod
+from kvstore.server.client_port import ClientPort
+from kvstore.server.http import Handler, StoreHttpServer
+from ngrpc.tls import server_credentials
+from quorumlog_server.compiled import CONSEQUENCE, REMEDY, missing_modules
+from quorumlog_server.descriptors import reserved_descriptors
+from quorumlog_server.files.restored_note import read_recovery, read_source
+from quorumlog_server.member.certificates import monitored_certificates
+from quorumlog_server.member.run import Run
+from quorumlog_server.monitoring.monitor import Monitor, listening
+from quorumlog_server.monitoring.unready import answer_unready
+from quorumlog_server.release import release
+from quorumlog_server.settings.addresses import is_https
+from quorumlog_server.settings.flags import ServeConfig
+from raft import DataDirectory, ListenError, Node, address_of
+
+logger = logging.getLogger("quorumlog.serve")
+
+GRPC_GRACE_S: Final = 2.0
+
+LEADER_ACK_STATEMENT: Final = (
+    "A write acknowledged at level `leader` is NOT replicated. It is lost if the leader crashes permanently, "
+    "is partitioned, or is deposed before a majority has it; losses are up to --max-unreplicated-* per "
+    "leader change. Not linearizable, not part of the CP guarantee; never use for locks, leases or "
+    "transactions."
+)
+
+
+async def serve_clients(run: Run, node: Node, store: Store, probes: StoreHttpServer) -> Monitor:
+    if run.config.allows_leader_ack:
+        logger.warning("--unsafe-allow-leader-ack: %s", LEADER_ACK_STATEMENT)
+    context = ApiContext(store, node, api_settings(run.config))
+    context.initial_names = {i: member.name for i, member in node.config.members.items()}
+    context.recovery = read_recovery(run.config.data_dir)
+    context.restored_from = read_source(run.config.data_dir)
+    methods = build_methods(context)
+    monitor = Monitor(context, node)
+    monitor.aside = run.aside
+    monitor.certificates = monitored_certificates(run.config)
+    probes.answer = monitor.answer
+
+    def end_monitor() -> None:
+        probes.answer = answer_unready
+        probes.disconnect()
+
+    run.stack.callback(end_monitor)
+    await listen_for_clients(run.config, run.stack, methods, monitor.answer, monitor.servers)
+
+    async def wind_down() -> None:
+        for server in monitor.servers:
+            server.refuse()
+        await node.drain()
+
+    run.stack.push_async_callback(wind_down)
+    return monitor
+
+
+def api_settings(config: ServeConfig) -> ApiSettings:
+    return ApiSettings(
+        max_request_bytes=config.max_request_bytes,
+        max_txn_ops=config.max_txn_ops,
+        election_timeout_s=config.election_timeout_ms / 1000,
+        strict_reconfig_check=config.strict_reconfig_check,
+        allows_leader_ack=config.allows_leader_ack,
+        has_peer_tls=config.peer_tls is not None,
+        auth_token_ttl_s=config.auth_token_ttl_s,
+        auth_allow_anonymous=config.auth_allow_anonymous,
+        progress_interval_s=config.watch_progress_s,
+        quota_backend_bytes=config.quota_backend_bytes,
+        release=release(),
+        reserved_prefix=RECORDS_PREFIX.encode(),  # even without a coordinator: others may run one
+    )
+
+
+async def listen_for_clients(
+    config: ServeConfig,
+    stack: AsyncExitStack,
+    methods: Mapping[str, AnyMethod],
+    pages: Handler,
+    servers: list[GrpcServer],
+) -> None:
+    """Start a server for each URL, and add it to `servers`."""
+    tls = config.client_tls
+    settings = GrpcServerSettings(
+        max_request_bytes=config.max_request_bytes,
+        max_concurrent_streams=config.max_concurrent_streams,
+        keepalive_interval_s=config.keepalive_interval_s,
+        keepalive_timeout_s=config.keepalive_timeout_s,
+        spare_descriptors=reserved_descriptors(),
+    )
+    for url in config.listen_client_urls:
+        credentials = ngrpc.server_credentials(*tls) if tls is not None and is_https(url) else None
+        server = ClientPort(methods, settings, pages, credentials)
+        servers.append(server)
+        await server.start(address_of(url, may_be_https=True))
+        stack.push_async_callback(server.stop, GRPC_GRACE_S)
+
+
+def listen_for_probes(config: ServeConfig, stack: AsyncExitStack) -> StoreHttpServer:
+    """Answer probes at --listen-metrics-urls from now on."""
+    files = config.client_tls
+    tls = None if files is None else server_credentials(*files)
+    probes = StoreHttpServer(answer_unready)
+    stack.enter_context(listening(probes, config.listen_metrics_urls, tls))
+    return probes
+
+
+def explain_to_probes(config: ServeConfig, stack: AsyncExitStack) -> Callable[[str], None]:
+    """Answer probes, and return a function that sets why this member is not ready."""
+    try:
+        probes = listen_for_probes(config, stack)
+    except ListenError:  # a port that is taken is reported later, after the lock
+        return lambda reason: None
+
+    def explain(reason: str) -> None:
+        probes.answer = partial(answer_unready, reason=reason)
+
+    return explain
+
+
+def log_addresses(config: ServeConfig, directory: DataDirectory) -> None:
+    if missing := missing_modules():
+        reasons = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
+        fallback = "serving with grpcio instead of ngrpc: " if ngrpc.WHY_GRPCIO else ""
+        logger.warning("%s%s (%s). %s See `quorumlog manual install`", fallback, CONSEQUENCE, reasons, REMEDY)
+    logger.info(
+        "member %x (%s) of cluster %x listens for clients on %s, for members on %s",
+        directory.identity.node_id,
+        config.name,
+        directory.identity.cluster_id,
+        ",".join(config.listen_client_urls),
+        ",".join(shown_url(config, url) for url in config.listen_peer_urls),
+    )
+
+
+def shown_url(config: ServeConfig, peer_url: str) -> str:
+    return peer_url if config.peer_tls is None else shown_with_tls(peer_url)

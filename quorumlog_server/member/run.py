@@ -1,0 +1,108 @@
+"""One run of a member, from a start to the next stop: what its parts share, and how they end."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack, suppress
+from typing import Any, Final
+
+from kvstore import StateError
+from kvstore.errors import SERVER_STOPPED, ApiError
+from quorumlog_server.files.disk_reserve import DiskReserve
+from quorumlog_server.member.aside import SteppedAside
+from quorumlog_server.member.host import Host
+from quorumlog_server.monitoring.aside import AsideStatus, Cause
+from quorumlog_server.service_manager import notify
+from quorumlog_server.settings.flags import ServeConfig
+from raft import FaultyTransport, LogStalled, RaftError, Stopping
+
+logger = logging.getLogger("quorumlog.serve")
+
+STOP_S_MAX: Final = 10.0
+"""The timeout of a clean stop. If it took longer, a supervisor might kill the process first."""
+
+
+class EndedEarly(Exception):
+    """The run should end before its start is done."""
+
+
+def is_from_closed_store(error: BaseException) -> bool:
+    """A node that fails closes the store before it reports why, so others may notice that first."""
+    return isinstance(error, ApiError) and error.message == SERVER_STOPPED.message
+
+
+class Run:
+    """The first fatal error of any part ends all of them."""
+
+    def __init__(self, config: ServeConfig, host: Host, reserve: DiskReserve, aside: AsideStatus) -> None:
+        self.config = config
+        self.host = host
+        self.reserve = reserve
+        self.aside = aside
+        self.stack = AsyncExitStack()
+        """Stops the parts, in the reverse order of their starts."""
+        self.ended = asyncio.Event()
+        """Set by a request to stop, or by a fatal error, which is in `fatal`."""
+        self.fatal: BaseException | None = None
+        self.faults: FaultyTransport | None = None
+        """None without --enable-fault-injection: then nothing stands between the node and its network."""
+        self._is_stopping = False
+
+    async def serve(self, start: Callable[[Run], Coroutine[Any, Any, None]]) -> None:
+        """Call `start`, wait for the end, and stop what was started. Raises the fatal error, if any."""
+        try:
+            with suppress(EndedEarly):
+                await start(self)
+            await self.ended.wait()
+        except Exception as error:
+            if is_from_closed_store(error):
+                await self.ended.wait()  # for the node's own error
+            if self.fatal is None:  # else the start failed because the node had ended
+                if not isinstance(error, (RaftError, StateError, OSError)):
+                    raise
+                self.fatal = error
+        finally:
+            self._is_stopping = True
+            if self.fatal is None:  # otherwise the process fails, or goes on: systemd would then kill it
+                notify("STOPPING=1\nSTATUS=stopping")
+            self.host.on_stopping()
+            try:
+                async with asyncio.timeout(STOP_S_MAX):
+                    await self.stack.aclose()
+            except TimeoutError:
+                logger.error("the stop took longer than %g s and was given up", STOP_S_MAX)
+                self.host.abort(self.fatal)
+        if isinstance(self.fatal, LogStalled):
+            # A normal exit would wait for threads of Python and LevelDB, which wait for the disk.
+            self.host.abort(self.fatal)
+        if self.fatal is not None:
+            raise self.fatal
+        logger.info("stopped")
+
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """Run `work` in the background. If it fails, its error ends the run, unless it only shows
+        that the node has ended: that has a reason of its own."""
+        task = asyncio.ensure_future(work)
+        task.set_name(f"serve {name}")
+
+        async def end() -> None:
+            task.cancel()
+            await asyncio.wait([task])
+
+        def ended(done: asyncio.Task[None]) -> None:
+            error = None if done.cancelled() else done.exception()
+            if error is not None and not (isinstance(error, Stopping) or is_from_closed_store(error)):
+                self.fail(error)
+
+        task.add_done_callback(ended)
+        self.stack.push_async_callback(end)
+
+    def fail(self, error: BaseException) -> None:
+        if self.fatal is None and not self._is_stopping:
+            self.fatal = error
+            self.ended.set()
+
+    def step_aside(self, cause: Cause) -> None:
+        self.fail(SteppedAside(cause))
