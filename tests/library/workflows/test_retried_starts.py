@@ -136,6 +136,24 @@ def test_only_equal_arguments_share_a_hash(first: tuple, second: tuple, is_same:
     assert are_same(fields_of(*first), fields_of(*second)) == is_same
 
 
+@dataclass
+class Stamped:
+    euros: int
+    stamp: int = field(default_factory=count().__next__, compare=False)
+
+
+class ComparedStamp(Stamped):
+    def __eq__(self, other):
+        return vars(self) == vars(other)
+
+
+def test_a_start_calls_no_factory_again() -> None:
+    first = Stamped(1)
+    assert are_same(fields_of(Stamped, first), fields_of(Order, Order(1)))
+    assert not are_same(*(fields_of(ComparedStamp, ComparedStamp(1, stamp)) for stamp in (7, 8)))
+    assert Stamped(1).stamp == first.stamp + 1
+
+
 def test_the_hashes_never_change() -> None:
     """The first two are those of release 0.7.0."""
     assert [*fields_of(NewOrder, NewOrder(30), note="a").values()][2:] == [

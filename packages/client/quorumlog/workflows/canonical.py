@@ -10,6 +10,7 @@ so the rules are fixed.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -43,7 +44,7 @@ class Argument(NamedTuple):
         for keeps_tags in (False, True):
             with suppress(Exception):  # a validator, a serializer or a comparison may raise anything
                 form = _Writer(keeps_tags).write(value)
-                if form == written or decode(form) == value:
+                if form == written or decode(_Writer(keeps_tags, keeps_generated=True).write(value)) == value:
                     return cls(value, form)
         return cls(value, written)
 
@@ -73,6 +74,8 @@ def canonical_call(
 class _Writer(NamedTuple):
     keeps_tags: bool
     """Whether fields of a `Literal` type stay. They may be all that tells the classes of a union apart."""
+    keeps_generated: bool = False
+    """Whether uncompared fields with a factory stay. Decoding would call it, and it may be a counter."""
 
     def write(self, value: Any) -> Any:
         if value is None or type(value) in (str, int, bool):
@@ -109,12 +112,24 @@ class _Writer(NamedTuple):
     def _keeps(self, value: Any, name: str) -> bool:
         field = _field(value, name)
         if not getattr(field, "compare", True):  # a required one stays, since the form must decode
-            return field.default is field.default_factory is dataclasses.MISSING
+            factory = field.default_factory
+            if self.keeps_generated and not (factory is dataclasses.MISSING or _is_constant(factory)):
+                _check_ignored(value, name)
+                return True
+            return field.default is factory is dataclasses.MISSING
         if self.keeps_tags:
             annotation = field.annotation if is_model(value) else parameter_types(value.__init__).get(name)
             if get_origin(annotation) is Literal:
                 return True
         return not _has_default(value, name)
+
+
+def _check_ignored(value: Any, name: str) -> None:
+    """Raise ValueError if a class's own `__eq__` compares a field despite `compare=False`."""
+    other = copy.copy(value)
+    object.__setattr__(other, name, object())
+    if other != value:
+        raise ValueError(f"the field {name} is compared")
 
 
 def _field(value: Any, name: str) -> Any:
