@@ -34,6 +34,12 @@ class AlreadyDecided(Conflict):
         self.is_stopped = is_stopped
 
 
+class UndecidedAttempt(CoordinatorError):
+    """A message is prepared with the same fingerprint and other payloads. Its sender may still commit."""
+
+    is_retryable = True
+
+
 class TooMany(CoordinatorError):
     """A limit is reached. The request may succeed later."""
 

@@ -24,6 +24,9 @@ from quorumlog._protocol import holds
 
 logger = logging.getLogger(__name__)
 
+REDELIVERY_S: Final = 8 * 86_400
+"""For this long after a restore, a new transaction may repeat a lost one. By default, the cluster would have
+forgotten that id by then."""
 BATCH: Final = 64
 """How many transactions are written concurrently."""
 

@@ -26,6 +26,7 @@ from coordinator.execution.timer_queue import TimerQueue
 from coordinator.execution.trimming import Trimmer
 from coordinator.index_repair import IndexRepair, estimated_clock
 from coordinator.participants import Participant, Reports, report
+from coordinator.restore import REDELIVERY_S
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.format_record import PACKED, Format, all_executors_can_pack
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write, prefix_end
@@ -37,12 +38,13 @@ from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.timeouts import Timeouts
 from coordinator.tools import Tools
 from coordinator.transaction import (
+    TWO_PHASE,
     Status,
     Transaction,
 )
 from coordinator.workflows import Whereabouts, Workflows
 from coordinator.workflows.census import FunctionLoad
-from quorumlog._protocol.entries import FORMAT, FORMAT_STEPS
+from quorumlog._protocol.entries import FORMAT, FORMAT_REDELIVERIES, FORMAT_STEPS
 
 logger = logging.getLogger(__name__)
 
@@ -116,6 +118,7 @@ class Runtime:
         self._has_space = has_space
         self._format_revision = 0
         self._is_format_lost = asyncio.Event()
+        self._restored_unix_s = 0
         self._is_foreign = False
         """Whether the state was restored from another cluster's backup, and has not been resumed."""
         self._timers = TimerQueue(tools.kv)
@@ -139,6 +142,7 @@ class Runtime:
         self.workflows = Workflows(
             tools,
             executors_format=self._executors_format,
+            expect_redelivery=self._expect_redelivery,
             cluster=cluster,
             write=self._write,
             existing=self._existing,
@@ -273,9 +277,19 @@ class Runtime:
             raise NotFound(f"there is no transaction {gid}")
         return stored
 
-    def _format(self) -> bytes:
+    def _expect_redelivery(self, transaction: Transaction, common_format: int) -> None:
+        """Decide what the calls of a transaction ask barriers about earlier attempts. None has been made."""
+        if common_format < FORMAT_REDELIVERIES:  # all attempts of a call must be the same
+            return
+        if transaction.fingerprint_hash and transaction.model not in TWO_PHASE:
+            transaction.can_look_up = 1
+        tools, restored = self._tools, self._restored_unix_s
+        if restored and tools.unix_ms() // 1000 < restored + REDELIVERY_S:
+            transaction.restored_unix_s = restored
+
+    def _format(self, restored_unix_s: int = 0) -> bytes:
         is_packed = self._kv.packs or (not self.is_used.is_set() and self._tools.may_pack(False))
-        return Format(self._cluster, is_packed).encode()
+        return Format(self._cluster, is_packed, restored_unix_s or self._restored_unix_s).encode()
 
     async def _write(self, write: Write) -> int | None:
         """Carry out a write. The first one also stores to which cluster this state belongs."""
@@ -314,9 +328,10 @@ class Runtime:
         if self._is_foreign or not self._tools.may_pack(True):
             return
         with suppress(KVUnavailable):
+            packed = Format(self._cluster, is_packed=True, restored_unix_s=self._restored_unix_s)
             conditions = {keys.FORMAT: self._format_revision, keys.REGISTRY: registry.revision}
             if await all_executors_can_pack(self._kv, [*registry.executors]) and await self._kv.write(
-                Write(conditions, {keys.FORMAT: Format(self._cluster, is_packed=True).encode()})
+                Write(conditions, {keys.FORMAT: packed.encode()})
             ):
                 logger.info("finished transactions are packed from now on: release 0.6.0 cannot read them")
 
@@ -418,7 +433,9 @@ class Runtime:
             self._format_revision = item.revision if item.value is not None else 0
             if self._format_revision:
                 self.is_used.set()
-            cluster, is_packed = (self._cluster, False) if item.value is None else Format.decode(item.value)
+            record = Format(self._cluster, False) if item.value is None else Format.decode(item.value)
+            cluster, is_packed, restored_unix_s = record
+            self._restored_unix_s = restored_unix_s or self._restored_unix_s
             self._kv.packs |= is_packed
             if cluster:  # a damaged record names none
                 self._is_foreign = cluster != self._cluster

@@ -13,7 +13,7 @@ from coordinator.api.access import Role
 from coordinator.api.answers import Ongoing, answer_error
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
-from coordinator.errors import AlreadyDecided, PolicyUnmet
+from coordinator.errors import AlreadyDecided, PolicyUnmet, UndecidedAttempt
 
 JSON_RPC: Final = "/api/json-rpc"
 
@@ -42,7 +42,7 @@ def behind_barrier(route: Route, barrier: AckBarrier) -> Route:
         is_refused = False
         try:
             response = await handler(request)
-        except (Ongoing, AlreadyDecided) as error:  # the only errors that tell the state of a transaction
+        except (Ongoing, AlreadyDecided, UndecidedAttempt) as error:  # only these tell a transaction's state
             response, is_refused = answer_error(error, request.path), isinstance(error, AlreadyDecided)
         ack = await barrier()
         if ack is None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import cached_property
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from coordinator.api import bodies, topics
 from coordinator.api.access import Role
@@ -21,7 +21,7 @@ from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Unavailable
 from coordinator.storage.digests import digest
 from coordinator.transaction import TWO_PHASE, Result, Status, Transaction
-from quorumlog._protocol import fingerprints
+from quorumlog._protocol import fingerprints, payload_digests, redeliveries
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 from quorumlog._protocol.redaction import redact, redact_url
 from quorumlog._protocol.trace_context import read_trace
@@ -39,8 +39,8 @@ ERROR_CHARACTERS_MAX: Final = 100
 """How much of a failing participant's response to quote. Some respond with a whole page."""
 
 
-Operation: TypeAlias = Callable[[Fields, Request], Awaitable[Sequence[str]]]
-"""Carries out a request with these parameters, and returns warnings."""
+Operation: TypeAlias = Callable[[Fields, Request], Awaitable[dict[str, Any]]]
+"""Carries out a request with these parameters, and returns further fields of the response."""
 
 
 class Transactions:
@@ -75,7 +75,7 @@ class Transactions:
             ),
         ]
 
-    async def _prepare(self, body: Fields, request: Request) -> Sequence[str]:
+    async def _prepare(self, body: Fields, request: Request) -> dict[str, Any]:
         transaction = bodies.read_transaction(body, self._check_url)
         if transaction.model == "saga":
             raise BadRequest("trans_type: a saga is submitted without being prepared")
@@ -85,30 +85,33 @@ class Transactions:
             )
         await self._complete(transaction, request)
         await self._coordinator.prepare(transaction, request.scope)
-        return ()
+        restored = transaction.restored_unix_s
+        return {redeliveries.RESTORED_FIELD: restored} if restored else {}
 
-    async def _submit(self, body: Fields, request: Request) -> Sequence[str]:
+    async def _submit(self, body: Fields, request: Request) -> dict[str, Any]:
         if body.text("trans_type") == "workflow":
             return await self._workflows.submit(body, request.scope)
         began_s = self._loop.time()
         transaction = bodies.read_transaction(body, self._check_url)
         await self._complete(transaction, request)
-        await self._coordinator.submit(transaction, request.scope)
+        committed = payload_digests.read_given(body, redeliveries.COMMITTED_FIELD)
+        await self._coordinator.submit(transaction, request.scope, committed)
         if transaction.options.wait_result:
             try:
                 await self._wait(transaction, self._loop.time() - began_s)
             except Unavailable as error:
                 raise Unavailable(str(error), "yes") from error
-        return probable_mistakes(body, transaction)
+        warnings = probable_mistakes(body, transaction)
+        return {"warnings": warnings} if warnings else {}
 
-    async def _abort(self, body: Fields, request: Request) -> Sequence[str]:
+    async def _abort(self, body: Fields, request: Request) -> dict[str, Any]:
         gid, model = bodies.read_gid(body), bodies.read_model(body)
         # An overlong reason must not prevent the abort.
         reason = redact(body.text("rollback_reason"))[:REASON_CHARACTERS_MAX]
         await self._coordinator.abort(gid, model, reason, request.scope)
-        return ()
+        return {}
 
-    async def _register(self, body: Fields, request: Request) -> Sequence[str]:
+    async def _register(self, body: Fields, request: Request) -> dict[str, Any]:
         if body.text("trans_type") == "workflow":
             return await self._workflows.register(body, request.scope)
         gid, model = bodies.read_gid(body), bodies.read_model(body)
@@ -116,7 +119,7 @@ class Transactions:
             raise BadRequest(f"trans_type: branches are registered for tcc and xa, not for {model}")
         branch = bodies.read_branch(body, model, self._check_url)
         await self._coordinator.register(gid, model, branch, request.scope)
-        return ()
+        return {}
 
     async def _complete(self, transaction: Transaction, request: Request) -> None:
         """Add the digest and the trace context of the request, and expand the topics of a new message to
@@ -164,8 +167,8 @@ class Transactions:
 
 def _over_http(operation: Operation) -> Handler:
     async def handle(request: Request) -> Response:
-        warnings = await operation(bodies.read_body(request), request)
-        return dtm_answer({"dtm_result": "SUCCESS", "warnings": warnings}) if warnings else SUCCESS
+        fields = await operation(bodies.read_body(request), request)
+        return dtm_answer({"dtm_result": "SUCCESS", **fields}) if fields else SUCCESS
 
     return handle
 

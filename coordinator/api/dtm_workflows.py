@@ -17,10 +17,9 @@ from __future__ import annotations
 import json
 import time
 from base64 import b64decode, b64encode
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from coordinator.api import bodies
 from coordinator.api.answers import dtm_answer
@@ -99,7 +98,7 @@ class DtmWorkflows:
         transaction.digest = digests.digest(same)
         return transaction
 
-    async def register(self, body: Fields, scope: Scope) -> Sequence[str]:
+    async def register(self, body: Fields, scope: Scope) -> dict[str, Any]:
         key = CallKey(body.text("branch_id"), body.text("op"))
         if (
             not key.op
@@ -110,16 +109,16 @@ class DtmWorkflows:
         now = time.time_ns() // 1_000_000
         outcome = Outcome("step", "", _STATUSES[body.text("status")], body.text("data"), now, now)
         await self._coordinator.workflows.dtm.note(bodies.read_gid(body), key, outcome, scope)
-        return ()
+        return {}
 
-    async def submit(self, body: Fields, scope: Scope) -> Sequence[str]:
+    async def submit(self, body: Fields, scope: Scope) -> dict[str, Any]:
         said = Fields(body.mapping("req_extra"), "req_extra")
         if said.text("status") not in _STATUSES:
             raise BadRequest("req_extra.status must be succeed or failed")
         status = Status(said.text("status"))
         text = said.text("result") if status is Status.SUCCEED else said.text("rollback_reason")
         await self._coordinator.workflows.dtm.submit(bodies.read_gid(body), status, text, scope)
-        return ()
+        return {}
 
 
 def _decoded(fields: Fields, name: str) -> str:

@@ -63,7 +63,8 @@ class JsonRpc:
         result: dict[str, object] = {}
         failure: CoordinatorError | None = None
         try:
-            if warnings := [*misspelt_fields(params), *await operation(params, request)]:
+            fields = await operation(params, request)
+            if warnings := [*misspelt_fields(params), *fields.get("warnings", ())]:
                 result["warnings"] = warnings
         except (Ongoing, AlreadyDecided) as error:
             failure = error

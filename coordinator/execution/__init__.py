@@ -7,6 +7,8 @@ executor            starts a runner for each transaction that is due
 runner              drives one transaction: decides, writes, calls
 calls               a runner's calls in flight
 outcomes            what a call changes in its transaction, and the backoff before a retry
+reused_ids          what follows when a barrier knows the id from another transaction
+redeliveries        looks up the steps of an earlier attempt with other payloads
 retention           removes finished transactions
 trimming            frees space in a full etcd, where retention cannot run
 model_index         repairs an index after an upgrade from release 0.2.0

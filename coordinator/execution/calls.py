@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from coordinator.execution import redeliveries
 from coordinator.participants import Answer, Request, Slot, address_of
 from coordinator.participants.target import parse_url
 from coordinator.payloads import MissingResult, fill_in_results
@@ -159,6 +160,7 @@ class Calls:
                 request = replace(request, timeout_s=timeout_s - answer.duration_ms / 1000)
                 answer, is_from_elsewhere = None, False
         answer = answer or await self._tools.participants.call(request)
+        answer.digest = request.digest
         self._tools.counts.calls[answer.result] += 1
         slot.release(None if is_from_elsewhere else answer, timeout_s)
         return answer
@@ -178,7 +180,7 @@ class Calls:
         digest = transaction.payload_digest
         if digest and transaction.model == "tcc":
             digest = branch_digest(transaction.gid, payload)
-        return Request(  # keyword arguments would take twice as long
+        request = Request(  # keyword arguments would take twice as long
             transaction.url(key),
             transaction.gid,
             transaction.model,
@@ -193,6 +195,8 @@ class Calls:
             digest,
             transaction.fingerprint_hash,
         )
+        redeliveries.add_parameters(request, transaction)
+        return request
 
 
 def _check_back_url(transaction: Transaction, key: CallKey) -> str | None:

@@ -12,25 +12,36 @@ stored in one write, so after a crash the call is retried and refused again.
     any other saga                              aborting   is over; `coordinator.models.saga` waits
     a message's sender or check-back            prepared   the check-back is retried
     a message's step, a confirm or a cancel     unchanged  is retried
+    a look-up (`redeliveries.py`)               submitted  is retried
 """
 
 from __future__ import annotations
 
 from coordinator.models.message import CHECK_BACK
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
+from quorumlog._protocol.answers import NO_RECORD
 from quorumlog._protocol.hints import tx_command
 from quorumlog._protocol.payload_digests import ID_REUSED, NO_WORK_STANDS, WORK_STANDS, is_reuse_refusal
+from quorumlog._protocol.redeliveries import BEFORE_RESTORE, LOOKED_UP_OPS
 
 
 def is_refusal(transaction: Transaction, detail: str) -> bool:
     """Return whether the text of a refusal says that another transaction has had this id."""
     if transaction.model == "tcc":  # each branch has its own digest
         return ID_REUSED in detail
+    if transaction.restored_unix_s and transaction.status is Status.ABORTING and BEFORE_RESTORE in detail:
+        return True
+    earlier = transaction.earlier_digest
+    if earlier and (NO_RECORD in detail or is_reuse_refusal(detail, earlier)):
+        return True
     return is_reuse_refusal(detail, transaction.payload_digest)
 
 
 def refuse(transaction: Transaction, key: CallKey, detail: str) -> CallStatus:
     """Handle such a refusal before it is recorded. Return the new status of the call."""
+    if transaction.earlier_digest and key.op in LOOKED_UP_OPS:
+        _flag_look_up(transaction, key)
+        return CallStatus.PREPARED
     is_step = transaction.model == "saga" and key.op in ("action", "compensate")
     if not is_step or (transaction.status is Status.SUBMITTED and _may_compensate(transaction, key)):
         _flag(transaction, key, detail, can_roll_back=is_step)
@@ -64,7 +75,21 @@ def _flag(transaction: Transaction, key: CallKey, detail: str, *, can_roll_back:
         )
 
 
+def _flag_look_up(transaction: Transaction, key: CallKey) -> None:
+    """Tell an operator that the earlier attempt has not done a step, unless it may have done its fallback."""
+    branch = transaction.branch(key.branch_id)
+    if transaction.status.is_final or (key.op == "then" and branch and "instead" in branch.urls):
+        return
+    done = tx_command("done", "ID", str(key), options="--reason TEXT")
+    transaction.last_error = (
+        f"{key}: its {ID_REUSED} by an attempt with other payloads, whose work stands, but which has not done"
+        f" this step. Check the participant, do the step by hand with that attempt's values, and run `{done}`"
+    )
+
+
 def _finding(detail: str) -> str:
+    if BEFORE_RESTORE in detail:
+        return BEFORE_RESTORE
     said = (text for text in (WORK_STANDS, NO_WORK_STANDS) if text in detail)
     return f"its {ID_REUSED} with another payload; {next(said, 'earlier work stands, unless it was undone')}"
 

@@ -63,6 +63,8 @@ class Request:
     """Lets a barrier tell two uses of one `gid` apart; "" if there is none."""
     fingerprint_hash: str = ""
     """Overrules the digest at a barrier whose rows have one too."""
+    more_query: str = ""
+    """Further query parameters for the barrier, encoded, each behind a `&`."""
 
     def is_post(self) -> bool:
         """DTM's participants expect a POST for XA, although it has no payload."""
@@ -85,6 +87,8 @@ class Answer:
     """Whether the request may have reached the participant. If not, its address failed, not its route."""
     retry_after_s: float = 0.0
     """The backoff that the participant asks for (`Retry-After`); 0 if it asks for none."""
+    digest: str = ""
+    """That of the request, which tells a look-up from an ordinary call."""
 
 
 def is_json_rpc(protocol: str, url: str) -> bool:
@@ -118,6 +122,7 @@ def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
             call += f"&{payload_digests.PARAMETER}={_quote(request.digest)}"
         if request.fingerprint_hash:
             call += f"&{fingerprints.PARAMETER}={_quote(request.fingerprint_hash)}"
+        call += request.more_query
         if not target.query.endswith(call):  # after a redirect, it may be there
             path += f"{'&' if target.query else '?'}{call}"
     method, length = ("POST", f"Content-Length: {len(body)}\r\n") if request.is_post() else ("GET", "")

@@ -36,11 +36,11 @@ def _order(request: Transaction) -> str:
 def is_duplicate(request: Transaction, known: Transaction) -> bool:
     """Return whether `request` is a duplicate of a known transaction. It may omit the steps."""
     return request.model == known.model and is_retry(
-        known.fingerprint_hash, request.fingerprint_hash, otherwise=_has_same_steps(request, known)
+        known.fingerprint_hash, request.fingerprint_hash, otherwise=has_same_steps(request, known)
     )
 
 
-def _has_same_steps(request: Transaction, known: Transaction) -> bool:
+def has_same_steps(request: Transaction, known: Transaction) -> bool:
     if request.digest and known.digest:
         return request.digest == known.digest
     if not request.branches or not known.branches:

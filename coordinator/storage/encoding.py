@@ -140,6 +140,12 @@ def state_fields(
         state["decided"] = True
     if transaction.last_error:
         state["trouble"] = transaction.last_error
+    if transaction.can_look_up:
+        state["can_look_up"] = transaction.can_look_up
+    if transaction.earlier_digest:
+        state["earlier_digest"] = transaction.earlier_digest
+    if transaction.restored_unix_s:
+        state["restored"] = transaction.restored_unix_s
     if transaction.redirects:
         state["moved"] = {str(key): url for key, url in transaction.redirects.items()}
     if options := _option_fields(transaction):
@@ -334,6 +340,9 @@ def transaction_from(
         is_stopped=state.get("stopped", False),
         owner=state.get("owner", 0),
         last_error=state.get("trouble", ""),
+        can_look_up=state.get("can_look_up", 0),
+        earlier_digest=state.get("earlier_digest", ""),
+        restored_unix_s=state.get("restored", 0),
         has_journal=state["v"] >= V_JOURNAL,
         has_calls=state["v"] >= V_CALLS,
         started_by=request.get("started_by", ""),

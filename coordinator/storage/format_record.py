@@ -20,16 +20,21 @@ class Format(NamedTuple):
     cluster: str
     """Empty if the record is damaged."""
     is_packed: bool
+    restored_unix_s: int = 0
+    """When the cluster was last resumed after a restore; 0 if never."""
 
     @classmethod
     def decode(cls, value: bytes) -> Format:
         fields = encoding.decode(value)
-        return cls(fields.get("id", fields["cluster"]), "id" in fields)
+        return cls(fields.get("id", fields["cluster"]), "id" in fields, fields.get("restored", 0))
 
     def encode(self) -> bytes:
+        fields = {"version": encoding.VERSION, "cluster": self.cluster}
         if self.is_packed:
-            return encoding.encode({"version": PACKED, "cluster": "of a later release", "id": self.cluster})
-        return encoding.encode({"version": encoding.VERSION, "cluster": self.cluster})
+            fields = {"version": PACKED, "cluster": "of a later release", "id": self.cluster}
+        if self.restored_unix_s:
+            fields["restored"] = self.restored_unix_s
+        return encoding.encode(fields)
 
 
 async def is_packed(kv: KV) -> bool:

@@ -119,9 +119,9 @@ _OF_EVERY_STATE: Final[dict[str, Shape]] = {
 _STATE: Final = _object(
     _OF_EVERY_STATE | _all(_MS, "began updated due") | {"attempts": int, "calls": _either(int, _map(_CALL))},
     **_HEAD,
-    **_all(str, "reason trouble digest canonical_digest fingerprint_hash service started_by"),
+    **_all(str, "reason trouble digest earlier_digest canonical_digest fingerprint_hash service started_by"),
     **_all(bool, "stopped decided"),
-    owner=int,
+    **_all(int, "owner can_look_up restored"),
     **_all(_MS, "finished created_steady finished_steady"),
     **_all(_TEXTS, "tags branches"),
     moved=_map(str),
@@ -276,7 +276,7 @@ _KINDS: Final = (
     Kind("clock|clock-unix", _MS),
     Kind("clock-steady", _object(_all(_MS, "steady unix"))),
     Kind("models", _EPOCH),
-    Kind("format", _object({"cluster": str}, id=str), b'{"cluster":""}'),
+    Kind("format", _object({"cluster": str}, id=str, restored=int), b'{"cluster":""}'),
     Kind("alerts", _ALERTS, b"{}"),
     Kind("marker", None),
 )

@@ -76,17 +76,19 @@ class Workflows:
         unreadable: Container[str] = (),
         is_loaded: Callable[[], bool] = lambda: True,
         executors_format: Callable[[], int] = lambda: FORMAT,
+        expect_redelivery: Callable[[Transaction, int], None] = lambda *_: None,
     ) -> None:
         """`write` carries out a write, and `existing` returns the current state of a transaction. `why_full`
         says why there may be no new ones. `unreadable` has those with damaged records. `is_loaded` returns
         whether the index has missed no change, and `executors_format` the newest format of journals that all
-        executors know."""
+        executors know. `expect_redelivery` prepares a new workflow for meeting an earlier use of its id."""
         self.tools = tools
         self.cluster = cluster
         self._write = write
         self._existing = existing
         self._is_loaded = is_loaded
         self._executors_format = executors_format
+        self._expect_redelivery = expect_redelivery
         self.index = Index(tools.clock.monotonic_s, unreadable)
         quotas = Quotas(tools, self.index, scheduled=lambda: self.schedules.services(), write=write)
         self.store = WorkflowStore(
@@ -145,6 +147,7 @@ class Workflows:
             new = replace(new, canonical_payload_digest="")
         if common_format < FORMAT_DIGESTS:
             new = replace(new, payload_digest="")
+        self._expect_redelivery(new, common_format)
         if run.parent and (parent := self.index.find(run.parent)):
             run = holds.inherit(run, parent[1])
         while await self.tools.kv.get(keys.state_key(gid)) is None:

@@ -36,6 +36,9 @@ which its rows keep (ADR 0048). Rows with another digest belong to an earlier us
 refused, and is told whether that work stands, so that its transaction is not reported as undone. A
 compensation succeeds without its work if nothing stands, or if it is a workflow's, which halts at the action.
 
+Rows with an equal fingerprint and another digest belong to an earlier attempt. They answer duplicates, but no
+confirm, cancel or compensation runs on them. `_protocol/redeliveries.py` says how the caller learns of them.
+
 A branch gets both a confirm and a cancel only from a coordinator that was restored from a backup. A cancel
 also inserts the row of the confirm, as blocked, so only one of the two can commit even if they race.
 
@@ -59,8 +62,9 @@ from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from . import recent_tries
-from ._protocol import fingerprints, payload_digests, starts
+from ._protocol import fingerprints, payload_digests, redeliveries, starts
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
+from ._protocol.redeliveries import ACTION_DONE as ACTION_DONE
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
 from .databases.base import SEND_WARNINGS
@@ -75,9 +79,6 @@ Json: TypeAlias = Any
 
 ANSWER_BYTES_MAX: Final = 65_535
 """The size limit of a result as JSON: that of a TEXT column in MySQL."""
-
-ACTION_DONE: Final = "action_done"
-"""The query parameter with which a workflow says that a step's action has succeeded."""
 
 REQUIRE_TRY: Final = "require_try"
 """The query parameter with which a confirm's URL says that its try has a barrier in the same database."""
@@ -162,8 +163,8 @@ class Barrier:
                 if `forget` has deleted the action's row, and the action itself never runs again.
             digest: The query parameter `quorumlog_digest`, which tells two uses of one `gid` apart. By
                 default, every call with this `gid` belongs to the same transaction.
-            fingerprint_hash: The query parameter `quorumlog_fingerprint`. If both uses have one, it is
-                compared instead of `digest`. By default there is none.
+            fingerprint_hash: The query parameter `quorumlog_fingerprint`. If both uses have one, it decides
+                instead of `digest` whether a call is a duplicate. By default there is none.
             canonical_digest: The query parameter `quorumlog_canonical`, a second digest of a workflow's
                 arguments. It is enough that one of the two matches. By default there is none.
 
@@ -186,6 +187,10 @@ class Barrier:
         self._op = check_name("op", op, 45)
         self._is_action_done = action_done
         self._requires_try = False
+        self._can_look_up = False
+        self._restored_unix_s = 0
+        self.earlier_digest = ""
+        """Internal: the digest of an earlier attempt with other payloads, if its work stands here."""
         self._calls = 0
         """The number of successful uses. A failed one may be retried under the same number."""
         self.has_worked = False
@@ -207,6 +212,10 @@ class Barrier:
         """
         if needs_verification(query):
             reject(query, f"{SECRET_VARIABLE} is set, so pass the query that verify_call returns")
+        return cls._from_parameters(query)
+
+    @classmethod
+    def _from_parameters(cls, query: Mapping[str, Any]) -> Barrier:
         gid, trans_type, branch_id, op = (
             parameter(query, name) for name in ("gid", "trans_type", "branch_id", "op")
         )
@@ -218,6 +227,11 @@ class Barrier:
             canonical_digest=parameter(query, starts.CANONICAL_PARAMETER),
         )
         barrier._requires_try = parameter(query, REQUIRE_TRY) == "1"
+        barrier._can_look_up = parameter(query, redeliveries.CAN_LOOK_UP_PARAMETER) == "1"
+        restored = parameter(query, redeliveries.RESTORED_PARAMETER) or "0"
+        if not restored.isdecimal() or len(restored) > 12:
+            raise ValueError(f"{redeliveries.RESTORED_PARAMETER} must be a Unix time in seconds")
+        barrier._restored_unix_s = int(restored)
         return barrier
 
     def call(self, connection: Source, work: Work) -> Any:
@@ -275,12 +289,18 @@ class Barrier:
             connection: The database: a function that opens a connection, an open connection, a SQLAlchemy
                 engine or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is
                 asynchronous, await the result.
+
+        Raises:
+            Refused: An attempt with the same fingerprint and other payloads has committed, and the cluster
+                has forgotten it. Respond with 409, and the message in the body.
         """
 
         async def ask(database: Database) -> bool:
             try:
                 return await self.was_committed_on(database)
-            except IdReused:
+            except IdReused as error:
+                if redeliveries.earlier_digest_in(str(error), self._digest):
+                    raise  # True would deliver other payloads than those of the commit, and False none
                 return False
 
         answer: bool | Awaitable[bool] = use(connection, ask)
@@ -302,6 +322,8 @@ class Barrier:
                 await message._insert(database, "msg", _Row("rollback"), suffix)
             else:
                 await message.rewrite(database)
+            if message.earlier_digest and self._can_look_up:
+                return IdReused(redeliveries.attempt_refusal(self._digest, message.earlier_digest))
             return row is not None and row.reason == "msg"
 
         if isinstance(answer := await transact(database, look), IdReused):
@@ -357,7 +379,10 @@ class Barrier:
         """Internal: return what a duplicate of this call would find; None if it would run. Raises Refused."""
         # No write follows if there is no row. The lock, which blocks no update, keeps the read off a standby.
         lock = " FOR KEY SHARE" if database.is_postgres else ""
-        if row := self._recorded(await self._rows(database, lock)):
+        rows = await self._rows(database, lock)
+        if refusal := self._refusal_of_other_attempt(rows):
+            raise IdReused(refusal)
+        if row := self._recorded(rows):
             await self.rewrite(database)
         return row
 
@@ -395,14 +420,18 @@ class Barrier:
         except IdReused as error:
             if self._op in _COMPENSATES and (not error.work_stands or self._trans_type == "workflow"):
                 return _Row(self._op)  # its action was refused too
-            return _Row(_REUSED, f"{CONFLICT}: {error}" if self._op == "cancel" else str(error))
+            return self._reused(str(error))
+        if refusal := self._refusal_of_other_attempt(rows):
+            return self._reused(refusal)
         if row := self._recorded(rows):
             await self.rewrite(database)
             return row
-        if self._op in ("action", "try") and self._is_action_done:
+        if self._op in ("action", "try", "then", "instead") and self._is_action_done:
             await database.limit_lock_waits()
             await self.begin(database)  # is rolled back, but fails if a standby that lags was read
             raise Refused(NO_RECORD)
+        if refusal := await self.refusal_after_restore(database):
+            return self._reused(refusal)
         await database.restart()  # if one of these rows appears meanwhile, it cannot be inserted
         await database.limit_lock_waits()
         if self._op == "confirm" and await self._detect_lost_try(database, rows.get("try")):
@@ -424,6 +453,38 @@ class Barrier:
         await self.end(database, row)
         self.has_worked = row.reason == self._op
         return row
+
+    def _reused(self, refusal: str) -> _Row:
+        return _Row(_REUSED, f"{CONFLICT}: {refusal}" if self._op in ("cancel", "rollback") else refusal)
+
+    def _refusal_of_other_attempt(self, rows: Mapping[str, _Row]) -> str:
+        """Return why this call cannot go on from the work of an attempt with other payloads; "" if it can."""
+        if not self.earlier_digest:
+            return ""
+        if self._op in redeliveries.LOOKED_UP_OPS and self._op in rows:
+            is_reported = self._can_look_up and not self._is_action_done
+            return redeliveries.attempt_refusal(self._digest, self.earlier_digest) if is_reported else ""
+        if ("confirm" if self._op == "try" else self._op) in rows:  # no work is left that needs the payload
+            return ""
+        return payload_digests.reuse_refusal(self._digest, self._op, work_stands=True)
+
+    async def refusal_after_restore(self, database: Database) -> str:
+        """Internal: return why a first call could repeat or undo work from before a restore; "" if not."""
+        if not self._restored_unix_s or self._op == "confirm":
+            return ""
+        if self._trans_type == "xa" and await database.is_serializable():
+            return ""  # the read would wait for prepared branches, or keep this one from being prepared
+        found = await database.select(
+            "SELECT branch_id, op, trans_type, created_unix_s FROM dtm_barrier WHERE gid = ? AND reason = op",
+            self._gid,
+        )
+        undone = {branch_id for branch_id, op, _, _ in found if op in _COMPENSATES}
+        older = [kind for each, _, kind, at in found if at < self._restored_unix_s and each not in undone]
+        if self._op in _COMPENSATES or self._trans_type in ("tcc", "xa"):
+            return redeliveries.BEFORE_RESTORE if older else ""
+        if all(map(self._has_same_payloads, older)):  # then its steps have the same numbers
+            return ""
+        return payload_digests.reuse_refusal(self._digest, self._op, work_stands=True)
 
     async def _detect_lost_try(self, database: Database, row: _Row | None) -> bool:
         """Return whether the try is known to be lost. Record that, so that all processes refuse a retry."""
@@ -478,6 +539,8 @@ class Barrier:
             if may_be_missing(database, error):
                 error.add_note(_CREATE_TABLE)
             raise
+        done = {op for op, reason, _, _ in found if reason in (op, _UNFINISHED)}
+        stands, self.earlier_digest = bool(done) and done.isdisjoint(_COMPENSATES), ""
         for op, _, _, kind in found:
             if not self._is_same_use(kind):
                 if not await self._rewrite(database, op, kind):  # a standby that lags may have been read
@@ -485,9 +548,9 @@ class Barrier:
                         f"{gid}, branch {branch_id}: the row of an earlier use of this id has just been"
                         " deleted. Nothing was changed, and it is safe to retry"
                     )
-                done = {each for each, reason, _, _ in found if reason in (each, _UNFINISHED)}
-                stands = bool(done) and done.isdisjoint(_COMPENSATES)
                 raise IdReused(payload_digests.reuse_refusal(self._digest, self._op, work_stands=stands))
+            if stands and not self._has_same_payloads(kind):
+                self.earlier_digest = kind.partition(" ")[2]
         rows = {op: _Row(reason, answer) for op, reason, answer, _ in found}
         for op, row in rows.items():
             if row.reason == _UNFINISHED:
@@ -499,11 +562,15 @@ class Barrier:
 
     def _is_same_use(self, trans_type: str) -> bool:
         """Return whether a row with this column belongs to the same use of the id as this call."""
+        earlier, matches = trans_type.partition(" ")[0].partition("#")[2], self._has_same_payloads(trans_type)
+        return fingerprints.is_retry(earlier, self._fingerprint_hash, otherwise=matches)
+
+    def _has_same_payloads(self, trans_type: str) -> bool:
+        """Return whether a row with this column has a digest of this call, or either has none."""
         kind, _, digest = trans_type.partition(" ")
-        kind, _, fingerprint_hash = kind.partition("#")
+        kind = kind.partition("#")[0]
         earlier, own = (digest, kind.partition("~")[2]), (self._digest, self._canonical_digest)
-        matches = not (digest and self._digest) or starts.share_a_hash(earlier, own)
-        return fingerprints.is_retry(fingerprint_hash, self._fingerprint_hash, otherwise=matches)
+        return not (digest and self._digest) or starts.share_a_hash(earlier, own)
 
     async def _insert(self, database: Database, op: str, row: _Row, suffix: str = "") -> None:
         kind = self._trans_type[: 45 - len(self._hashes)]  # only people read it, so it gives way

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 from urllib.parse import urlsplit
 
-from ._protocol import fingerprints, payload_digests
+from ._protocol import fingerprints, payload_digests, redeliveries
 from ._protocol.headers import check_headers, given_headers
 from ._protocol.signing import Secrets, configured_keys
 from .acks import Ack, read_ack
@@ -34,8 +34,9 @@ from .errors import (
     TransactionError,
     Unavailable,
 )
+from .http import Reply
 from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
-from .nodes import Nodes, ack_field_of, content_of, message_of
+from .nodes import Nodes, ack_field_of, content_of, message_of, reports_undecided_attempt
 from .tls import ClientTls, File, TlsFiles
 from .transactions import Message, Saga, Tcc, Transaction, Xa
 from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries
@@ -80,6 +81,15 @@ class _FoundStopped(Found):
     """A class instead of a third field, which would break programs that unpack a `Found`."""
 
     __slots__ = ()
+
+
+class _NotRecorded(LookupError):
+    """The local transaction of a message has not committed."""
+
+
+def _no_work(handle: Any) -> None:
+    """Stands for the work of a message where only its recorded result may be returned."""
+    raise _NotRecorded("the table dtm_barrier has no row for this message")
 
 
 class Coordinator:
@@ -229,7 +239,9 @@ class Coordinator:
     async def _decided(self, transaction: Tcc | Xa, phase: Phase) -> AsyncIterator[Phase]:
         """Begin a two-phase transaction. Submit it if all branches vote yes in the block, or abort it."""
         async with self._checking_earlier_commit(transaction):
-            await self._prepare("prepare", transaction.to_wire())
+            reply = await self._prepare("prepare", transaction.to_wire())
+        if redeliveries.RESTORED_FIELD in reply.text:
+            phase._restored_unix_s = content_of(reply)[redeliveries.RESTORED_FIELD]
         try:
             yield phase
             if phase.pending:  # the block did not await a call, or swallowed its error
@@ -285,54 +297,71 @@ class Coordinator:
 
         Raises:
             AlreadyCommitted: An earlier attempt with this id has succeeded, but its result cannot be read.
+            OutcomeUnknown: An earlier attempt with the same fingerprint and other payloads is undecided.
+                `work` has not run. Retry later with the same id.
             TransactionError: The coordinator did not accept the message. Usually `work` has not run.
             Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
                 delivered. Only if the database stops responding, its standby may lack the commit, or the
                 caller is interrupted, is the outcome open until the coordinator checks back.
         """
-        digest, stated = message._digest(), message._fingerprint_hash()
-        barrier = partial(
-            Barrier, message.gid, message.KIND, "00", "msg", digest=digest, fingerprint_hash=stated
-        )
+        digest = message._digest()
         try:
-            await self._prepare("prepare", message.to_wire() | {payload_digests.FIELD: digest})
+            reply = await self._prepare("prepare", message.to_wire() | {payload_digests.FIELD: digest})
         except AlreadyCommitted:
             return await self._earlier_result(message, connect, work)
-
-        def commit() -> Json:
-            return barrier().call(connect, work)
-
-        def was_committed() -> Any:
-            return barrier().was_committed(connect)
-
+        allowed = _no_work if reports_undecided_attempt(reply) else work
         try:
-            answer = await self._use(connect, commit)
-        except IdReused as error:
-            await self._abort(message, error)
-            raise Rejected(message.gid, str(error)) from None
-        except Exception as error:
-            # If the connection breaks during the commit, it is unknown whether it succeeded.
-            if not await self._use(connect, was_committed):
-                await self._abort(message, error)
-                raise
-            answer = await self._use(connect, commit)
+            answer, committed = await self._commit(message, digest, connect, allowed, result_type(work))
+        except _NotRecorded:
+            raise OutcomeUnknown(message.gid, message_of(reply)) from None
+        body = message.to_wire()
+        if fingerprints.FIELD in body:
+            body |= {payload_digests.FIELD: digest, redeliveries.COMMITTED_FIELD: committed}
         try:
-            await self._post("submit", message.to_wire())
+            await self._post("submit", body)
         except PolicyUnmet:
             pass  # the prepared message has met the policy, so a check-back could replace this request
         except (Unavailable, OutcomeUnknown):
             logger.warning("message %s: delivered only after the coordinator has checked back", message.gid)
         return answer
 
+    async def _commit(
+        self, message: Message, digest: str, connect: Source, work: Work, returns: Any
+    ) -> tuple[Json, str]:
+        """Commit the local transaction of a prepared message, or abort the message.
+
+        Return the result, and the digest of the attempt that has committed.
+        """
+        stated = message._fingerprint_hash()
+        barrier = partial(
+            Barrier, message.gid, message.KIND, "00", "msg", digest=digest, fingerprint_hash=stated
+        )
+
+        async def commit() -> tuple[Json, str]:
+            own = barrier()
+            call = partial(own.call_on, work=work, returns=returns)
+            return await self._use(connect, lambda: use(connect, call)), own.earlier_digest or digest
+
+        try:
+            return await commit()
+        except _NotRecorded:  # the earlier attempt may still commit
+            raise
+        except IdReused as error:
+            await self._abort(message, error)
+            raise Rejected(message.gid, str(error)) from None
+        except Exception as error:
+            # If the connection breaks during the commit, it is unknown whether it succeeded.
+            if not await self._use(connect, lambda: barrier().was_committed(connect)):
+                await self._abort(message, error)
+                raise
+            return await commit()
+
     async def _earlier_result(self, message: Message, connect: Source, work: Work) -> Json:
         """Return what `work` returned when the message was committed. Never runs it."""
         barrier = Barrier(message.gid, message.KIND, "00", "msg")
 
-        def missing(handle: Any) -> None:
-            raise LookupError("the table dtm_barrier has no row for this message")
-
         def read() -> Any:
-            return use(connect, lambda database: barrier.call_on(database, missing, result_type(work)))
+            return use(connect, lambda database: barrier.call_on(database, _no_work, result_type(work)))
 
         try:
             return await self._use(connect, read)
@@ -366,16 +395,21 @@ class Coordinator:
         kind = _FoundStopped if found.get("stopped") else Found
         return kind(found["status"], found.get("rollback_reason", ""))
 
-    async def _prepare(self, path: str, body: Mapping[str, Any]) -> None:
+    async def _prepare(self, path: str, body: Mapping[str, Any]) -> Reply:
         """Post a request that must be safely stored before any work is done. It has no effect by itself."""
         try:
-            await self._post(path, body)
+            reply = await self._request(path, body)
+            read_ack(ack_field_of(reply), body["gid"])
+            return reply
         except PolicyUnmet as error:
             raise Unavailable(
                 body["gid"], "the cluster's ack policy is unmet, so no work was begun"
             ) from error
 
     async def _post(self, path: str, body: Mapping[str, Any]) -> Ack:
+        return read_ack(ack_field_of(await self._request(path, body)), body["gid"])
+
+    async def _request(self, path: str, body: Mapping[str, Any]) -> Reply:
         try:
             check_headers(given_headers(body.get("branch_headers", {})))
         except ValueError as error:
@@ -383,11 +417,11 @@ class Coordinator:
         if fingerprints.FIELD in body:
             path = fingerprints.ENDPOINTS.get(path, path)
         reply = await self._nodes.post(path, body)
-        if reply.status == 200:
+        if reply.status == 200 or reports_undecided_attempt(reply):
             if '"warnings"' in reply.text:
                 for text in content_of(reply)["warnings"]:
                     warnings.warn(text, stacklevel=2)
-            return read_ack(ack_field_of(reply), body["gid"])
+            return reply
         content, text = content_of(reply), message_of(reply)
         if reply.status == 409 and not (isinstance(content, dict) and content.get("reason") == "id_taken"):
             if isinstance(content, dict) and "status" in content:
@@ -588,6 +622,8 @@ class SyncCoordinator:
 
         Raises:
             AlreadyCommitted: An earlier attempt with this id has succeeded, but its result cannot be read.
+            OutcomeUnknown: An earlier attempt with the same fingerprint and other payloads is undecided.
+                `work` has not run. Retry later with the same id.
             TransactionError: The coordinator did not accept the message. Usually `work` has not run.
             Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
                 delivered. Only if the database stops responding, its standby may lack the commit, or the

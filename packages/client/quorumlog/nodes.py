@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from ._protocol.backoff import backoff_s
 from ._protocol.headers import merged
+from ._protocol.redeliveries import UNDECIDED_ATTEMPT
 from ._protocol.signing import Keys, signature_headers
 from ._protocol.trace_context import TraceContext, with_trace
 from .acks import read_ack
@@ -78,11 +79,18 @@ def ack_field_of(reply: Reply) -> Mapping[str, str] | None:
     return content.get("ack") if isinstance(content, dict) else None
 
 
+def reports_undecided_attempt(reply: Reply) -> bool:
+    """Return whether the prepare of a message has found an earlier attempt with other payloads."""
+    return reply.status == 425 and message_of(reply).startswith(UNDECIDED_ATTEMPT)
+
+
 def _is_definite(reply: Reply) -> bool:
     """Return whether a reply is definite, so that the request need not be retried on another node."""
     if reply.status == 404 and _UNKNOWN_PATH in reply.text:  # another node may have a newer version
         return False
-    return 0 < reply.status < 500 and reply.status not in _RETRY_STATUSES
+    return 0 < reply.status < 500 and (
+        reply.status not in _RETRY_STATUSES or reports_undecided_attempt(reply)
+    )
 
 
 def _is_node_failure(reply: Reply) -> bool:

@@ -14,6 +14,7 @@ from ._protocol import fingerprints, payload_digests
 from ._protocol.answers import verdict
 from ._protocol.headers import given_headers
 from ._protocol.redaction import redact, redact_url, secrets_of
+from ._protocol.redeliveries import RESTORED_PARAMETER
 from ._protocol.signing import Keys
 from .acks import Ack
 from .errors import RollingBack
@@ -52,6 +53,7 @@ class FirstPhase:
         self._keys = keys
         self._headers = given_headers(transaction.branch_headers)
         self._numbers = count(1)
+        self._restored_unix_s = 0
         self.pending: dict[str, PendingBranch] = {}
         """The branches that have not voted yes, by branch id."""
         self.ack = Ack()
@@ -66,6 +68,8 @@ class FirstPhase:
     async def _request_vote(self, url: str, params: Mapping[str, str], content: str, returns: Any) -> Any:
         """Call a participant once, and return its response. Raises RollingBack unless it votes yes."""
         branch_id = params["branch_id"]
+        if self._restored_unix_s:
+            params = {**params, RESTORED_PARAMETER: str(self._restored_unix_s)}
         timeout_s = self._transaction.request_timeout_s or TRY_TIMEOUT_S
         reply = await self._nodes.call(url, params, content, timeout_s, self._keys, self._headers)
         result = verdict(reply.status, reply.text)

@@ -122,9 +122,13 @@ class Branch:
             if not is_new and (row := await self._barrier.find(database, "action")):
                 if row.reason != "action":
                     raise Refused(f"too late, after {row.reason}")
+                refusal = f"too late, after action: {WORK_STANDS}"
+            else:
+                refusal = await self._barrier.refusal_after_restore(database)
+            if refusal:
                 with suppress(Rejected, RolledBack):  # the call is a late duplicate
                     await coordinator.register(registration)
-                raise Refused(f"too late, after action: {WORK_STANDS}")
+                raise Refused(refusal)
             await work.check_setup()  # before the coordinator expects this service to finish the branch
             try:
                 await coordinator.register(registration)

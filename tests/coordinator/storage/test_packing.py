@@ -308,7 +308,7 @@ async def test_a_restored_cluster_keeps_its_format(was_packed: bool) -> None:
         world.nodes = [await Node(world, "n1").start()]
         assert world.client.state().is_paused
         await world.client.resume("ada")
-        assert Format.decode(stored_format(world)) == ("copy", was_packed)
+        assert Format.decode(stored_format(world))[:2] == ("copy", was_packed)
 
 
 @pytest.mark.slow

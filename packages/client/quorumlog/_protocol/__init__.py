@@ -20,6 +20,7 @@ What else both sides use:
     payload_digests tells a retry from another use of the same id
     fingerprints    does so by what the program states, instead of its payloads
     starts          the hashes that do so for a workflow
+    redeliveries    how a barrier reports an attempt that the cluster does not know
     headers         checks and merges the headers of calls
     signing         signs and verifies calls, in the format of webhooks
     trace_context   validates and forwards W3C trace contexts

@@ -84,6 +84,8 @@ class Entry(NamedTuple):
     """How the step differs from a concurrent one with the same digest (`siblings/`)."""
     has_barrier: int = 0
     """In the outcome of a `post`: 1 if the participant has said that it can be asked again without effect."""
+    earlier_digest: str = ""
+    """In an outcome that was only looked up: the digest of the attempt that did it (`redeliveries.py`)."""
     at: int = 0
     """When the coordinator has added the entry, in Unix time."""
     worker: str = ""
@@ -148,7 +150,9 @@ FORMAT_DIGESTS: Final = 3
 """It has no new entries. A node or worker that knows it sends a transaction's digest with each call."""
 FORMAT_FINGERPRINTS: Final = 4
 """It has no new entries. A node or worker that knows it keeps, compares and passes on fingerprints."""
-FORMAT: Final = FORMAT_FINGERPRINTS
+FORMAT_REDELIVERIES: Final = 5
+"""It has no new entries. A node or worker that knows it sends the parameters of `redeliveries.py`."""
+FORMAT: Final = FORMAT_REDELIVERIES
 """The newest that this release knows."""
 
 ORIGINS_OF_CALLS: Final = (

@@ -73,11 +73,17 @@ def branch_digest(gid: str, payload: str) -> str:
     return payload_digest(gid, [("", payload)])
 
 
+def read_given(fields: Fields, name: str) -> str:
+    """Return the digest in a field of a request; "" if it has none. Raises BadRequest."""
+    digest = fields.text(name)
+    if digest and not FORMAT.fullmatch(digest):
+        raise BadRequest(f"{name} must be eight hexadecimal digits")
+    return digest
+
+
 def read_digest(fields: Fields, gid: str, calls: Iterable[tuple[str, str]]) -> str:
     """Return the digest that the sender of a request has given, or else compute it. Raises BadRequest."""
-    digest = fields.text(FIELD)
-    if digest and not FORMAT.fullmatch(digest):
-        raise BadRequest(f"{FIELD} must be eight hexadecimal digits")
+    digest = read_given(fields, FIELD)
     if digest or "fingerprint" in fields.names:  # only an earlier library starts a workflow with that alone
         return digest
     return payload_digest(gid, calls)

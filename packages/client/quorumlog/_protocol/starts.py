@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final
 
-from . import fingerprints, payload_digests
+from . import fingerprints, payload_digests, redeliveries
 
 CANONICAL_HASH: Final = "canonical_hash"
 CANONICAL_DIGEST: Final = "canonical_payload_digest"
@@ -25,8 +25,10 @@ FOR_BARRIERS: Final = {
     payload_digests.FIELD: payload_digests.PARAMETER,
     CANONICAL_DIGEST: CANONICAL_PARAMETER,
     fingerprints.FIELD: fingerprints.PARAMETER,
+    redeliveries.CAN_LOOK_UP_FIELD: redeliveries.CAN_LOOK_UP_PARAMETER,
+    redeliveries.RESTORED_FIELD: redeliveries.RESTORED_PARAMETER,
 }
-"""The fields of a start that its claims repeat, and the query parameters that pass them on."""
+"""The fields of a workflow that its claims repeat, and the query parameters that pass them on."""
 WITH_FINGERPRINT: Final = "start_with_fingerprint"
 """An alias of the command and the route `start`. A release that would ignore a fingerprint lacks it."""
 

@@ -105,6 +105,14 @@ class Database(ABC):
                 self._has_limited_lock_waits = True
                 await self.execute(f"SET SESSION innodb_lock_wait_timeout = {LOCK_TIMEOUT_S}")
 
+    async def is_serializable(self) -> bool:
+        """Return whether the isolation level is SERIALIZABLE, on PostgreSQL or MySQL."""
+        if self.is_postgres:
+            return await self.select("SHOW transaction_isolation") == [("serializable",)]
+        # MariaDB before 11.1 has only the second name, and MySQL 8 only the first.
+        query = "SHOW VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
+        return any(level == "SERIALIZABLE" for _, level in await self.select(query))
+
     async def release(self) -> None:
         """Restore the connection's settings, before it returns to its owner."""
         if self._has_limited_lock_waits:

@@ -31,6 +31,7 @@ One workflow:
     siblings/      matches concurrent steps with equal digests in a replay
     child_ids.py   recognizes a child to which a replay gives a new id
     restores.py    checks it against its barriers after a restore from a backup
+    redeliveries.py  keeps it from mixing its work with that of an earlier use of its id
     arguments.py   encodes arguments and results; refusals.py does so for refusals
     canonical.py   writes equal arguments alike, so that a hash recognizes a retry
     snapshots.py   keeps a step's arguments for its compensation; sharing.py leaves out shared state

@@ -213,7 +213,9 @@ class Attempts:
         self.has_sent_before = self.execution.children.has_sent(self.operation.entry, is_undo=self.is_undo)
         try:
             with self._span(number) if has_tracer() else nullcontext():
-                result = await self._call()
+                result = await self.execution.redelivery.attempt(
+                    self.operation, self._call, is_undo=self.is_undo
+                )
         except (Refused, RolledBack) as error:
             if self.is_undo:
                 raise

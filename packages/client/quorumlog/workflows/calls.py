@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from .._protocol import fingerprints, starts
 from .._protocol.answers import verdict
 from .._protocol.entries import Entry
 from .._protocol.redaction import redact, redact_url, secrets_of
@@ -62,16 +61,14 @@ class Step(NamedTuple):
 
     def _barrier(self, entry: Entry, op: str, *, action_done: bool = False) -> Callable[[], Barrier]:
         """Return a function that creates the barrier of a step's action or compensation."""
+        return partial(Barrier._from_parameters, self._parameters(entry, op, action_done=action_done))
+
+    def _parameters(self, entry: Entry, op: str, *, action_done: bool) -> dict[str, str]:
+        """Return the query parameters that identify a step's action or compensation to a barrier."""
         execution = self.execution
-        key = execution.gid, KIND, execution.branch_id(entry), op
-        return partial(
-            Barrier,
-            *key,
-            action_done=action_done,
-            digest=execution.payload_digest,
-            canonical_digest=execution.claimed.get(starts.CANONICAL_DIGEST, ""),
-            fingerprint_hash=execution.claimed.get(fingerprints.FIELD, ""),
-        )
+        params = {"gid": execution.gid, "trans_type": KIND, "branch_id": execution.branch_id(entry), "op": op}
+        params |= {ACTION_DONE: "1"} if action_done else {}
+        return params | execution.redelivery.parameters(execution.replay.operations.get(self.id), op)
 
     def _of_code(
         self,
@@ -144,12 +141,7 @@ class Step(NamedTuple):
         entry = Entry("begun", self.id, "post", *identity, undo=undo and _without_query(undo))
 
         async def call(url: str, op: str, *, action_done: bool = False) -> Json:
-            branch_id = self.execution.branch_id(entry)
-            params = {"gid": self.execution.gid, "trans_type": KIND, "branch_id": branch_id, "op": op}
-            params |= {ACTION_DONE: "1"} if action_done else {}
-            for field, parameter in starts.FOR_BARRIERS.items():
-                if value := self.execution.claimed.get(field):
-                    params[parameter] = value
+            params = self._parameters(entry, op, action_done=action_done)
             reply = await self.execution.world.post(url, params, content, timeout_s)
             found = verdict(reply.status, reply.text)
             if found != "SUCCESS":

@@ -43,6 +43,7 @@ from .journal import Ended, Journal
 from .legacy import Legacy
 from .legacy_replay import LegacyReplay
 from .options import Definition
+from .redeliveries import Redelivery
 from .refusals import describe_bug, reason_to_roll_back, text_of
 from .replay import Replay
 from .restores import check_barriers, check_rollback
@@ -110,6 +111,7 @@ class Execution:
         self.journal = Journal(connection, gid, claimed, proxy(self))
         self.health = Health(self.journal, claimed["attention"], claimed["expiries"])
         self.actions = Actions()
+        self.redelivery = Redelivery(gid, claimed)
         self.holds: set[str] = {*claimed.get("holds", ())}
         """What it must wait for after a restore from a backup."""
         self.home: Home = None
@@ -196,6 +198,7 @@ class Execution:
     async def open(self) -> None:
         """Read the journal. Raises Gone."""
         legacy, recorded = await self.journal.open()
+        self.redelivery.receive(recorded)
         recorded = recorded and self.actions.open(recorded)
         arguments = self.claimed.get("arguments", "[[], {}]")
         self._siblings = Siblings(self.claimed["function"], recorded, arguments)
@@ -313,6 +316,8 @@ class Execution:
 
     async def _continue(self, request: Continued) -> str:
         """Begin a new journal. Raises Gone once that is stored, and returns "" if a cancel came first."""
+        if self.redelivery.earlier_digest:  # the new journal would not say so
+            raise self.redelivery.held("it cannot continue as new")
         replay = self.replay
         self._drain()  # the losers of a race
         await self._end_steps_under_lock()
@@ -746,6 +751,7 @@ class Execution:
             self.progressed()
 
     def _receive_actions(self, entries: Sequence[Entry]) -> None:
+        self.redelivery.receive(entries)
         self.actions.receive(entries)
         for entry in entries if not self.is_over else ():
             if entry.kind == "rewind" and self._has_begun:

@@ -58,7 +58,7 @@ async def check_barriers(execution: Execution, undone: Container[str]) -> None:
     if unchecked and not replay.has_rollback:
         raise Held(
             f"{UNCHECKED}: {_named(unchecked)}, may have been undone after the backup, and its participant"
-            f" cannot be asked. If the step still stands, run `{_release(execution)}`"
+            f" cannot be asked. If the step still stands, run `{_release(execution.gid)}`"
         )
 
 
@@ -71,10 +71,14 @@ def check_refusal(execution: Execution, step: Entry, refusal: Exception) -> None
 def check_rollback(execution: Execution, reason: str) -> None:
     """Raise Held if a rollback needs an operator's consent."""
     if ROLLBACK in execution.holds:
-        raise Held(
-            f"{ROLLBACK_HELD}: it may have got further after the backup, or even succeeded. If it has not,"
-            f" run `{_release(execution)}`. The reason for the rollback: {reason}"
-        )
+        raise held_rollback(execution.gid, f"The reason for the rollback: {reason}")
+
+
+def held_rollback(gid: str, detail: str) -> Held:
+    return Held(
+        f"{ROLLBACK_HELD}: it may have got further after the backup, or even succeeded. If it has not,"
+        f" run `{_release(gid)}`. {detail}"
+    )
 
 
 async def _ask(execution: Execution, step: Entry, look_up: Callable[[], Awaitable[object]]) -> _State:
@@ -91,7 +95,7 @@ async def _ask(execution: Execution, step: Entry, look_up: Callable[[], Awaitabl
                 execution.health.flag(
                     UNCHECKED,
                     f"{UNCHECKED}: asking the barrier of {_named(step)}, fails with {type(error).__name__},"
-                    f" and is retried. To go on without the check, run `{_release(execution)}`",
+                    f" and is retried. To go on without the check, run `{_release(execution.gid)}`",
                 )
         await asyncio.sleep(backoff_s(failures - 1, first_s=0.5, max_s=10))
     return "done"
@@ -100,7 +104,7 @@ async def _ask(execution: Execution, step: Entry, look_up: Callable[[], Awaitabl
 def _contradiction(execution: Execution, step: Entry, state: _State) -> Held:
     return Held(
         f"{CONTRADICTED}: {_named(step)}, {_FINDINGS[state]}. Roll the workflow back or stop it, or correct"
-        f" the data and run `{_release(execution)}`"
+        f" the data and run `{_release(execution.gid)}`"
     )
 
 
@@ -108,5 +112,5 @@ def _named(step: Entry) -> str:
     return f"step {step.id}, {redact(step.name)}"
 
 
-def _release(execution: Execution) -> str:
-    return tx_command("release", execution.gid, options="--reason TEXT")
+def _release(gid: str) -> str:
+    return tx_command("release", gid, options="--reason TEXT")

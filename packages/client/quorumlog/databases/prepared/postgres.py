@@ -17,7 +17,7 @@ class OnPostgres(Prepared):
     _is_read_only = "current_setting('transaction_read_only')"
 
     async def tracks_reads(self) -> bool:
-        return await self._database.select("SHOW transaction_isolation") == [("serializable",)]
+        return await self._database.is_serializable()
 
     async def check_setup(self) -> None:
         [[self._role, login, limit, other_database]] = await self._database.select(

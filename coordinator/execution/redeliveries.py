@@ -1,0 +1,71 @@
+"""Keeps a saga or message from mixing its payloads with those of an earlier attempt (ADR 0048).
+
+Once a barrier has reported such an attempt, the remaining steps are only looked up. If that attempt has done
+them all, the transaction succeeds. Otherwise it needs attention (`coordinator.execution.reused_ids`). The
+report is stored with the outcome of its call, so after a crash the barrier reports it again.
+"""
+
+from __future__ import annotations
+
+from coordinator.participants import Answer, Request
+from coordinator.transaction import CallKey, CallStatus, Result, Transaction
+from quorumlog._protocol.redeliveries import (
+    ACTION_DONE,
+    CAN_LOOK_UP_PARAMETER,
+    LOOKED_UP_OPS,
+    RESTORED_PARAMETER,
+    earlier_digest_in,
+)
+
+
+def add_parameters(request: Request, transaction: Transaction) -> None:
+    """Add to a request what its barrier needs to recognize an earlier attempt."""
+    if transaction.earlier_digest:
+        request.fingerprint_hash = ""  # so that a barrier of any release compares the digests
+        if request.op in LOOKED_UP_OPS:
+            request.digest, request.more_query = transaction.earlier_digest, f"&{ACTION_DONE}=1"
+        return
+    if transaction.can_look_up:
+        request.more_query += f"&{CAN_LOOK_UP_PARAMETER}=1"
+    if transaction.restored_unix_s and not (request.op == "compensate" and _undoes_all(transaction)):
+        request.more_query += f"&{RESTORED_PARAMETER}={transaction.restored_unix_s}"
+
+
+def note_commit(message: Transaction, digest: str) -> None:
+    """Note the digest with which the sender of a message has committed; "" if it does not say."""
+    if digest and message.model == "msg" and message.payload_digest not in ("", digest):
+        message.earlier_digest = digest
+
+
+def receive(transaction: Transaction, key: CallKey, answer: Answer) -> Result:
+    """Note an earlier attempt that an answer reports. Return the result to record for the call.
+
+    That is LOST if it must be repeated as a look-up, which then happens at once.
+    """
+    if key.op not in LOOKED_UP_OPS or answer.digest != transaction.payload_digest:
+        return answer.result
+    if answer.result is Result.REFUSED and not transaction.earlier_digest:
+        reported = earlier_digest_in(answer.detail, transaction.payload_digest)
+        if reported and not _has_concurrent_success(transaction, key):
+            transaction.earlier_digest = reported
+    return Result.LOST if transaction.earlier_digest else answer.result
+
+
+def _has_concurrent_success(transaction: Transaction, key: CallKey) -> bool:
+    """Return whether a call has succeeded that the earlier attempt need not have made before `key`."""
+    step = key.branch_id.partition("-")[0]  # the subscribers of a topic share it
+    are_concurrent = transaction.options.concurrent or key.op != "action"
+    return any(
+        other.op == key.op and (are_concurrent or other.branch_id.partition("-")[0] == step)
+        for other, call in transaction.calls.items()
+        if call.status is CallStatus.SUCCEED and call.was_made
+    )
+
+
+def _undoes_all(saga: Transaction) -> bool:
+    """Return whether a rollback leaves no step done, however far an earlier attempt has got."""
+    for branch in reversed(saga.branches):
+        action = saga.call(CallKey(branch.branch_id, "action"))
+        if not (action.status is CallStatus.FAILED or (action.was_made and branch.urls.get("compensate"))):
+            return False
+    return True

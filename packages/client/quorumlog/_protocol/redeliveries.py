@@ -1,0 +1,47 @@
+"""How a barrier reports the work of an attempt that the cluster does not know (ADR 0048).
+
+With an equal fingerprint, that attempt may have had other payloads. The barrier names its digest in a
+refusal. The caller then only *looks up* its steps: it sends that digest with `action_done=1`, and gets the
+recorded result or a refusal, but never new work.
+
+After a restore, even an equal attempt may have got further, or numbered its branches differently. So calls
+carry the time of the restore, and a barrier does not undo or repeat older work.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from .payload_digests import ID_REUSED, WORK_STANDS, is_reuse_refusal, reuse_refusal
+
+ACTION_DONE: Final = "action_done"
+"""The query parameter with which a caller says that a step's action has succeeded, and must not run now."""
+LOOKED_UP_OPS: Final = frozenset({"action", "then", "instead", "msg"})
+
+CAN_LOOK_UP_PARAMETER: Final = "quorumlog_can_look_up"
+CAN_LOOK_UP_FIELD: Final = "can_look_up"
+"""1 if the caller understands `attempt_refusal`. Release 0.8.0 does not, and gets the recorded result."""
+RESTORED_PARAMETER: Final = "quorumlog_restored"
+RESTORED_FIELD: Final = "restored_unix_s"
+"""When the cluster was resumed after a restore."""
+COMMITTED_FIELD: Final = "committed_digest"
+"""In the submit of a message: the digest of the attempt whose local transaction has committed."""
+
+UNDECIDED_ATTEMPT: Final = "an earlier attempt with other payloads is undecided"
+"""How the response to such a prepare of a message begins. Its status is 425, which older clients retry."""
+BEFORE_RESTORE: Final = f"its {ID_REUSED} the cluster was restored; {WORK_STANDS}"
+"""The message with which a barrier refuses to undo or repeat that work."""
+
+_ATTEMPT: Final = "; the same fingerprint had "
+
+
+def attempt_refusal(digest: str, earlier: str) -> str:
+    """Return the message with which a barrier says that the attempt with the digest `earlier` did a step."""
+    return f"{reuse_refusal(digest, '', work_stands=True)}{_ATTEMPT}{earlier}"
+
+
+def earlier_digest_in(text: str, digest: str) -> str:
+    """Return the digest that such a message names, if it refuses a call with `digest`; otherwise ""."""
+    found = re.search(f"{_ATTEMPT}([0-9a-f]{{8}})", text)
+    return found[1] if found and is_reuse_refusal(text, digest) else ""
