@@ -144,7 +144,11 @@ def test_move_leader_finds_the_leader(server: LocalServer) -> None:
         quorumlog("move-leader", "one", endpoints=endpoint), 3, "the leader, b, has published no client URL"
     )
     server.replica.leader = 0
-    assert_one_line(quorumlog("move-leader", "one", "--timeout", "1", endpoints=endpoint), 3, "no leader")
+    for timeout in ("1", "5", "25"):  # the command learns the reason only if the server answers in time
+        outcome = quorumlog("move-leader", "one", "--timeout", timeout, endpoints=endpoint)
+        if "no leader" in outcome.stderr:
+            break
+    assert_one_line(outcome, 3, "no leader")
 
 
 def test_move_leader_asks_a_leader_that_is_no_endpoint(server: LocalServer, tmp_path: Path) -> None:

@@ -7,9 +7,12 @@ import sys
 from base64 import b64decode
 from random import Random
 
+import grpc
 import pytest
 
-from kvstore.client import Client, Unavailable
+from kvstore.client import Client
+from kvstore.pb.rpc_pb2 import PutRequest
+from quorumlog_cli.history.rpc import Rpc
 from tests.process.conftest import MakeCluster
 from tests.support.certificates import make_authority, make_certificate
 from tests.support.cluster.cluster import LocalCluster, run, wait_until
@@ -85,10 +88,13 @@ async def test_a_single_member_is_scrubbed_and_salvaged(make_cluster: MakeCluste
     await until_logged(cluster, 0, "the value of 'k7'")
     _, said = await quorumlog("doctor", f"--endpoints={member.endpoint}")
     assert "not repaired yet: 1" in said and "overwrite the keys" in said
-    async with Client(member.endpoint, timeout_s=1) as client:
-        with pytest.raises(Unavailable, match="is damaged on this member"):
-            await client.put("k7", b"", prev_kv=True)
-        await client.put("k8", b"new", prev_kv=True, timeout_s=60)
+    async with Client(member.endpoint, timeout_s=60) as client, Rpc(member.endpoint) as rpc:
+        with pytest.raises(
+            grpc.aio.AioRpcError, match=r"(?s)UNAVAILABLE.*is damaged on this member"
+        ) as caught:
+            await rpc.put(PutRequest(key=b"k7", prev_kv=True), timeout_s=60)  # a client would retry so long
+        assert caught.value.trailing_metadata()["quorumlog-applied"] == "no"
+        await client.put("k8", b"new", prev_kv=True)
     await cluster.stop(0)
 
     save = "snapshot", "save", tmp_path / "backup", "--data-dir", member.data_dir

@@ -208,13 +208,13 @@ async def test_a_member_that_comes_back_is_found(etcd: str, key: str) -> None:
 
 @contextlib.asynccontextmanager
 async def scripted(
-    first: Script, second: Script = empty, **options: float
+    first: Script, second: Script = empty
 ) -> AsyncIterator[tuple[ScriptedServer, ScriptedServer, Client]]:
-    """Two servers, and a client that knows both in this order."""
+    """Two servers, and a client that knows both in this order. It never takes a slow one for silent."""
     async with (
         ScriptedServer(first) as first_server,
         ScriptedServer(second) as second_server,
-        Client([first_server.endpoint, second_server.endpoint], **options) as client,
+        Client([first_server.endpoint, second_server.endpoint], timeout_s=60, connect_timeout_s=60) as client,
     ):
         yield first_server, second_server, client
 

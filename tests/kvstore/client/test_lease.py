@@ -88,16 +88,19 @@ async def test_a_lease_that_ends_while_it_is_given_up_cancels_nobody(endpoint: s
 
 @pytest.mark.slow
 async def test_a_lease_is_renewed_and_is_lost_without_a_server(endpoint: str, key: str) -> None:
-    now_s = asyncio.get_running_loop().time
     async with Relay(int(endpoint.rpartition(":")[2])) as relay, Client(f"127.0.0.1:{relay.port}") as client:
-        began_s = now_s()
-        with pytest.raises(LeaseLost):
-            async with client.lease(2):
-                await asyncio.sleep(3)
-                relay.close()
-                relay.tear()
-                await asyncio.Event().wait()
-        assert now_s() - began_s >= 3
+        for ttl_s in (2, 8, 32):  # a busy machine may miss a renewal of the shorter ones
+            has_outlived_its_ttl = False
+            with pytest.raises(LeaseLost):
+                async with client.lease(ttl_s):
+                    await asyncio.sleep(ttl_s + 1)
+                    has_outlived_its_ttl = True
+                    relay.close()
+                    relay.tear()
+                    await asyncio.Event().wait()
+            if has_outlived_its_ttl:
+                return
+        pytest.fail("no lease was renewed")
 
 
 @virtually

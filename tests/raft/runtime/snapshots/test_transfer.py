@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from raft import (
 from raft.core.messages import AppendEntriesReply, Message
 from raft.transport.interface import PipeBroken
 from raft.transport.memory_network import DROP
+from tests.support.coordinator.world import virtually
 from tests.support.raft.cluster import Shelves, away, until
 from tests.support.raft.machines import Shelf, ShelfMachine, ShelfSink, ShelfSource
 
@@ -255,9 +255,10 @@ class PausingSource(ShelfSource):
     def chunks(self, after: bytes | None) -> Iterator[SnapshotChunk]:
         for chunk in super().chunks(after):
             if chunk.position == self.before:
-                end_s = time.monotonic() + self.pause_s
-                while time.monotonic() < end_s:
-                    time.sleep(0.001)  # in place of looking at what it passes over
+                loop = asyncio.get_running_loop()
+                end_s = loop.time() + self.pause_s
+                while loop.time() < end_s:
+                    loop.set_time(loop.time() + 0.01)  # in place of looking at what it passes over
                     yield SnapshotChunk(b"", b"1")
             yield chunk
 
@@ -266,6 +267,7 @@ class PausingSource(ShelfSource):
     "before",
     [pytest.param(b"0", id="at the beginning", marks=pytest.mark.slow), pytest.param(b"2", id="on the way")],
 )
+@virtually
 async def test_a_source_may_skip_much_data_between_two_pieces(tmp_path: Path, before: bytes) -> None:
     """During a large delete, say. The receiver took the silence for a break, and each attempt, which resumed
     after the last piece, was silent for as long."""
