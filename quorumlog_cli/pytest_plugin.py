@@ -53,8 +53,9 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line(
         "markers",
-        "quorumlog_everywhere(budget_s, timeout_s, raises, share_nodes, user, password, faults, hold_s): "
-        "runs the test again with each fault at each of its requests to quorumlog_cluster",
+        "quorumlog_everywhere(budget_s, timeout_s, raises, share_nodes, user, password, faults, hold_s, "
+        "partitions, partition_s): runs the test again with each fault at each of its requests "
+        "to quorumlog_cluster",
     )
     if text := config.getoption("quorumlog_case"):
         from quorumlog_cli.testing.search.cases import Case

@@ -1,6 +1,7 @@
 """`LocalCluster`: real nodes on this machine, with faults that a test controls.
 
     application --> client link (a proxy) --> node <-- peer links --> other nodes
+    node or application --> participant link (a proxy) --> service
 
 A background thread with an event loop runs the proxies, so they work whatever the test's own thread does. It
 also starts the nodes, because Linux kills them when the thread that started them ends. So no node survives
@@ -36,6 +37,7 @@ from quorumlog_cli.testing import control, verdict
 from quorumlog_cli.testing.client_links import ClientLink
 from quorumlog_cli.testing.control import TIMEOUT_S
 from quorumlog_cli.testing.exchanges import Interceptor, Loss
+from quorumlog_cli.testing.participant_links import ParticipantLinks
 from quorumlog_cli.testing.peer_links import PeerLinks
 from quorumlog_cli.testing.recorder import Recorder
 from quorumlog_cli.testing.requests import OPERATIONS
@@ -178,6 +180,7 @@ class LocalCluster:
         self._loop = asyncio.SelectorEventLoop()
         self._closing = asyncio.Event()
         self._resources = AsyncExitStack()
+        self._participant_links = ParticipantLinks(self._resources, lambda: self._interceptor)
 
         def main() -> None:
             with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
@@ -260,6 +263,15 @@ class LocalCluster:
     def coordinator_urls(self, *nodes: LocalNode) -> list[str]:
         """Return the URLs for transactions and workflows at these nodes, or at all."""
         return [node.coordinator_url for node in self._checked(*nodes)]
+
+    def participant_url(self, url: str) -> str:
+        """Put the HTTP service at `url` behind a proxy, and return the URL to use in transactions instead.
+
+        The search for faults then injects faults at the calls to that service. Otherwise the proxy only
+        forwards. The path is kept, and the service need not be running yet.
+        """
+        self._checked()
+        return self._run(self._participant_links.url_for(url))
 
     def client(self, *nodes: LocalNode, **options: Any) -> SyncClient:
         """Return a recorded client that tries these nodes in order, or all. The cluster closes it."""
@@ -452,8 +464,9 @@ class LocalCluster:
         """Keep the search for faults away from a test's setup or checks: `with cluster.without_faults():`.
 
         Entering waits until a fault that the search has injected is over, so use `async with` in a coroutine.
-        Within the block, the search leaves the requests of all clients alone. Only a watch that was opened
-        earlier can break. Outside a search, this does nothing.
+        A partition heals at that point. Within the block, the search leaves the requests of all clients
+        alone. Only the watches and transactions that began earlier can meet a fault. Outside a search, this
+        does nothing.
         """
         self._checked()
         return WithoutFaults(self._interceptor, self._submit)

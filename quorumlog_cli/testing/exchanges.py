@@ -10,6 +10,7 @@ from typing import Final, NoReturn
 from weakref import WeakKeyDictionary
 
 from quorumlog_cli.cluster.relay import Splice
+from quorumlog_cli.testing.calls import Call, Forward, Reply
 from quorumlog_cli.testing.connections import Connection, Sent
 from quorumlog_cli.testing.requests import Request
 from quorumlog_cli.testing.responses import Response
@@ -109,7 +110,7 @@ class Exchange:
 
 
 class Interceptor:
-    """Sees the traffic of all client links of a cluster, on its event loop. This one changes nothing."""
+    """Sees the traffic of all proxies of a cluster, on its event loop. This one changes nothing."""
 
     async def pause(self, *, blocks_loop: bool) -> None:
         """Begin a block of `without_faults`. `blocks_loop`: the test's event loop stands still meanwhile."""
@@ -128,3 +129,7 @@ class Interceptor:
 
     async def after_message(self, exchange: Exchange, response: Response) -> None:
         """It is now decided whether the client gets the message: it does unless the connection was reset."""
+
+    async def call(self, call: Call, forward: Forward) -> Reply:
+        """Return what the caller of a service gets."""
+        return await forward()

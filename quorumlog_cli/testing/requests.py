@@ -103,10 +103,16 @@ class Request:
         """Whether it cancels a watch or asks for its progress, and does not create one."""
         return self.operation == "watch" and not self.message.HasField("create_request")
 
+    @property
+    def is_serializable(self) -> bool:
+        """Whether it only reads, and allows a stale result."""
+        reads = [part for part in self._parts if isinstance(part, rpc_pb2.RangeRequest)]
+        return bool(reads) and all(read.serializable for read in reads) and not self.written_keys
+
     @cached_property
     def message(self) -> Any:
         """The request as protobuf. It is empty if the body is invalid, and None for `OTHER`."""
-        if self.operation == OTHER:
+        if self.operation not in OPERATIONS:
             return None
         request_type = OPERATIONS[self.operation].request_type
         with suppress(DecodeError, json_format.ParseError, ValueError, TypeError, RecursionError):
@@ -139,7 +145,8 @@ class Request:
         """Return the operation and its keys, but no values."""
         if self.operation == OTHER:
             return shown(f"{self.method} {self.path}".strip())
-        return f"{self.operation} {listed([keys_text(*each) for each in self.keys])}".strip()
+        operation = f"serializable {self.operation}" if self.is_serializable else self.operation
+        return f"{operation} {listed([keys_text(*each) for each in self.keys])}".strip()
 
 
 def listed(items: Sequence[str]) -> str:

@@ -7,11 +7,12 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from kvstore.client import LockTimeout
 from quorumlog_cli.testing import Inconclusive
 from quorumlog_cli.testing.requests import Request
-from quorumlog_cli.testing.search import late
+from quorumlog_cli.testing.search import late, pytest_runs
 from quorumlog_cli.testing.search import search as module
-from quorumlog_cli.testing.search.cases import KINDS, Case, Event, cases_at, keys_of
+from quorumlog_cli.testing.search.cases import ENDED_TOO_SOON, KINDS, Case, Event, cases_at, keys_of
 from quorumlog_cli.testing.search.events import Hidden
 from quorumlog_cli.testing.search.search import Options, Run, Search
 from tests.support.kvstore.helpers import until
@@ -43,10 +44,11 @@ def test_each_fault_at_each_request_and_the_quick_ones_first():
         *("put:2:late-request", "put:1:isolated-leader", "put:2:isolated-leader"),
     ]
     assert result.case is None and not search.shortfall()
-    count, left_out, not_tried = search.summary(names_cases=True)
+    count, left_out, not_tried, partitions = search.summary(names_cases=True)
     assert count.startswith("7 cases ran") and count.endswith("1 left out")
     assert left_out == "left out because there was no lease to expire: put:1:late-request"
     assert not_tried.startswith('not tried because the marker lacks faults="all": broken watch, lost renewal')
+    assert partitions == "not tried because the marker lacks partitions=True: partition"
 
 
 def test_all_faults_each_where_it_suits_and_the_summary_names_the_others():
@@ -56,7 +58,7 @@ def test_all_faults_each_where_it_suits_and_the_summary_names_the_others():
     assert cases[4:] == [
         *("watch:1:broken-watch", "watch:1:compacted-watch", "put:1:slow-request", "put:1:abandoned-write")
     ]
-    assert search.summary(names_cases=False)[-1].endswith("no lease was renewed: lost renewal, expired lease")
+    assert search.summary(names_cases=False)[-2].endswith("no lease was renewed: lost renewal, expired lease")
     assert not Case.parse("watch:1:lost-response").is_at(watch)
     assert searched(events=[write], faults=["slow-request"])[2][2:] == ["put:1:slow-request"]
 
@@ -116,6 +118,8 @@ def test_the_budget_bounds_the_runs(monkeypatch):
     [
         ({"events": []}, "sent no request"),
         ({"is_injected": False}, "did not make the requests"),
+        ({"fields": {"omission": ENDED_TOO_SOON}}, "wait until the transaction has finished"),
+        ({"size": 1, "faults": [], "partitions": True}, "a partition needs two nodes"),
         ({"timeout_s": 3}, "leases of a few seconds"),
         ({"events": [Event(PUT, {b"": 1}, lease_ttl_s=None)]}, "user and password"),
         ({"errors": dict.fromkeys(range(1, 8), OSError()), "raises": OSError}, "ended early"),
@@ -125,14 +129,44 @@ def test_a_search_that_proves_little_says_so(arguments, text):
     assert text in searched(**arguments)[0].shortfall()
 
 
+@pytest.mark.parametrize(
+    ("size", "zones", "sides"),
+    [
+        (2, "", "n1"),
+        (3, "", "n1 n2 n3"),
+        (3, "aaa", "n1 n2 n3"),
+        (3, "aab", "n1 n2 n3"),
+        (4, "abab", "n1 n2 n3 n4 n1-n3"),
+        (5, "aabbc", "n1 n2 n3 n4 n5 n1-n2 n3-n4"),
+    ],
+)
+def test_each_node_and_each_zone_is_cut_off_once(size, zones, sides):
+    _, _, cases = searched(events=EVENTS[:1], size=size, fields={"zones": zones}, faults=[], partitions=True)
+    assert cases[2:] == [f"put:1:partition-of-{side}" for side in sides.split()]
+
+
+def test_unseen_services_and_untried_partitions_are_named_but_fail_no_strict_test():
+    fields = {"has_transactions": True, "unseen_services": {"wallet:80"}}
+    search, _, cases = searched(fields=fields, faults="all")
+    summary = "\n".join(search.summary(names_cases=False))
+    assert "participant_url(): wallet:80" in summary and "partitions=True" in summary
+    assert not search.shortfall() and "partition" not in str(cases)
+
+
+@pytest.mark.parametrize("error", [TimeoutError(), LockTimeout(b"a", 1), KeyError()], ids=repr)
+def test_no_hint_advises_hiding_a_deadlock(error):
+    hint = pytest_runs._hint(searched({1: error})[1])
+    assert "raises" not in hint and ("deadlock" in hint) != isinstance(error, KeyError)
+
+
 def test_one_node_has_no_election():
-    assert "three nodes: isolated leader (2)" in searched(size=1)[0].summary(names_cases=False)[-2]
+    assert "three nodes: isolated leader (2)" in searched(size=1)[0].summary(names_cases=False)[-3]
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("key", [b"", b"1", b"a/b:2: $(\xff'"])
 def test_a_case_is_parsed_as_it_is_printed(kind, key):
-    case = Case("delete_range", key, 12, kind)
+    case = Case("delete_range", key, 12, kind, ("n1", "n3") if kind == "partition" else ())
     assert Case.parse(str(case)) == case and shlex.quote(str(case)) == str(case)
 
 
@@ -151,7 +185,9 @@ def test_a_request_to_the_coordinator_is_named_by_its_path_since_workers_poll_me
     assert str(case) == "other:/v1/workflows/start:1:lost-response"
 
 
-@pytest.mark.parametrize("text", ["txn", "get:1:lost-request", "txn:0:lost-request", "txn:1:lost"])
+@pytest.mark.parametrize(
+    "text", ["txn", "get:1:lost-request", "txn:0:lost-request", "txn:1:lost", "txn:1:partition"]
+)
 def test_wrong_cases(text):
     with pytest.raises(ValueError, match="such as txn:balance:2:lost-response"):
         Case.parse(text)
@@ -165,6 +201,8 @@ def test_wrong_cases(text):
         {"raises": [OSError]},
         {"user": "root"},
         {"hold_s": 0},
+        {"partitions": "all"},
+        {"partition_s": 0},
         *({"faults": each} for each in ([], ["slow"], "slow-request", True)),
     ],
 )

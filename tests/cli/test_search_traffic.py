@@ -1,6 +1,7 @@
 """Which traffic of a run gets cases, when a held request arrives, and what the timeline shows."""
 
 import asyncio
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -9,7 +10,7 @@ from kvstore.pb import rpc_pb2
 from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.requests import Request
 from quorumlog_cli.testing.responses import Response
-from quorumlog_cli.testing.search import slow
+from quorumlog_cli.testing.search import partitions, slow
 from quorumlog_cli.testing.search.events import Events
 from quorumlog_cli.testing.search.timeline import Timeline
 
@@ -116,6 +117,32 @@ async def test_an_abandoned_write_arrives_after_its_retry_or_never(monkeypatch, 
         await fault.after_message(response(PUT))
     await fault.run()
     assert own.deliver.await_count == is_retried
+
+
+@pytest.mark.parametrize("end", ["checks", "limit", "test"])
+async def test_a_partition_lasts_until_the_checks_its_limit_or_the_end_of_the_test(end):
+    nodes = [SimpleNamespace(name=name) for name in ("n1", "n2", "n3")]
+    cluster, timeline = Mock(nodes=nodes, _members=list), Timeline({})
+    fault = partitions.Partition(cluster, timeline, ["n2"], 0.001 if end == "limit" else 1000)
+    running = asyncio.create_task(fault.run())
+    await fault.has_begun.wait()
+    cluster.partition.assert_called_once_with([nodes[1]])
+    cluster._heal_peer_links.assert_not_called()
+    if end == "checks":
+        fault.begin_checks()
+    elif end == "test":
+        running.cancel()
+    await asyncio.wait([running])
+    cluster._heal_peer_links.assert_called_once()
+    assert ("partition_s" in fault.remark) == (end == "limit") and "n2 | n1 n3" in timeline.render({})[0]
+
+
+def test_serializable_reads_are_marked():
+    stale = {"key": b"a", "serializable": True}
+    read, write = {"request_range": stale}, {"request_put": {"key": b"a"}}
+    assert (str(GET), str(request("Range", **stale))) == ('range "a"', 'serializable range "a"')
+    assert str(request("Txn", success=[read])) == 'serializable txn "a"'
+    assert str(request("Txn", success=[read], failure=[write])) == 'txn "a"'
 
 
 def test_the_timeline_has_requests_the_fault_responses_and_changes_but_no_values():

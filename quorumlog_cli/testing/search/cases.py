@@ -7,13 +7,18 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, Literal, NamedTuple, TypeAlias, get_args
 from urllib.parse import quote, unquote_to_bytes
 
+from quorumlog_cli.testing.calls import CALL, Call
 from quorumlog_cli.testing.requests import OPERATIONS, OTHER, Request
+from quorumlog_cli.testing.search.transactions import Step
 
 Kind: TypeAlias = Literal[
     "lost response",
     "lost request",
     "broken watch",
     "lost renewal",
+    "late action",
+    "lost action",
+    "partition",
     "compacted watch",
     "expired lease",
     "late request",
@@ -21,21 +26,28 @@ Kind: TypeAlias = Literal[
     "abandoned write",
     "isolated leader",
 ]
-Source: TypeAlias = Literal["request", "renewal", "watch event"]
+Source: TypeAlias = Literal["request", "renewal", "watch event", "call"]
 
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 """In the order of the search. The first four take no time."""
 DEFAULT_KINDS: Final[tuple[Kind, ...]] = ("lost response", "lost request", "late request", "isolated leader")
 """The others cause errors that a correct program may pass on, so a test must ask for them."""
-KINDS_BY_NAME: Final = {kind.replace(" ", "-"): kind for kind in KINDS}
+ACTION_KINDS: Final[tuple[Kind, ...]] = ("late action", "lost action")
+"""A test asks for these by using `participant_url`."""
+KINDS_BY_NAME: Final = {kind.replace(" ", "-"): kind for kind in KINDS if kind != "partition"}
+"""What the marker's `faults` selects from. Partitions have an argument of their own."""
 
-_SOURCES: Final[dict[Kind, Source]] = {
-    "broken watch": "watch event",
-    "compacted watch": "watch event",
-    "lost renewal": "renewal",
-    "expired lease": "renewal",
+_SOURCES: Final[dict[Kind, tuple[Source, ...]]] = {
+    "lost response": ("request", "call"),
+    "broken watch": ("watch event",),
+    "compacted watch": ("watch event",),
+    "lost renewal": ("renewal",),
+    "expired lease": ("renewal",),
+    "late action": ("call",),
+    "lost action": ("call",),
+    "partition": ("request", "renewal"),
 }
-"""For the kinds that are not injected at ordinary requests."""
+"""The other kinds are injected only at ordinary requests."""
 
 GRACE_S: Final = 1.0
 """How long a fault lasts after the election or the expiry that it causes, so that other clients can act."""
@@ -43,10 +55,11 @@ GRACE_S: Final = 1.0
 TTL_TOO_LONG: Final = "the leases would take over half of timeout_s to expire"
 LEASES_HIDDEN: Final = "authentication hides the leases"
 NO_COMPACTION: Final = "the search could not compact the store"
+ENDED_TOO_SOON: Final = "the test ended before the failed call was repeated or compensated"
 
 
 class Event(NamedTuple):
-    """A request of a run, or an event of the watch that it created, at which a fault can be injected."""
+    """A request, an event of the watch that it created, or a call, at which a fault can be injected."""
 
     request: Request
     numbers: Mapping[bytes, int]
@@ -55,11 +68,15 @@ class Event(NamedTuple):
     """In a run without faults: how long the leases of its client would take to expire. None if the search
     is not allowed to see them."""
     source: Source = "request"
+    step: Step = Step()
+    """Of a call."""
 
     def suits(self, kind: Kind) -> bool:
         if kind == "abandoned write" and not self.request.written_keys:
             return False
-        return self.source == _SOURCES.get(kind, "request")
+        if kind in ACTION_KINDS and isinstance(self.request, Call) and not self.request.is_action:
+            return False
+        return self.source in _SOURCES.get(kind, ("request",))
 
 
 class Case(NamedTuple):
@@ -69,25 +86,36 @@ class Case(NamedTuple):
     key: bytes
     number: int
     kind: Kind
+    side: tuple[str, ...] = ()
+    """The names of the nodes that a partition cuts off."""
+
+    @property
+    def fault(self) -> str:
+        return f"{self.kind} of {' '.join(self.side)}" if self.side else self.kind
 
     def is_at(self, event: Event) -> bool:
         is_named = event.request.operation == self.operation and event.numbers.get(self.key) == self.number
         return is_named and event.suits(self.kind)
 
     def __str__(self) -> str:
-        parts = self.operation, quote(self.key), str(self.number), self.kind.replace(" ", "-")
+        parts = self.operation, quote(self.key), str(self.number), self.fault.replace(" ", "-")
         return ":".join(filter(None, parts))
 
     @classmethod
     def parse(cls, text: str) -> Case:
         """Raises ValueError."""
         match = re.fullmatch(r"(\w+):(?:(.+):)?([1-9][0-9]{0,8}):([^:]+)", text)
-        if not match or match[1] not in (*OPERATIONS, OTHER) or match[4] not in KINDS_BY_NAME:
-            raise ValueError(
-                f"{text!r} is not a case. One is an operation, optionally a key, a number and a fault, such "
-                f"as txn:balance:2:lost-response. The faults are {', '.join(KINDS_BY_NAME)}"
-            )
-        return cls(match[1], unquote_to_bytes(match[2] or ""), int(match[3]), KINDS_BY_NAME[match[4]])
+        if match and match[1] in (*OPERATIONS, OTHER, CALL):
+            place = match[1], unquote_to_bytes(match[2] or ""), int(match[3])
+            if match[4] in KINDS_BY_NAME:
+                return cls(*place, KINDS_BY_NAME[match[4]])
+            if side := re.fullmatch(r"partition-of-(n[1-9](?:-n[1-9])*)", match[4]):
+                return cls(*place, "partition", tuple(side[1].split("-")))
+        raise ValueError(
+            f"{text!r} is not a case. One is an operation, optionally a key, a number and a fault, such "
+            f"as txn:balance:2:lost-response. The faults are {', '.join(KINDS_BY_NAME)}, "
+            "and partitions such as partition-of-n1"
+        )
 
 
 def is_searched(request: Request) -> bool:
@@ -98,15 +126,20 @@ def is_searched(request: Request) -> bool:
 def why_no_case(kind: Kind) -> str:
     """Return what a run lacks if none of its events suits this kind."""
     match _SOURCES.get(kind):
-        case "watch event":
+        case ("watch event",):
             return "no watch had an event"
-        case "renewal":
+        case ("call",):
+            return "no action or try went through participant_url()"
+        case ("renewal",):
             return "no lease was renewed"
     return "there was no write" if kind == "abandoned write" else "there was no request"
 
 
 def keys_of(request: Request) -> list[bytes]:
     """Return the keys by which a case can name a request. For `OTHER`, its path serves as one."""
+    if isinstance(request, Call):
+        step = f"{request.branch_id}/{request.op}"
+        return [b"", f"{step}{request.path}".encode(), step.encode()]
     keys = [request.path.encode()] if request.operation == OTHER else [each.key for each in request.keys]
     return list(dict.fromkeys([b"", *keys]))
 
@@ -118,6 +151,7 @@ def cases_at(
     size: int,
     timeout_s: float,
     kinds: Collection[Kind] = DEFAULT_KINDS,
+    zones: Sequence[str] = (),
 ) -> Iterator[tuple[Case, str]]:
     """Yield each fault at each event, with the reason why it must be left out, or else with "".
 
@@ -132,7 +166,38 @@ def cases_at(
                 reason = "an election needs three nodes"
             elif kind in ("late request", "expired lease"):
                 reason = _why_not_late(event.lease_ttl_s, timeout_s)
-            yield Case(operation, key, event.numbers[key], kind), reason
+            elif kind in ACTION_KINDS:
+                reason = _why_not_held(kind, event, events)
+            elif kind == "partition" and size < 2:
+                reason = "a partition needs two nodes"
+            for side in _sides(size, zones) if kind == "partition" else [()]:
+                yield Case(operation, key, event.numbers[key], kind, side), reason
+
+
+def _sides(size: int, zones: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return each node and each zone, but only one of those that split the cluster in the same way."""
+    names = [f"n{number + 1}" for number in range(size)]
+    groups: list[tuple[str, ...]] = [(name,) for name in names]
+    if len(set(zones)) > 1:
+        groups += [tuple(names[i] for i in range(size) if zones[i] == zone) for zone in zones]
+    sides: list[tuple[str, ...]] = []
+    for group in groups:
+        if group not in sides and tuple(name for name in names if name not in group) not in sides:
+            sides.append(group)
+    return sides
+
+
+def _why_not_held(kind: Kind, event: Event, events: Sequence[Event]) -> str:
+    action, step = event.request, event.step
+    assert isinstance(action, Call)
+    if not step.has_compensation:
+        return "the step has no compensation"
+    if step.has_check_back:
+        return "the step has a check-back"
+    calls = (each.request for each in events if isinstance(each.request, Call))
+    if step.can_give_up or (kind == "late action" and any(call.compensates(action) for call in calls)):
+        return ""
+    return "a saga without timeout_to_fail_s or retry_limit never gives up"
 
 
 def _why_not_late(lease_ttl_s: int | None, timeout_s: float) -> str:

@@ -5,6 +5,7 @@ of each lease counts, and no probe does.
 
 `without_faults` hides all requests, but only the events of watches that were opened within it. An event
 follows its write at an unknown time, so otherwise chance would decide whether it gets a case.
+For the same reason, it hides no call of a transaction that began outside it.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections import Counter
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
+from quorumlog_cli.testing.calls import Call
 from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.requests import Request
 from quorumlog_cli.testing.search.cases import Event, Source, is_searched, keys_of
@@ -38,6 +40,7 @@ class Events:
         self._hidden_renewals: dict[frozenset[int], Hidden] = {}
         self._hidden_watches: WeakSet[Sent] = WeakSet()
         self._renewed: set[int] = set()
+        self._searched_gids: set[str] = set()
         self._counts: Counter[tuple[Source, str, bytes]] = Counter()
 
     @property
@@ -69,6 +72,20 @@ class Events:
     def at_watch_event(self, watch: Sent) -> Event | None:
         """Count a response with events, if it gets cases."""
         return None if watch in self._hidden_watches else self._count(watch.request, "watch event")
+
+    def at_transaction(self, gid: str) -> None:
+        """Note that a request or a call names a transaction."""
+        if not self.pauses:
+            self._searched_gids.add(gid)
+
+    def at_call(self, call: Call) -> Event | None:
+        """Count a call to a participant, if it gets cases."""
+        self.at_transaction(call.gid)
+        if call.gid in self._searched_gids:
+            return self._count(call, "call")
+        if len(self._hidden) < EVENTS_MAX:
+            self._hidden.append(Hidden(call, may_be_application=False))
+        return None
 
     def note(self, event: Event) -> None:
         if len(self.noted) < EVENTS_MAX:

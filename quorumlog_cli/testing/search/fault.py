@@ -4,22 +4,32 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 
+from quorumlog_cli.testing.calls import Call, Forward, Reply
 from quorumlog_cli.testing.exchanges import Exchange
 from quorumlog_cli.testing.responses import Response
 
 
 class Fault(ABC):
-    """A fault that holds a request. It sees the traffic of all clients, as an `Interceptor` does."""
+    """A fault in progress. It sees the traffic of all clients and services, as an `Interceptor` does."""
 
     remark = ""
     """For the summary: why the fault has had less effect than its name suggests."""
+    omission = ""
+    """Why a test that passes has not withstood the fault."""
 
     @abstractmethod
     async def run(self) -> None:
         """Return when the fault is over. This is cancelled if the test function ends first."""
 
-    @abstractmethod
-    async def before_request(self, exchange: Exchange) -> None: ...
+    def begin_checks(self) -> None:
+        """Note that the test waits for the end of the fault, to enter `without_faults`."""
+        return
 
-    @abstractmethod
-    async def after_message(self, response: Response) -> None: ...
+    async def before_request(self, exchange: Exchange) -> None:
+        return
+
+    async def after_message(self, response: Response) -> None:
+        return
+
+    async def call(self, call: Call, forward: Forward) -> Reply:
+        return await forward()

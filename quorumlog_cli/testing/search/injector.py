@@ -6,22 +6,28 @@ import asyncio
 import time
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from kvstore.client import Client, ClientError, LeaseStatus
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.testing import control, verdict
+from quorumlog_cli.testing.calls import Call, Forward, Reply, json_fields
 from quorumlog_cli.testing.cluster import LocalCluster
 from quorumlog_cli.testing.exchanges import Conversation, Exchange, Interceptor
 from quorumlog_cli.testing.requests import OTHER, Request
 from quorumlog_cli.testing.responses import Response
+from quorumlog_cli.testing.search.call_faults import LateAction, LostAction, LostReply
 from quorumlog_cli.testing.search.cases import GRACE_S, NO_COMPACTION, Case, Event, is_searched
 from quorumlog_cli.testing.search.events import EVENTS_MAX, Events
 from quorumlog_cli.testing.search.fault import Fault
 from quorumlog_cli.testing.search.late import ExpiredLease, LateRequest, leases_of_client
+from quorumlog_cli.testing.search.partitions import IsolatedLeader, NetworkFault, Partition
+from quorumlog_cli.testing.search.search import Options
 from quorumlog_cli.testing.search.slow import AbandonedWrite, SlowRequest
 from quorumlog_cli.testing.search.timeline import Timeline
+from quorumlog_cli.testing.search.transactions import Transactions
 
 SCRATCH_KEY: Final = "~quorumlog-search"
 """The store can compact an event only once it has a later revision. Putting and deleting this makes one."""
@@ -36,18 +42,23 @@ class Injector(Interceptor):
         cluster: LocalCluster,
         store: Client,
         case: Case | None,
-        hold_s: float,
+        options: Options,
         stalls_s: Sequence[float],
     ) -> None:
         """`store` bypasses the client links. `stalls_s`: stalls of the test's event loop to reproduce."""
         self.cluster = cluster
         self._store = store
         self._case = case
-        self._hold_s = hold_s
+        self._limit_s = options.timeout_s / 2
+        self._hold_s = min(options.hold_s, self._limit_s)
+        self._partition_s = min(options.partition_s, self._limit_s)
         self._planned_stalls_s = iter(stalls_s)
         self.stalls_s: list[float] = []
         """For each `with without_faults()` on an event loop: how long it waited for the fault."""
         self.events = Events()
+        self.transactions = Transactions()
+        self.plain_requests = 0
+        """How many requests to services got no case because they belong to no transaction."""
         self.injected_at: Event | None = None
         self.omission = ""
         """Why the fault could not be injected."""
@@ -57,6 +68,7 @@ class Injector(Interceptor):
         self.is_armed = False
         """Whether the test function is running. Its fixtures meet no faults."""
         nodes = cluster._members()
+        self._coordinator_ports = {node.coordinator_port for node in nodes}
         self._timeline = Timeline(
             {port: node.name for node in nodes for port in (node.client_port, node.coordinator_port)}
         )
@@ -77,7 +89,7 @@ class Injector(Interceptor):
             await asyncio.wait([self._lasting])
             if not self._lasting.cancelled():
                 self._lasting.result()
-            elif self._case and self._case.kind == "isolated leader":  # the test's teardown needs a leader
+            elif isinstance(self.fault, NetworkFault):  # the test's teardown needs a leader
                 await control.wait_until_caught_up(self.cluster._members())
 
     async def timeline(self) -> list[str]:
@@ -92,6 +104,8 @@ class Injector(Interceptor):
         if blocks_loop:
             await asyncio.sleep(next(self._planned_stalls_s, 0))
         began_s, waited_s = time.monotonic(), 0.0
+        if self.fault is not None:
+            self.fault.begin_checks()
         if self._lasting is not None and not self._lasting.done():
             await asyncio.wait([self._lasting])
             waited_s = round(time.monotonic() - began_s, 1)
@@ -105,6 +119,10 @@ class Injector(Interceptor):
     async def before_request(self, exchange: Exchange) -> None:
         request = exchange.request
         self.has_lasting_effects |= _outlasts_keys(request)
+        if exchange.conversation.node_port in self._coordinator_ports:
+            for gid in self.transactions.note(json_fields(request.body)):
+                if self.is_armed:
+                    self.events.at_transaction(gid)
         named = self._named_leases.setdefault(exchange.conversation, set())
         if request.is_grpc:
             named |= request.leases
@@ -140,6 +158,18 @@ class Injector(Interceptor):
         if self.fault is not None:
             await self.fault.after_message(response)
 
+    async def call(self, call: Call, forward: Forward) -> Reply:
+        if not self.is_armed:
+            return await forward()
+        if not call.gid:
+            self.plain_requests += not self.events.pauses
+        elif event := self.events.at_call(call):
+            self.events.note(event := event._replace(step=self.transactions.step_of(call)))
+            if self._case is not None and self._case.is_at(event):
+                self._inject_at_call(self._case, event, call)
+        forward = partial(self._timeline.call, call, forward)
+        return await (forward() if self.fault is None else self.fault.call(call, forward))
+
     async def _leases(self, event: Event, exchange: Exchange) -> list[LeaseStatus] | None:
         """Return the leases that would expire if this request were held. None if access is refused."""
         if event.source == "request":
@@ -153,10 +183,23 @@ class Injector(Interceptor):
             if self._case is not None and self._case.is_at(event):
                 await self._inject(self._case, event, exchange)
 
-    async def _inject(self, case: Case, event: Event, exchange: Exchange) -> None:
-        text = f"{case.kind} at {event.request}"
+    def _announce(self, case: Case, event: Event) -> None:
+        text = f"{case.fault} at {event.request}"
         self.cluster._note(text)
         self._timeline.note(text)
+
+    def _inject_at_call(self, case: Case, event: Event, call: Call) -> None:
+        self._announce(case, event)
+        if case.kind == "lost response":
+            self.fault = LostReply(call, self._timeline, self._limit_s)
+        else:
+            kind = LateAction if case.kind == "late action" else LostAction
+            hold_s = self._hold_s if event.step.can_give_up else 0
+            self.fault = kind(call, self._timeline, self._limit_s, hold_s)
+        self._start(event, self.fault.run())
+
+    async def _inject(self, case: Case, event: Event, exchange: Exchange) -> None:
+        self._announce(case, event)
         match case.kind:
             case "lost response":
                 self._unanswerable[exchange] = event
@@ -182,9 +225,16 @@ class Injector(Interceptor):
                 self.fault = slow(exchange, self._hold_s, self._timeline)
                 self._start(event, self.fault.run())
             case "isolated leader":
-                is_isolated = asyncio.Event()
-                self._start(event, self._isolate_leader(is_isolated))
-                await is_isolated.wait()
+                await self._cut(event, IsolatedLeader(self.cluster, self._timeline))
+            case "partition" if set(case.side) < {node.name for node in self.cluster.nodes}:
+                await self._cut(event, Partition(self.cluster, self._timeline, case.side, self._partition_s))
+            case "partition":
+                self.omission = "the cluster has too few nodes for this partition"
+
+    async def _cut(self, event: Event, fault: NetworkFault) -> None:
+        self.fault = fault
+        self._start(event, fault.run())
+        await fault.has_begun.wait()
 
     def _start(self, event: Event, fault: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         self.injected_at = event
@@ -205,24 +255,6 @@ class Injector(Interceptor):
         self._timeline.note(f"the store is compacted up to revision {revision}")
         with suppress(ClusterError, TimeoutError):  # the test may have cut off a node
             await asyncio.wait_for(control.wait_until_caught_up(self.cluster._members()), GRACE_S)
-
-    async def _isolate_leader(self, is_isolated: asyncio.Event) -> None:
-        cluster = self.cluster
-        members = cluster._members()
-        try:
-            leader = await control.confirmed_leader(members, control.TIMEOUT_S)
-            # This blocks the loop for a moment. In a thread, it could outlast a cancellation.
-            cluster.isolate(cluster.nodes[members.index(leader)])
-            self._timeline.note(f"{leader.name} is cut off from the other nodes")
-            is_isolated.set()
-            leader = await control.confirmed_leader(members, control.TIMEOUT_S)
-            self._timeline.note(f"{leader.name} is the new leader")
-            await asyncio.sleep(GRACE_S)
-        finally:
-            is_isolated.set()
-            cluster._heal_peer_links()
-        self._timeline.note("the network heals")
-        await control.wait_until_caught_up(members)
 
 
 def _outlasts_keys(request: Request) -> bool:

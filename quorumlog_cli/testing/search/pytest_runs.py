@@ -6,8 +6,10 @@ pytest has no public interface for that. Like pytest-rerunfailures, this uses it
 from __future__ import annotations
 
 import os
+import queue
 import shlex
 import signal
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -20,6 +22,7 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from kvstore.checking.describe import shown
+from kvstore.client import LockTimeout
 from quorumlog_cli.testing.cluster import LocalCluster
 from quorumlog_cli.testing.search.cases import Case
 from quorumlog_cli.testing.search.injector import Injector
@@ -37,8 +40,13 @@ _INTERRUPT: Final = signal.SIGVTALRM
 
 _HINT: Final = (
     "If the test's own setup or check met the fault, put it in a fixture or in "
-    "`with quorumlog_cluster.without_faults():`. If the application may raise this error, catch it, or name "
-    "it in the marker's `raises`."
+    "`with quorumlog_cluster.without_faults():`. If the application may raise this error, catch it, and "
+    "assert what must hold even then."
+)
+_TIMEOUTS: Final = (TimeoutError, LockTimeout, queue.Empty, subprocess.TimeoutExpired)
+_TIMEOUT_HINT: Final = (
+    "A wait has timed out, which may be a deadlock. Look in the timeline for a lock that was never released, "
+    "an event that never came, or a request that was not retried at another node."
 )
 _STALL_HINT: Final = (
     "`with without_faults()` blocked the test's event loop for {:.1f} s, which may have contributed. "
@@ -106,8 +114,7 @@ class PytestRuns:
     def cluster(self, start: Callable[[], AbstractContextManager[LocalCluster]]) -> LocalCluster:
         """Return the cluster for this run."""
         cluster, now = self._nodes.take(start), self._now
-        hold_s = min(self._options.hold_s, self._options.timeout_s / 2)
-        now.injector = Injector(cluster, self._nodes.store, now.case, hold_s, now.stalls_s)
+        now.injector = Injector(cluster, self._nodes.store, now.case, self._options, now.stalls_s)
         cluster._interceptor = now.injector
         return cluster
 
@@ -157,6 +164,7 @@ class PytestRuns:
             return Run(reports, case, (), None, now.error, 0)
         if injector.has_lasting_effects or now.has_timed_out or not self._options.share_nodes:
             self._nodes.close()
+        proxies = set(injector.cluster._participant_links.proxies.values())
         return Run(
             reports,
             case,
@@ -168,8 +176,12 @@ class PytestRuns:
             timeline=now.timeline,
             hidden=injector.events.hidden,
             stalls_s=injector.stalls_s,
-            omission=injector.omission,
+            omission=injector.fault.omission if injector.fault else injector.omission,
             remark=injector.fault.remark if injector.fault else "",
+            zones=injector.cluster._zones or (),
+            has_transactions=injector.transactions.has_any or bool(proxies),
+            unseen_services=injector.transactions.services - proxies,
+            plain_requests=injector.plain_requests,
         )
 
     @contextmanager
@@ -211,11 +223,11 @@ class PytestRuns:
         for each in search.failures:
             assert each.case is not None and each.injected_at is not None
             option = f"--quorumlog-case={each.case}"
-            fault = f"{each.case.kind} at {each.injected_at.request}"
+            fault = f"{each.case.fault} at {each.injected_at.request}"
             lines.append(f"{fault}: {_error_text(each)}. To run only this case: {option}")
             command = shlex.join(["pytest", f"{path}::{item.nodeid.partition('::')[2]}", option])
             details += [lines[-1], "", *each.timeline, "", command, ""]
-        notes = [] if all(map(_is_assertion, search.failures)) else [_HINT]
+        notes = list(dict.fromkeys(filter(None, map(_hint, search.failures))))
         if stall_s := max((sum(each.stalls_s) for each in search.failures), default=0):
             notes.append(_STALL_HINT.format(stall_s))
         if search.unrepeatable:
@@ -248,6 +260,12 @@ class PytestRuns:
     def _report(self, when: Any, action: Callable[[], None]) -> pytest.TestReport:
         call = pytest.CallInfo.from_call(action, when, reraise=(pytest.exit.Exception, KeyboardInterrupt))
         return pytest.TestReport.from_item_and_call(self._item, call)
+
+
+def _hint(run: Run[Reports]) -> str:
+    if run.has_timed_out or isinstance(run.error, _TIMEOUTS):
+        return _TIMEOUT_HINT
+    return "" if _is_assertion(run) else _HINT
 
 
 def _is_assertion(run: Run[Reports]) -> bool:

@@ -9,9 +9,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
 from kvstore.checking.describe import shown
+from quorumlog_cli.testing.calls import CALL
 from quorumlog_cli.testing.requests import listed
 from quorumlog_cli.testing.search.cases import (
+    ACTION_KINDS,
     DEFAULT_KINDS,
+    ENDED_TOO_SOON,
     KINDS,
     KINDS_BY_NAME,
     LEASES_HIDDEN,
@@ -42,6 +45,7 @@ _REMEDIES: Final = {
     TTL_TOO_LONG: "use leases of a few seconds, or raise timeout_s",
     LEASES_HIDDEN: "pass root's user and password to the marker, so that it can see the leases",
     NO_COMPACTION: "with authentication, pass root's user and password to the marker, so that it can compact",
+    ENDED_TOO_SOON: "wait until the transaction has finished, and check within without_faults()",
     _STALLED: "use `async with` for without_faults(), so that it does not block the event loop",
 }
 """For the reasons to leave out a case that deserve a warning."""
@@ -59,9 +63,11 @@ class Options:
     password: str = field(default="", repr=False)
     faults: str | Collection[str] | None = None
     hold_s: float = 8.0
+    partitions: bool = False
+    partition_s: float = 20.0
 
     def __post_init__(self) -> None:
-        for name in "budget_s", "timeout_s", "hold_s":
+        for name in "budget_s", "timeout_s", "hold_s", "partition_s":
             value = getattr(self, name)
             if not isinstance(value, int | float) or not value > 0:
                 raise ValueError(f"{name} must be a positive number of seconds, not {value!r}")
@@ -70,8 +76,11 @@ class Options:
         kinds: tuple[Any, ...] = self.raises if isinstance(self.raises, tuple) else (self.raises,)
         if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
             raise ValueError(f"raises must be an exception class, or a tuple of them, not {self.raises!r}")
-        names = list(self.faults) if isinstance(self.faults, list | tuple | set | frozenset) else []
-        if self.faults not in (None, "all") and not (names and set(map(str, names)) <= KINDS_BY_NAME.keys()):
+        if not isinstance(self.partitions, bool):
+            raise ValueError(f"partitions must be True or False, not {self.partitions!r}")
+        names = self.faults if isinstance(self.faults, list | tuple | set | frozenset) else None
+        is_list = names is not None and set(map(str, names)) <= KINDS_BY_NAME.keys()
+        if self.faults not in (None, "all") and not (is_list and (names or self.partitions)):
             raise ValueError(
                 f'faults must be "all" or a list with some of {", ".join(KINDS_BY_NAME)}, not {self.faults!r}'
             )
@@ -80,8 +89,12 @@ class Options:
     def kinds(self) -> Sequence[Kind]:
         """The faults to inject, in the order of the search."""
         if self.faults is None:
-            return DEFAULT_KINDS
-        return [kind for name, kind in KINDS_BY_NAME.items() if self.faults == "all" or name in self.faults]
+            chosen = {*DEFAULT_KINDS, *ACTION_KINDS}
+        else:
+            chosen = {
+                KINDS_BY_NAME[name] for name in (KINDS_BY_NAME if self.faults == "all" else self.faults)
+            }
+        return [kind for kind in KINDS if kind in chosen or (kind == "partition" and self.partitions)]
 
 
 @dataclass(frozen=True)
@@ -102,9 +115,16 @@ class Run(Generic[Report]):
     stalls_s: Sequence[float] = ()
     """For each `with without_faults()` on an event loop: how long it waited for the fault."""
     omission: str = ""
-    """Why the fault could not be injected."""
+    """Why the fault could not be injected, or could not take effect."""
     remark: str = ""
     """Why the fault has had less effect than its name suggests."""
+    zones: Sequence[str] = ()
+    has_transactions: bool = False
+    """Whether it has used the coordinator or `participant_url`."""
+    unseen_services: Collection[str] = ()
+    """The addresses that its transactions name, other than those from `participant_url`."""
+    plain_requests: int = 0
+    """How many requests to services belonged to no transaction."""
 
 
 class Search(Generic[Report]):
@@ -119,6 +139,7 @@ class Search(Generic[Report]):
         self._left_out: dict[str, list[Case]] = {}
         self._unused_kinds: dict[str, list[Kind]] = {}
         self._hidden: Sequence[Hidden] = ()
+        self._service_gaps: list[str] = []
         self.failures: list[Run[Report]] = []
         """The runs that have failed because of their faults."""
         self.unrepeatable: Run[Report] | None = None
@@ -134,9 +155,16 @@ class Search(Generic[Report]):
             self.unrepeatable = again
             return again
         self._note_gaps(first)
-        for case, reason in cases_at(
-            first.events, again.events, size=first.size, timeout_s=options.timeout_s, kinds=options.kinds
-        ):
+        cases = cases_at(
+            first.events,
+            again.events,
+            size=first.size,
+            timeout_s=options.timeout_s,
+            kinds=options.kinds,
+            zones=first.zones,
+        )
+        # Each run with a transaction needs new nodes, so begin where its bugs are most likely.
+        for case, reason in sorted(cases, key=lambda each: each[0].operation != CALL):
             if not reason and (self.unrepeatable or (self.failures and not keeps_going)):
                 reason = _AFTER_FAILURE
             elif not reason and time.monotonic() - self._began_s > options.budget_s:
@@ -147,7 +175,7 @@ class Search(Generic[Report]):
 
     def only(self, case: Case) -> Run[Report]:
         run = self._run(case, ())
-        if run.injected_at is None and run.error is None:
+        if run.error is None and (run.injected_at is None or run.omission):
             self._left_out[run.omission or _NOT_REACHED] = [case]
         else:
             self._count(run)
@@ -166,15 +194,27 @@ class Search(Generic[Report]):
         """Note the kinds of faults and the requests that get no cases."""
         self._hidden = first.hidden
         for kind in KINDS:
+            if kind in ACTION_KINDS and not first.has_transactions:
+                continue
             if kind not in self._options.kinds:
-                self._unused_kinds.setdefault('the marker lacks faults="all"', []).append(kind)
+                option = "partitions=True" if kind == "partition" else 'faults="all"'
+                self._unused_kinds.setdefault(f"the marker lacks {option}", []).append(kind)
             elif not any(event.suits(kind) for event in first.events):
                 self._unused_kinds.setdefault(why_no_case(kind), []).append(kind)
+        if services := [shown(address) for address in sorted(first.unseen_services)]:
+            self._service_gaps.append(
+                "calls left out because their URLs are not from quorumlog_cluster.participant_url(): "
+                + listed(services)
+            )
+        if first.plain_requests:
+            self._service_gaps.append(
+                f"requests to services left out because they belong to no transaction: {first.plain_requests}"
+            )
 
     def _try(self, case: Case) -> str:
         """Run a case. If it fails, check that its fault is the cause. Return why it does not count, or ""."""
         run = self._run(case, ())
-        if run.injected_at is None and run.error is None:
+        if run.error is None and (run.injected_at is None or run.omission):
             return run.omission or _NOT_REACHED
         if case.kind == "compacted watch" and run.injected_at and isinstance(run.error, Inconclusive):
             return _UNCHECKABLE
@@ -213,6 +253,7 @@ class Search(Generic[Report]):
             lines.append(f"left out because {reason}: {', '.join(which)}")
         for reason, unused in self._unused_kinds.items():
             lines.append(f"not tried because {reason}: {', '.join(unused)}")
+        lines += self._service_gaps
         if self._hidden:
             requests = Counter(
                 str(each.request) if names_cases else each.request.operation for each in self._hidden
@@ -228,6 +269,8 @@ class Search(Generic[Report]):
                 return f"the search left out {_cases(len(cases))}: {remedy}"
         if not self._cases_run and self._left_out.get(_NOT_REACHED):
             return "the search injected no fault: the test did not make the requests that its cases name"
+        if not self._cases_run and self._left_out:
+            return f"the search injected no fault: {next(iter(self._left_out))}"
         if not self._cases_run:
             return (
                 "the search injected no fault: the test function sent no request to the cluster's addresses"

@@ -1,4 +1,4 @@
-"""The timeline of a run: requests, what clients were told, the fault, and the changes of the store.
+"""The timeline of a run: requests, calls to services, responses, the fault, and the changes of the store.
 
 It shows keys and revisions, but no values.
 """
@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from kvstore.checking.describe import data_text
+from kvstore.checking.describe import data_text, shown
+from quorumlog_cli.testing.calls import Call, Forward, Reply
 from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.exchanges import Conversation, Exchange
 from quorumlog_cli.testing.requests import listed
@@ -28,6 +29,8 @@ REPEATS_SHOWN: Final = 3
 """Of a line that recurs, as when a client polls."""
 
 _FAULT: Final = "FAULT"
+_COORDINATOR_PREFIX: Final = b"quorumlog/tx/"
+"""The coordinator's own writes would crowd out the calls."""
 
 
 @dataclass
@@ -82,6 +85,17 @@ class Timeline:
             line.text += f" -> {response}: NOT RECEIVED"
             line.revision, line.is_write = response.revision, bool(response.written_keys)
 
+    async def call(self, call: Call, forward: Forward) -> Reply:
+        """Forward a call to its service, and add it with the status of its reply."""
+        who = f"service at :{call.port}"
+        text = f"{call}, branch {shown(call.branch_id)} of {shown(call.gid)}" if call.gid else str(call)
+        line = self._add(who, text)
+        reply = await forward()
+        if line is not self._lines[-1]:
+            line = self._add(who, f"({text})")
+        line.text += f" -> HTTP status {reply.status}"
+        return reply
+
     def note(self, text: str) -> None:
         """Add a step of the fault."""
         self._add(_FAULT, text)
@@ -93,13 +107,17 @@ class Timeline:
         for index, line in enumerate(lines):
             if line.who == _FAULT:
                 kept.update(range(index - CONTEXT_LINES, index + CONTEXT_LINES + 1))
-        shown: list[Line] = []
+        excerpt: list[Line] = []
         for is_kept, indices in itertools.groupby(range(len(lines)), kept.__contains__):
-            shown += [lines[index] for index in indices] if is_kept else [Line(None, "", "...")]
-        return list(map(str, shown))
+            excerpt += [lines[index] for index in indices] if is_kept else [Line(None, "", "...")]
+        return list(map(str, excerpt))
 
     def _with_changes(self, changes: Changes) -> Iterator[Line]:
-        revisions = sorted(changes, reverse=True)
+        revisions = [
+            revision
+            for revision in sorted(changes, reverse=True)
+            if not all(each.kv.key.startswith(_COORDINATOR_PREFIX) for each in changes[revision])
+        ]
 
         def up_to(revision: int) -> Iterator[Line]:
             while revisions and revisions[-1] <= revision:

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.testing.search.cases import DEFAULT_KINDS, KINDS
+from quorumlog_cli.testing.search.cases import ACTION_KINDS, DEFAULT_KINDS, KINDS_BY_NAME
+from tests.support import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.ours]
 
@@ -102,7 +103,7 @@ def test_one_option_makes_them_failures(run):
     assert outcomes(output)["missed"] == outcomes(output)["stale"] == "FAILED"
 
 
-@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in DEFAULT_KINDS])
+@pytest.mark.parametrize("kind", sorted({*KINDS_BY_NAME.values()} - {*DEFAULT_KINDS, *ACTION_KINDS}))
 def test_each_further_fault_finds_a_bug_and_passes_its_fix(run, kind):
     output = run("kinds.py", "-k", kind.replace(" ", "_"), "--quorumlog-strict")
     assert re.search(rf"\[faulty\]\n  {kind} at .*: assert", output) and "1 failed, 1 passed" in output, (
@@ -115,6 +116,18 @@ def test_each_further_fault_finds_a_bug_and_passes_its_fix(run, kind):
 def test_our_own_client_passes_all_faults(run, recipe):
     output = run("recipes.py", "-k", f"test_{recipe}")
     assert "1 passed" in output and "cases ran" in output, output
+
+
+def test_our_own_lock_withstands_a_partition_of_its_holders_node(run, monkeypatch):
+    monkeypatch.setenv("NODES", "3")
+    output = run("recipes.py", "-k", "test_lock", "--quorumlog-case=lease_keep_alive:1:partition-of-n1")
+    assert "1 passed" in output and "1 case ran" in output, output
+
+
+def test_the_shop_of_the_readme_withstands_an_action_after_its_compensation(run, tmp_path):
+    shutil.copy(ROOT / "examples" / "shop.py", tmp_path)
+    output = run("readme_shop.py", "-k", "refused", "--quorumlog-case=call:01/action/take:1:late-action")
+    assert "1 passed" in output and "1 case ran" in output and "never compensated" not in output, output
 
 
 def test_one_option_lists_all_failures_with_their_timelines(run):

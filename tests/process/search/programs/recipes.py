@@ -1,6 +1,10 @@
-"""The lock, election, watch and registration of the store's own client withstand every fault."""
+"""The lock, election, watch and registration of the store's own client withstand every fault.
+
+With NODES=3 in the environment, that includes partitions, which take several minutes.
+"""
 
 import asyncio
+import os
 from contextlib import aclosing, suppress
 
 import pytest
@@ -10,8 +14,8 @@ from kvstore.client import ClientError, HistoryCompacted
 
 pytestmark = [
     pytest.mark.asyncio,
-    pytest.mark.quorumlog_cluster(size=1),
-    pytest.mark.quorumlog_everywhere(faults="all", budget_s=600),
+    pytest.mark.quorumlog_cluster(size=int(os.environ.get("NODES", 1))),
+    pytest.mark.quorumlog_everywhere(faults="all", partitions=True, budget_s=600),
 ]
 
 TTL_S = 2

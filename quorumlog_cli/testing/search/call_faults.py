@@ -1,0 +1,128 @@
+"""The faults at a call to a participant: "lost response", "late action" and "lost action".
+
+The caller gets the error that a gateway would send. Whatever follows is its own doing: the search forges no
+call, and rolls no transaction back (ADR 0052).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from abc import abstractmethod
+from http import HTTPStatus
+from typing import Final
+
+from quorumlog_cli.cluster.temporary import POLL_S
+from quorumlog_cli.testing.calls import Call, Forward, Reply
+from quorumlog_cli.testing.search.cases import ENDED_TOO_SOON, GRACE_S
+from quorumlog_cli.testing.search.fault import Fault
+from quorumlog_cli.testing.search.timeline import Timeline
+
+_INJECTED: Final = b"injected by the search for faults"
+
+
+class CallFault(Fault):
+    """Makes the test's checks wait for the consequences of a failed call, but not beyond `limit_s`.
+
+    Those are over when the service has answered another call of that branch, and the transaction has then
+    made no call for `GRACE_S`.
+    """
+
+    def __init__(self, call: Call, timeline: Timeline, limit_s: float) -> None:
+        self._call = call
+        self._timeline = timeline
+        self._end_s = time.monotonic() + limit_s
+        self._is_checking = asyncio.Event()
+        self._is_over = False
+        self._is_followed_up = False
+        self._in_flight = 0
+        self._last_reply_s = 0.0
+        self.omission = ENDED_TOO_SOON
+
+    def begin_checks(self) -> None:
+        self._is_checking.set()
+
+    async def run(self) -> None:
+        try:
+            await self._is_checking.wait()
+            while (now_s := time.monotonic()) < self._end_s:
+                if self._is_followed_up and not self._in_flight and now_s >= self._last_reply_s + GRACE_S:
+                    break
+                await asyncio.sleep(POLL_S)
+            self.omission = ""
+        finally:
+            self._is_over = True
+
+    async def call(self, call: Call, forward: Forward) -> Reply:
+        if self._is_over or call.gid != self._call.gid:
+            return await forward()
+        self._in_flight += 1
+        try:
+            if call is self._call:
+                return await self._fail(forward)
+            return await (self._follow_up(call, forward) if call.branch == self._call.branch else forward())
+        finally:
+            self._in_flight -= 1
+            self._last_reply_s = time.monotonic()
+
+    @abstractmethod
+    async def _fail(self, forward: Forward) -> Reply:
+        """Handle the call at which the fault is injected."""
+
+    async def _follow_up(self, call: Call, forward: Forward) -> Reply:
+        """Handle a later call of its branch: a retry, a check-back or a compensation."""
+        self._is_followed_up, self.omission = True, ""
+        return await forward()
+
+    def _error(self, what: str, status: HTTPStatus) -> Reply:
+        self._timeline.note(f"{what}, and the caller gets HTTP status {status}")
+        return Reply(status, _INJECTED)
+
+
+class LostReply(CallFault):
+    remark = "lost the response to a call that was not repeated within half of timeout_s"
+
+    async def _fail(self, forward: Forward) -> Reply:
+        await forward()
+        return self._error("the response is lost", HTTPStatus.BAD_GATEWAY)
+
+    async def _follow_up(self, call: Call, forward: Forward) -> Reply:
+        self.remark = ""
+        return await super()._follow_up(call, forward)
+
+
+class LostAction(CallFault):
+    remark = "held an action that was never compensated: let its caller give up sooner, or raise hold_s"
+
+    def __init__(self, call: Call, timeline: Timeline, limit_s: float, hold_s: float) -> None:
+        """`hold_s`: how long retries are lost too, so that the caller gives up."""
+        super().__init__(call, timeline, limit_s)
+        self._retries_pass_s = time.monotonic() + hold_s
+
+    async def _fail(self, forward: Forward) -> Reply:
+        return self._error(f"the {self._call} is lost", HTTPStatus.GATEWAY_TIMEOUT)
+
+    async def _follow_up(self, call: Call, forward: Forward) -> Reply:
+        if call.op == self._call.op and time.monotonic() < self._retries_pass_s:
+            return self._error("its retry is lost", HTTPStatus.GATEWAY_TIMEOUT)
+        if call.compensates(self._call):
+            self.remark = ""
+        return await super()._follow_up(call, forward)
+
+
+class LateAction(LostAction):
+    """The action arrives before the reply to its compensation leaves, and so before its transaction ends."""
+
+    _held: Forward | None = None
+
+    async def _fail(self, forward: Forward) -> Reply:
+        self._held = forward
+        return self._error(f"the {self._call} is held", HTTPStatus.GATEWAY_TIMEOUT)
+
+    async def _follow_up(self, call: Call, forward: Forward) -> Reply:
+        reply = await super()._follow_up(call, forward)
+        if self._held is not None and call.compensates(self._call) and not self._is_over:
+            deliver, self._held = self._held, None
+            self._timeline.note(f"the held {self._call} arrives")
+            await deliver()
+        return reply

@@ -1,0 +1,62 @@
+"""What the requests to the coordinator say about a run's transactions: their services, and their steps."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
+
+from quorumlog_cli.testing.calls import Call
+
+_URL_FIELDS: Final = ("confirm", "cancel", "url")
+"""Of a request that registers a branch."""
+
+
+class Step(NamedTuple):
+    """What can follow an action that fails. The defaults are for all but sagas."""
+
+    has_compensation: bool = True
+    has_check_back: bool = False
+    can_give_up: bool = True
+    """Whether failed attempts can end in a rollback."""
+
+
+class Transactions:
+    def __init__(self) -> None:
+        self.has_any = False
+        self.services: set[str] = set()
+        """Their addresses."""
+        self._steps: dict[tuple[str, str], Step] = {}
+
+    def note(self, fields: Mapping[str, Any]) -> list[str]:
+        """Take the body of a request to the coordinator, which may be invalid. Return the ids in it."""
+        parts = [each for each in (fields, *_objects(fields.get("commands"))) if "gid" in each]
+        for part in parts:
+            self._note_steps(str(part["gid"]), part)
+        self.has_any |= bool(parts)
+        return [str(part["gid"]) for part in parts]
+
+    def _note_steps(self, gid: str, fields: Mapping[str, Any]) -> None:
+        urls = [fields.get(name) for name in _URL_FIELDS]
+        for number, step in enumerate(_objects(fields.get("steps")), 1):
+            urls += step.values()
+            self._steps[gid, f"{number:02}"] = Step(
+                has_compensation=bool(step.get("compensate")),
+                has_check_back=bool(step.get("check_back")),
+                can_give_up=bool(fields.get("timeout_to_fail") or fields.get("retry_limit")),
+            )
+        for entry in _objects(fields.get("entries")):  # of a workflow's journal
+            if entry.get("type") == "post":
+                urls += entry.get("name"), entry.get("undo")
+        for url in urls:
+            with suppress(ValueError):
+                if (parts := urlsplit(str(url))).scheme in ("http", "https"):
+                    self.services.add(parts.netloc.rpartition("@")[2])
+
+    def step_of(self, call: Call) -> Step:
+        return self._steps.get(call.branch, Step())
+
+
+def _objects(items: object) -> list[dict[str, Any]]:
+    return [item for item in items if isinstance(item, dict)] if isinstance(items, list) else []
