@@ -12,15 +12,19 @@ FOLDER = ROOT / "examples" / "classic_bugs"
 
 SYMPTOMS = {
     "test_cache_compaction.py": "the cache lacks a key",
+    "test_cache_partition.py": "the cache is stale",
     "test_cache_reconnect.py": "the change never arrived",
     "test_election_campaign.py": "the winner had no lease",
     "test_election_step_down.py": "the former leader kept working",
+    "test_lock_ack_policy.py": "nobody will release the lock",
     "test_lock_expiry.py": "the lock will never expire",
     "test_lock_fencing.py": "an update was lost",
     "test_lock_release.py": "the next holder's lock was deleted",
     "test_queue_dequeue.py": "the job was lost",
     "test_queue_enqueue.py": "the job was enqueued 2 times",
     "test_registry_heartbeat.py": "the service did not register again",
+    "test_saga_duplicate.py": "the order was paid twice",
+    "test_tcc_late_try.py": "the money stays blocked",
 }
 
 
@@ -34,7 +38,7 @@ def search(program, version, directory):
 def test_every_program_is_tested_and_listed_in_the_guide():
     guide = (ROOT / "docs/raft/partition-tests.md").read_text("utf-8")
     listed = set(re.findall(r"classic_bugs/(\w+\.py)\)", guide))
-    assert {path.name for path in FOLDER.glob("*.py")} == set(SYMPTOMS) == listed
+    assert {path.name for path in FOLDER.glob("test_*.py")} == set(SYMPTOMS) == listed
 
 
 @pytest.mark.slow
