@@ -79,6 +79,7 @@ class Simulation(Cluster):
         self.canary = random.randint(1, size) if has_canary else 0
         self.has_version = random.random() < 0.5
         self.programs: dict[int, Callable] = dict.fromkeys(self.members, programs.correct)
+        self._removed: set[int] = set()
         self.ledger = Ledger()
         self.counts: Counter[str] = Counter()
         self._disks: dict[int, Disk] = {}
@@ -234,15 +235,35 @@ class Simulation(Cluster):
                 (self.directory / f"n{node_id}/state/state.json").unlink()
                 await self.start(node_id)
 
+    def _voters(self) -> list[int]:
+        return [node_id for node_id in self.members if node_id not in self._removed]
+
+    async def _break_tie(self) -> bool:
+        """Follow the advice of voters whose outcomes tie, while the one that could decide has no state:
+        remove that voter. Return whether there was such a tie."""
+        problems = {node_id: self.nodes[node_id].status().state_problem for node_id in self._voters()}
+        tied = [node_id for node_id, text in problems.items() if "neither has a majority" in text]
+        empty = [node_id for node_id, text in problems.items() if "waiting for another member's" in text]
+        if not (tied and empty):
+            return False
+        self.counts["operator_choices"] += 1
+        await self._end(empty[0])
+        await self.nodes[tied[0]].remove_member(empty[0], timeout_s=RECOVERY_S)
+        self._removed.add(empty[0])
+        return True
+
     async def _recover(self) -> None:
         self.network.heal()
+        may_tie = not self.canary  # one faulty voter must never cause a tie
         self.canary = 0  # the majority changes its program too
         for node_id in self.programs:
             await self._end(node_id)
             await self._deploy(node_id, programs.lenient)
         loop = asyncio.get_running_loop()
         end_s = loop.time() + RECOVERY_S
-        while None in (states := [await self._read(node_id) for node_id in self.members]):
+        while None in (states := [await self._read(node_id) for node_id in self._voters()]):
+            if loop.time() > end_s and may_tie and await self._break_tie():
+                end_s = loop.time() + RECOVERY_S
             if loop.time() > end_s:
                 problems = {node_id: node.status().state_problem for node_id, node in self.nodes.items()}
                 raise Violation(f"the voters do not serve again: {problems}")
