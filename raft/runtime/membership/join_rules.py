@@ -24,6 +24,7 @@ With a target number of voters, a dead voter makes way for a new one. `admission
 
     a dead member has this name or one of these URLs              replace it, under a new id
     a member of this name was removed, but a voter is needed      go on, provisionally (spares.py)
+    a dead voter is in another zone than this member              likewise
     a running voter should give its vote to this member           likewise
     the target is reached, and a voter may turn out to be dead    change nothing until that is known
     a learner that joined by itself is dead                       remove it with the same change
@@ -317,12 +318,13 @@ def admission_with_target(
         labels = inherited if request.labels is None else request.labels
         return _with_note(_addition(request, old, labels), note)
     joining = {node_id for node_id, each in members.items() if _joined_by_itself(each)}
-    has_dead_voter = not current.voters.isdisjoint(dead)
-    is_needed = has_dead_voter or len(current.voters | joining.difference(dead)) < target_voters
-    change = _addition(request, None, request.labels or ())
+    dead_voters, labels = current.voters.intersection(dead), request.labels or ()
+    is_needed = bool(dead_voters) or len(current.voters | joining.difference(dead)) < target_voters
+    is_elsewhere = not all(spares.is_in_zone_of(current, voter, labels) for voter in dead_voters)
+    change = _addition(request, None, labels)
     change = replace(change, removes=frozenset(joining.intersection(dead)))
     namesakes = [node_id for node_id in current.removed if has_name(node_id, request.name, names)]
-    if _displaces(change, current, namesakes, liveness) or (namesakes and is_needed):
+    if (namesakes and is_needed) or is_elsewhere or _displaces(change, current, namesakes, liveness):
         return _with_note(change, spares.Note(is_provisional=True))
     if namesakes:
         raise NotYet(f"{request.name} was removed from the cluster, and returns once that needs a voter")

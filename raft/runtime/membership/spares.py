@@ -2,7 +2,8 @@
 
 A spare is a machine that has returned after its eviction. It joins provisionally: once it votes, the leader
 evicts a dead voter, or else the one that `displaced` names, or else the spare again. So it never enlarges the
-cluster. If it takes the vote of a member with other labels, it is a stand-in for those labels.
+cluster. If it takes the vote of a member with other labels, it is a stand-in for those labels. A new
+machine that is not in the zone of a dead voter joins in the same way.
 
 Both facts are stored in the member's details, so a new leader carries on. Earlier releases ignore them.
 """
@@ -16,7 +17,7 @@ from typing import NamedTuple
 
 from raft.core.changes import unsatisfiable_reasons
 from raft.core.types import Labels, Membership, NodeId
-from raft.runtime.membership.tolerance import survives_more
+from raft.runtime.membership.tolerance import survives_more, zone_label_names
 
 
 class Note(NamedTuple):
@@ -54,6 +55,12 @@ def provisional(current: Membership) -> frozenset[NodeId]:
     return frozenset(node_id for node_id in current.members if note_of(current, node_id).is_provisional)
 
 
+def is_in_zone_of(current: Membership, voter: NodeId, labels: Labels) -> bool:
+    """Whether `labels` include each zone of `voter`, or of the member that it stands in for."""
+    names = zone_label_names(current)
+    return all((name, value) in labels for name, value in _wanted_labels(current, voter) if name in names)
+
+
 def succession(current: Membership, spare: NodeId, voter: NodeId) -> Note:
     """Return the note with which `spare` takes the vote of `voter`."""
     wanted = _wanted_labels(current, voter)
@@ -80,14 +87,16 @@ def displaced(
     options = {i: after for i, after in options.items() if not unsatisfiable_reasons(required, after)}
     lacking = Counter(_wanted_labels(current, i) for i in voters)
     lacking.subtract(labels_of(current, i) for i in voters)
+    surplus = {i for i in stand_ins if lacking[labels_of(current, i)] < 0}
     if lacking[labels_of(current, spare)] > 0:
         for voter, after in options.items():
-            is_surplus = voter in stand_ins and lacking[labels_of(current, voter)] < 0
-            if is_surplus and not survives_more(before, after):
+            if voter in surplus and not survives_more(before, after):
                 return Displaced(voter, succession(current, spare, voter))
-    if only_stand_in:
-        return None
-    return next((Displaced(i, Note()) for i, after in options.items() if survives_more(after, before)), None)
+    if not only_stand_in:
+        for voter, after in options.items():
+            if survives_more(after, before):
+                return Displaced(voter, succession(current, spare, voter) if voter in surplus else Note())
+    return None
 
 
 def labels_of(current: Membership, node_id: NodeId) -> Labels:

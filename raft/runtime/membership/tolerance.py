@@ -40,9 +40,14 @@ def fault_tolerance(membership: Membership, lost: Set[NodeId] = frozenset()) -> 
     return Tolerance(majority, min(margins))
 
 
+def zone_label_names(membership: Membership) -> set[str]:
+    """Return the names of the labels whose values are zones."""
+    return {ZONE_LABEL, *(rule.label for rule in membership.ack.policy.requirement.rules)}
+
+
 def zones_of(membership: Membership) -> dict[str, dict[str, set[NodeId]]]:
     """Return the members of each zone, by the name of the label and then by its value."""
-    names = {ZONE_LABEL, *(rule.label for rule in membership.ack.policy.requirement.rules)}
+    names = zone_label_names(membership)
     zones: dict[str, dict[str, set[NodeId]]] = {}
     for node_id, labels in membership.labels:
         for name, value in labels:

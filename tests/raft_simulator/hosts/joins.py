@@ -16,7 +16,8 @@ In a `ReplacementSimulation` the cluster has a target number of voters. Hosts ar
 others are launched: under new names or old ones, at new addresses or old ones, and also beside hosts that are
 only cut off. Replaced hosts keep running. The first two properties are checked, and these:
 
-    only_dead_members_go    nobody is removed who has recently answered a leader
+    only_dead_members_go    nobody is removed who has recently answered a leader, except a provisional voter,
+                            or one that it displaces (spares.py)
     enough_voters           no configuration has fewer voters than the target
     policy_stays            no configuration makes the ack policy impossible, or has a host in a wrong zone
     dead_voters_make_way    after the faults, every voter runs and has every acknowledged write
@@ -35,6 +36,7 @@ from raft.core.acks.types import AckPolicy, AckRequirement, LabelRule, WaitPoint
 from raft.core.changes import unsatisfiable_reasons
 from raft.core.errors import RaftError
 from raft.core.types import NO_NODE, Membership, NodeId
+from raft.runtime.membership.spares import displaced, provisional
 from raft.runtime.node import Node
 from raft.storage.directory import InitialMember
 from raft.testing.checkers.invariants import Violation
@@ -260,14 +262,16 @@ class ReplacementSimulation(JoinSimulation):
         self._removed.update(view.committed.removed)
         if view.effective not in self._checked and view.effective.voters:
             self._checked.add(view.effective)
-            if violation := self._violation(view.effective):
+            if violation := self._violation(view.committed, view.effective):
                 process.loop.add_finding(violation)
 
-    def _violation(self, new: Membership) -> Violation | None:
+    def _violation(self, old: Membership, new: Membership) -> Violation | None:
         """Check a configuration when it is first sent."""
+        spares = provisional(old) & old.voters
+        has_displaced = any(displaced(old, spare, NO_NODE) for spare in spares - provisional(new))
         for node_id in new.voters_outgoing - new.voters:
             if self.clock.now - self._answered.get(node_id, -REPLIED_RECENTLY) < REPLIED_RECENTLY:
-                if node_id not in self._proposed:
+                if node_id not in self._proposed | spares and not has_displaced:
                     return Violation("only_dead_members_go", f"{node_id:x} has answered a leader recently")
             self._proposed.add(node_id)
             self.counts["succeeded" if new.voters - new.voters_outgoing else "removed"] += 1

@@ -120,6 +120,42 @@ def test_a_stand_in_gives_the_vote_back(voters, spare, rebooted, meanwhile, labe
     assert fleet.voters() == list(range(len(voters)))
 
 
+@pytest.mark.parametrize("required", POLICIES[:3])
+@pytest.mark.parametrize("is_evicted", [True, False])
+@pytest.mark.parametrize(
+    ("voters", "new", "rebooted"), [("aab", "b", 0), ("abc", "-", 2), ("aabbc", "a", 4), ("aaabb", "b", 0)]
+)
+def test_a_new_machine_of_another_zone_only_stands_in(voters, new, rebooted, is_evicted, required) -> None:
+    fleet = Fleet(voters, required=required)
+    fleet.dead = [rebooted]
+    fleet.launch(new)
+    fleet.step(len(voters))
+    if is_evicted:
+        assert len(fleet.settle(rebooted)) == len(voters) and rebooted not in fleet.voters()
+    assert fleet.settle() == voters
+
+
+@pytest.mark.parametrize(("label", "new"), [("zone", "c"), ("host", "d")])
+def test_a_new_machine_of_the_same_zone_keeps_the_vote(label, new) -> None:
+    fleet = Fleet("abc", label=label)
+    fleet.launch(new)
+    fleet.settle(2)
+    fleet.settle()
+    assert fleet.voters() == [0, 1, 3]
+
+
+def test_the_successor_of_a_stand_in_gives_the_vote_back() -> None:
+    fleet = Fleet("aab", "b")
+    fleet.settle(0)
+    fleet.launch("b")
+    assert [fleet.settle(0, 3), fleet.settle(3)] == ["abb", "aab"]
+
+
+def test_a_better_stand_in_gives_the_vote_back_too() -> None:
+    fleet = Fleet("bbc", "ca", POLICIES[-1])
+    assert [fleet.settle(0, 4), fleet.settle(0), fleet.settle()] == ["bcc", "abc", "bbc"]
+
+
 def test_a_spare_with_equal_labels_keeps_the_vote() -> None:
     fleet = Fleet("abc", "c")
     fleet.settle(2)
