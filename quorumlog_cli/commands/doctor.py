@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 _HELP = """\
 Examine a running cluster, or the data directory DIR of a member. Print what is wrong, and what to do about
 it. Nothing is changed. One endpoint is enough: it knows the other members. If it is a node of a local cluster
-and does not answer, the other nodes are asked. The last line says which losses of members and zones the
-cluster survives. It does not affect the exit status.
+and does not answer, the other nodes are asked. A line on standard error says which losses of members and
+zones the cluster survives. It does not affect the exit status.
 """
 _EPILOG = """\
 examples:
@@ -76,10 +76,9 @@ def _cluster(args: argparse.Namespace) -> Exit:
                 facts = await examine(wider, args.timeout, tls)
         found = diagnose(facts)
         _show(output, found, "all is well")
+        output.flush()
         if not output.is_json and (tolerance := describe_tolerance(facts)):
-            if found:
-                output.line("")
-            output.line(tolerance)
+            complain("quorumlog doctor", tolerance)  # scripts compare standard output with "all is well"
         voters = sum(not member.is_learner for member in facts.members)
         if not (found or output.is_json or voters % 2):  # no finding: monitors expect none of such a cluster
             complain("quorumlog doctor", f"{voters} voters tolerate no more failures than {voters - 1}")

@@ -115,7 +115,9 @@ def test_the_doctor_examines_the_other_nodes(etcd: str, monkeypatch: pytest.Monk
     monkeypatch.setattr(discovery, "other_local_nodes", lambda asked: [etcd])
     with refusing_endpoint() as dead:
         assert cli.main(["doctor", "--endpoints", dead]) == 0
-    assert capfd.readouterr().out == "all is well\nthe majority can fail with the loss of 1 member\n"
+    out, err = capfd.readouterr()
+    assert out == "all is well\n"
+    assert "quorumlog doctor: the majority can fail with the loss of 1 member\n" in err
 
 
 def test_only_a_listener_takes_a_port() -> None:

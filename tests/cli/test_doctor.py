@@ -463,10 +463,7 @@ def test_a_member_that_fails_a_linearizable_read() -> None:
 
 def test_a_running_cluster(etcd: str) -> None:
     outcome = quorumlog("doctor", endpoints=etcd)
-    assert (outcome.status, outcome.text) == (
-        0,
-        "all is well\nthe majority can fail with the loss of 1 member\n",
-    )
+    assert (outcome.status, outcome.text) == (0, "all is well\n")
 
 
 def test_nobody_answers() -> None:
