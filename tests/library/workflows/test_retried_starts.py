@@ -154,6 +154,19 @@ def test_a_start_calls_no_factory_again() -> None:
     assert Stamped(1).stamp == first.stamp + 1
 
 
+class Cause(BaseModel):
+    event: Charge | Refund = Field(discriminator="kind")
+
+
+@dataclass
+class CausedCharge(Charge):
+    cause: Cause = field(default_factory=lambda: Cause(event=Refund()), compare=False)
+
+
+def test_an_uncompared_field_does_not_affect_the_form_of_the_others() -> None:
+    assert len({fields_of(kind, kind())["canonical_hash"] for kind in (Charge, CausedCharge)}) == 1
+
+
 def test_the_hashes_never_change() -> None:
     """The first two are those of release 0.7.0."""
     assert [*fields_of(NewOrder, NewOrder(30), note="a").values()][2:] == [

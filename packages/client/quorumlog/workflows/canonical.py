@@ -107,21 +107,31 @@ class _Writer(NamedTuple):
         if not (is_model(value) or dataclasses.is_dataclass(value)):
             return value
         fields = {name: getattr(value, name) for name in field_names(kind) if self._keeps(value, name)}
-        return self._reduce(fields | (getattr(value, "__pydantic_extra__", None) or {}))
+        form = self._reduce(fields | (getattr(value, "__pydantic_extra__", None) or {}))
+        return form | _generated_fields(value) if self.keeps_generated else form
 
     def _keeps(self, value: Any, name: str) -> bool:
         field = _field(value, name)
         if not getattr(field, "compare", True):  # a required one stays, since the form must decode
-            factory = field.default_factory
-            if self.keeps_generated and not (factory is dataclasses.MISSING or _is_constant(factory)):
-                _check_ignored(value, name)
-                return True
-            return field.default is factory is dataclasses.MISSING
+            return field.default is field.default_factory is dataclasses.MISSING
         if self.keeps_tags:
             annotation = field.annotation if is_model(value) else parameter_types(value.__init__).get(name)
             if get_origin(annotation) is Literal:
                 return True
         return not _has_default(value, name)
+
+
+def _generated_fields(value: Any) -> dict[str, Any]:
+    """Return the uncompared fields with a factory. They are not reduced, so they decode as they did."""
+    kind: type = type(value)
+    found = {}
+    for name in field_names(kind):
+        field = _field(value, name)
+        factory = field.default_factory
+        if not (getattr(field, "compare", True) or factory is dataclasses.MISSING or _is_constant(factory)):
+            _check_ignored(value, name)
+            found[name] = getattr(value, name)
+    return found
 
 
 def _check_ignored(value: Any, name: str) -> None:
