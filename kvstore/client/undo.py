@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Final, Literal, NamedTuple, TypeAlias
 
 from kvstore.client.auth import Auth
@@ -111,6 +111,9 @@ class UndoResult:
     """The revision of the first txn. To take the undo back, pass the one before it to `Client.undo_to`."""
     held: UndoKeys = field(default_factory=UndoKeys)
     """Keys of locks, elections and registrations, which `Client.undo_to` has left to their holders."""
+    detached: UndoKeys = field(default_factory=UndoKeys)
+    """Those of `restored` and `deleted` that were taken off a running lease. If such a key is a lock or a
+    registration that was not recognized, its holder may not notice the loss."""
 
     @property
     def undone(self) -> int:
@@ -174,6 +177,8 @@ class _Write(NamedTuple):
     """The `mod_revision` with which the revision left it; 0 if absent."""
     mod_revision: int
     """What it must still have; 0 if it must be absent."""
+    detaches: bool
+    """Whether it takes the key off its present lease."""
 
     @property
     def size_bytes(self) -> int:
@@ -327,7 +332,7 @@ class Undo:
 
     async def _write_all(self, ranges: Sequence[KeyRange], writes: list[_Write] | None) -> None:
         if writes is not None:
-            self._result.restored, self._result.deleted = UndoKeys(), UndoKeys()
+            self._result = replace(self._result, restored=UndoKeys(), deleted=UndoKeys(), detached=UndoKeys())
             await self._write(writes)
             return
         self._result, self._unrestorable = UndoResult(is_restricted=self._is_restricted), UndoKeys()
@@ -389,7 +394,8 @@ class Undo:
                     self._unrestorable._add(key)
                     result.lease_ended._add(key)
                 else:
-                    writes.append(_Write(key, before, run[key], now.mod_revision if now else 0))
+                    mod_revision = now.mod_revision if now else 0
+                    writes.append(_Write(key, before, run[key], mod_revision, _detaches(before, now)))
         return writes
 
     async def _has_expired(self, key: bytes) -> bool:
@@ -460,6 +466,8 @@ class Undo:
     def _record(self, writes: Sequence[_Write]) -> None:
         for write in writes:
             (self._result.restored if write.before else self._result.deleted)._add(write.key)
+            if write.detaches:
+                self._result.detached._add(write.key)
 
     def _refuse_conflict(self) -> None:
         found = UndoResult(changed=self._result.changed, is_restricted=self._is_restricted)
@@ -484,7 +492,12 @@ def _is_left_to_holder(before: KeyValue | None, now: KeyValue | None) -> bool:
     """Return whether a return to `before` would take a key from its holder, or revive a released lock."""
     if now is None:
         return before is not None and is_released_by_delete(before)
-    return is_held(now) and (before is None or before.lease != now.lease)
+    return is_held(now) and _detaches(before, now)
+
+
+def _detaches(before: KeyValue | None, now: KeyValue | None) -> bool:
+    """Return whether a return to `before` would take a key off its lease."""
+    return now is not None and now.lease not in (0, before.lease if before else 0)
 
 
 def _content(kv: KeyValue | None) -> tuple[bytes, int] | None:

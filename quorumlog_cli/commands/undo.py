@@ -23,7 +23,8 @@ Reverse the put, delete or txn of REVISION by a new write. `quorumlog history` s
 
 With --to, return KEY or a prefix to how it was at REVISION. That reverses all later writes, whoever made
 them, and deletes the keys that were created since. It lists and skips expired keys, and the leased keys of
-locks, elections and services/. A lock of your own design may count as a key with a TTL: try --dry-run first.
+locks, elections and services/. It undoes other leased keys with a warning, since one may be a lock of your
+own design: try --dry-run first.
 
 If only a part can be undone, the command says why, changes nothing and exits with 1, unless you pass
 --skip-changed. For example, a key whose value or lease has changed since is never overwritten. A deleted key
@@ -47,6 +48,8 @@ examples:
 
 _COMMAND: Final = "quorumlog undo"
 _AGAIN: Final = "to finish, run the command again"
+_WARNED_KEYS_MAX: Final = 20
+"""The undo of an import may delete thousands of keys with a TTL."""
 
 _OUTCOMES: Final = {
     "restored": "restore",
@@ -76,6 +79,7 @@ def add_arguments(subparsers: Any) -> None:
     parser.add_argument(
         "--prefix", nargs="?", const=True, help="undo only the keys that begin with PREFIX, or with KEY"
     )
+    parser.greedy_options = ["--prefix"]
     parser.add_argument("--dry-run", action="store_true", help="list what would be done, and write nothing")
     parser.add_argument("--hex", action="store_true", help="keys are hexadecimal")
 
@@ -174,7 +178,7 @@ def _print(args: argparse.Namespace, output: Output, result: UndoResult, *, is_r
     outcomes: dict[str, UndoKeys] = {name: getattr(result, name) for name in _OUTCOMES}
     if output.is_json:
         fields = {"dry_run": args.dry_run, "revision": result.revision, "txns": result.txns}
-        lists = {name: _keys_json(keys) for name, keys in outcomes.items()}
+        lists = {name: _keys_json(keys) for name, keys in (outcomes | {"detached": result.detached}).items()}
         output.json(
             fields | {"first_revision": result.first_revision, "restricted": result.is_restricted} | lists
         )
@@ -188,6 +192,22 @@ def _print(args: argparse.Namespace, output: Output, result: UndoResult, *, is_r
     output.flush()
     if result.is_restricted and not is_refused:
         complain(_COMMAND, "note: only the keys that this user may read were considered")
+    if args.to and result.detached.count:
+        complain(_COMMAND, _lease_warning(args, output, result.detached))
+
+
+def _lease_warning(args: argparse.Namespace, output: Output, detached: UndoKeys) -> str:
+    names = [_shown(output, key) for key in detached.keys[:_WARNED_KEYS_MAX]]
+    if detached.count > len(names):
+        names.append(f"and {detached.count - len(names)} more")
+    return (
+        f"warning: {'would take' if args.dry_run else 'took'} {number_of_keys(detached.count)} off a running"
+        f" lease; if one is a lock or a registration, its holder may not notice: {', '.join(names)}"
+    )
+
+
+def _shown(output: Output, key: bytes) -> str:
+    return key.hex() if output.is_hex else key.decode(errors="surrogateescape")
 
 
 def _keys_json(found: UndoKeys) -> dict[str, Any]:
@@ -198,8 +218,7 @@ def _keys_json(found: UndoKeys) -> dict[str, Any]:
 
 def _print_keys(output: Output, outcome: str, found: UndoKeys) -> None:
     for key in found.keys:
-        shown = key.hex() if output.is_hex else key.decode(errors="surrogateescape")
-        output.line(f"{outcome}: {shown}")
+        output.line(f"{outcome}: {_shown(output, key)}")
     if found.count > len(found.keys):
         output.line(f"{outcome}: and {found.count - len(found.keys)} more")
 

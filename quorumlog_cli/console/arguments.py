@@ -68,6 +68,8 @@ class CommandParser(Parser):
 
     takes_program = False
     """Whether what follows "--" is a program with its arguments, for `args.program`."""
+    greedy_options: Collection[str] = ()
+    """Options with an optional value that take the next word for it, unless that is an option."""
 
     def format_help(self) -> str:
         text = super().format_help()
@@ -117,7 +119,7 @@ class CommandParser(Parser):
         }
         options: list[str] = []
         positionals: list[str] = []
-        rest = iter(args)
+        rest, previous = iter(args), ""
         for arg in rest:
             if arg == "--":
                 positionals.extend(rest)
@@ -125,9 +127,12 @@ class CommandParser(Parser):
                 options.append(arg)
                 if arg in takes_value:
                     options.extend(next_one for next_one in [next(rest, None)] if next_one is not None)
+            elif previous in self.greedy_options:
+                options.append(arg)
             else:
                 self._refuse_autocorrected(arg)
                 positionals.append(arg)
+            previous = arg
         return [*options, "--", *positionals] if positionals else options
 
     def _refuse_autocorrected(self, arg: str) -> None:

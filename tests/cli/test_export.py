@@ -391,7 +391,7 @@ def test_the_keys_of_a_backup_keep_the_state_of_their_leases(
 def test_an_import_of_keys_with_ttls_is_taken_back(run, ours, file) -> None:
     file.write_text(entry_line(KeyValue(b"app/token", b"v", 9, 9, 1, 7), 600, 99))
     assert run("import", file, at=ours)[1] == "imported 1 key in revision 2\n"
-    assert run("undo", "--to", 1, "app/", "--prefix", at=ours) == (0, "deleted 1 key (revision 3)\n", "")
+    assert run("undo", "--to", 1, "app/", "--prefix", at=ours)[:2] == (0, "deleted 1 key (revision 3)\n")
 
 
 def test_a_cluster_knows_its_id_after_a_tool_has_rounded_it(run, client, key, file) -> None:

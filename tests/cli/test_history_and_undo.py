@@ -155,8 +155,21 @@ def test_undo_to_lists_the_locks_that_it_leaves(store: str) -> None:
         )
 
 
-def test_the_prefix_may_precede_its_flag(store: str) -> None:
-    assert ok(quorumlog("undo", "4", "c", "--prefix", endpoints=store)) == "deleted 1 key (revision 5)\n"
+def test_undo_to_warns_of_the_keys_that_it_takes_off_a_lease(store: str) -> None:
+    with SyncClient(store, timeout_s=60) as client:
+        lease = client.lease_grant(600)
+        client.put("a", "node 1", lease=lease)
+        client.put("a/leader", "node 1", lease=lease)
+        client.put("a/plain", "")
+    for options, verb in [(["--dry-run"], "would take"), ([], "took")]:
+        done = quorumlog("undo", "--to", "4", "a", "--prefix", *options, endpoints=store)
+        assert done.status == 0 and f"warning: {verb} 2 keys off a running lease" in done.stderr
+        assert done.stderr.endswith(": a, a/leader\n")
+
+
+@pytest.mark.parametrize("words", ["4 c --prefix", "--prefix c 4", "c --prefix --to 3"])
+def test_the_prefix_may_precede_or_follow_its_flag(store: str, words: str) -> None:
+    assert ok(quorumlog("undo", *words.split(), endpoints=store)) == "deleted 1 key (revision 5)\n"
 
 
 def test_undo_of_a_move_keeps_the_only_copy(store: str) -> None:

@@ -233,6 +233,7 @@ async def test_undo_to_takes_nothing_from_a_holder(client: Client, key: str) -> 
         done = await client.undo_to(good, prefix="")
         assert set(done.held.keys) == {lock.key, *map(str.encode, [*held, released])}
         assert (done.restored.keys, done.deleted.keys) == ([key.encode()], [f"{key}ttl".encode()])
+        assert (done.detached.count, done.detached.keys) == (1, done.deleted.keys)
         assert await client.get(lock.key) and not await client.get(released)
     await client.lease_revoke(session)
 
