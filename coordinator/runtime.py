@@ -279,7 +279,7 @@ class Runtime:
 
     def _expect_redelivery(self, transaction: Transaction, common_format: int) -> None:
         """Decide what the calls of a transaction ask barriers about earlier attempts. None has been made."""
-        if common_format < FORMAT_REDELIVERIES:  # all attempts of a call must be the same
+        if common_format < FORMAT_REDELIVERIES:  # an older node or worker would ignore a barrier's report
             return
         if transaction.fingerprint_hash and transaction.model not in TWO_PHASE:
             transaction.can_look_up = 1

@@ -23,12 +23,11 @@ def add_parameters(request: Request, transaction: Transaction) -> None:
     if transaction.earlier_digest:
         request.fingerprint_hash = ""  # so that a barrier of any release compares the digests
         if request.op in LOOKED_UP_OPS:
-            request.digest, request.more_query = transaction.earlier_digest, f"&{ACTION_DONE}=1"
+            request.digest, request.more_parameters = transaction.earlier_digest, {ACTION_DONE: "1"}
         return
-    if transaction.can_look_up:
-        request.more_query += f"&{CAN_LOOK_UP_PARAMETER}=1"
+    request.more_parameters = more = {CAN_LOOK_UP_PARAMETER: "1"} if transaction.can_look_up else {}
     if transaction.restored_unix_s and not (request.op == "compensate" and _undoes_all(transaction)):
-        request.more_query += f"&{RESTORED_PARAMETER}={transaction.restored_unix_s}"
+        more[RESTORED_PARAMETER] = str(transaction.restored_unix_s)
 
 
 def note_commit(message: Transaction, digest: str) -> None:
@@ -63,9 +62,13 @@ def _has_concurrent_success(transaction: Transaction, key: CallKey) -> bool:
 
 
 def _undoes_all(saga: Transaction) -> bool:
-    """Return whether a rollback leaves no step done, however far an earlier attempt has got."""
+    """Return whether a rollback leaves no step done, however far an earlier attempt has got.
+
+    Every action must have an answer. Only that shows that the earlier attempt had the same steps.
+    """
     for branch in reversed(saga.branches):
         action = saga.call(CallKey(branch.branch_id, "action"))
-        if not (action.status is CallStatus.FAILED or (action.was_made and branch.urls.get("compensate"))):
+        is_compensated = action.status is CallStatus.SUCCEED and branch.urls.get("compensate")
+        if not (is_compensated or action.status is CallStatus.FAILED):
             return False
     return True

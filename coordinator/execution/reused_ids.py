@@ -40,7 +40,7 @@ def is_refusal(transaction: Transaction, detail: str) -> bool:
 def refuse(transaction: Transaction, key: CallKey, detail: str) -> CallStatus:
     """Handle such a refusal before it is recorded. Return the new status of the call."""
     if transaction.earlier_digest and key.op in LOOKED_UP_OPS:
-        _flag_look_up(transaction, key)
+        _flag_look_up(transaction, key, detail)
         return CallStatus.PREPARED
     is_step = transaction.model == "saga" and key.op in ("action", "compensate")
     if not is_step or (transaction.status is Status.SUBMITTED and _may_compensate(transaction, key)):
@@ -75,15 +75,19 @@ def _flag(transaction: Transaction, key: CallKey, detail: str, *, can_roll_back:
         )
 
 
-def _flag_look_up(transaction: Transaction, key: CallKey) -> None:
+def _flag_look_up(transaction: Transaction, key: CallKey, detail: str) -> None:
     """Tell an operator that the earlier attempt has not done a step, unless it may have done its fallback."""
     branch = transaction.branch(key.branch_id)
     if transaction.status.is_final or (key.op == "then" and branch and "instead" in branch.urls):
         return
     done = tx_command("done", "ID", str(key), options="--reason TEXT")
+    if WORK_STANDS in detail:
+        advice = "A retry has done it with its own payload. Correct that by hand to the first values"
+    else:
+        advice = "Check the participant, do the step by hand with that attempt's values"
     transaction.last_error = (
         f"{key}: its {ID_REUSED} by an attempt with other payloads, whose work stands, but which has not done"
-        f" this step. Check the participant, do the step by hand with that attempt's values, and run `{done}`"
+        f" this step. {advice}, and run `{done}`"
     )
 
 

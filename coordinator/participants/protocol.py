@@ -19,7 +19,7 @@ from urllib.parse import parse_qs, parse_qsl, quote, urljoin
 
 from coordinator.participants.target import Target, parse_url
 from coordinator.transaction import Result
-from quorumlog._protocol import fingerprints, payload_digests
+from quorumlog._protocol import fingerprints, payload_digests, redeliveries
 from quorumlog._protocol.answers import result_in
 from quorumlog._protocol.headers import check_headers, merged
 from quorumlog._protocol.signing import Keys, signature_headers
@@ -63,8 +63,8 @@ class Request:
     """Lets a barrier tell two uses of one `gid` apart; "" if there is none."""
     fingerprint_hash: str = ""
     """Overrules the digest at a barrier whose rows have one too."""
-    more_query: str = ""
-    """Further query parameters for the barrier, encoded, each behind a `&`."""
+    more_parameters: Mapping[str, str] | None = None
+    """What else the barrier needs to recognize an earlier attempt."""
 
     def is_post(self) -> bool:
         """DTM's participants expect a POST for XA, although it has no payload."""
@@ -112,7 +112,7 @@ def check_query(url: str, call: Mapping[str, str]) -> None:
 
 def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
     """Return the HTTP request for a call to `target`, signed with `keys`. Raises ValueError."""
-    path, headers = target.path, request.headers
+    path, headers, own_lines = target.path, request.headers, ""
     is_rpc = is_json_rpc(request.protocol, request.url)
     body = _json_rpc_call(request, target) if is_rpc else request.payload.encode("utf-8", "surrogateescape")
     if keys or not is_rpc:  # JSON-RPC has the ids in its body, but `webhook-id` is made from the query
@@ -122,7 +122,10 @@ def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
             call += f"&{payload_digests.PARAMETER}={_quote(request.digest)}"
         if request.fingerprint_hash:
             call += f"&{fingerprints.PARAMETER}={_quote(request.fingerprint_hash)}"
-        call += request.more_query
+        if request.more_parameters:
+            query, own_headers = redeliveries.query_and_headers(request.more_parameters, is_signed=bool(keys))
+            call += "".join(f"&{name}={_quote(value)}" for name, value in query.items())
+            own_lines = "".join(f"{name}: {value}\r\n" for name, value in own_headers.items())
         if not target.query.endswith(call):  # after a redirect, it may be there
             path += f"{'&' if target.query else '?'}{call}"
     method, length = ("POST", f"Content-Length: {len(body)}\r\n") if request.is_post() else ("GET", "")
@@ -134,7 +137,7 @@ def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
         "Accept-Encoding: identity\r\n"
         f"x-quorumlog-epoch: {request.epoch}\r\n"
         f"x-quorumlog-attempt: {request.attempt}\r\n"
-        f"{_header_lines(headers)}{length}\r\n"
+        f"{own_lines}{_header_lines(headers)}{length}\r\n"
     )
     return head.encode() + body
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import count
+from copy import deepcopy
+from itertools import accumulate, count
 from random import Random
 
 import pytest
@@ -46,22 +47,26 @@ async def retry_after(fault: str, kind: str, point: int, seed: int, ends: list[s
         if fault == "restore":
             await transfers.restore(random.choice([None, random.choice(backups)]))
             transfers.down = random.choice(["", "", "", *BANKS])
-            if not (transfers.down or transfers.refusing):  # a bank that is never called can report nothing
-                transfers.order = random.choice([BANKS, "bca"])
+            transfers.order = random.choice([BANKS, "bca"])
         elif fault == "crash":
             transfers.crash()
             await transfers.world.restart()
         else:
             await transfers.forget()
+        transfers.called.clear()
+        before = deepcopy(transfers.ledgers)
         end = await transfers.deliver(random.choice([SECOND, SECOND, FIRST]) if seed else SECOND)
         ledgers = [*transfers.ledgers.values()]
         seen = f"{end} at point {point}: {ledgers}, {transfers.confirmed}"
-        assert all(len(each) < 2 or each[1:] == [-each[0]] for each in ledgers), seen
+        assert all(total in (0, FIRST, SECOND) for each in ledgers for total in accumulate(each)), seen
         if end == "succeed":
             assert ledgers in ([[FIRST]] * 3, [[SECOND]] * 3), seen
             assert kind != "tcc" or transfers.confirmed == ledgers[0] * 3, seen
         elif end == "failed":
-            assert not any(map(sum, ledgers)), seen
+            if standing := {bank for bank in BANKS if sum(transfers.ledgers[bank])}:
+                # The documented limit: a bank that is never called can report nothing.
+                assert fault == "restore" and not standing & transfers.called, seen
+                assert all(sum(before[bank]) == sum(transfers.ledgers[bank]) for bank in BANKS), seen
         else:
             assert fault != "crash", seen
             is_ordered = not is_concurrent and transfers.order == BANKS
@@ -135,6 +140,8 @@ async def test_a_concurrent_step_with_the_new_amount_needs_attention(kind: str, 
         transfers.down = slow
         asyncio.get_running_loop().call_later(0.3, setattr, transfers, "down", "")
         assert await transfers.deliver(SECOND) == "attention"
+        if all(transfers.ledgers.values()):
+            assert "do the step by hand" not in await transfers.world.attention(GID)
 
 
 @virtually
@@ -184,7 +191,7 @@ async def test_a_workflow_halts_where_nothing_can_be_looked_up(then: str) -> Non
 
 
 @pytest.mark.parametrize("kind", ["saga", "tcc"])
-@pytest.mark.parametrize(("order", "down"), [("bca", ""), (BANKS, "a"), (BANKS, "b")])
+@pytest.mark.parametrize(("order", "down"), [("bca", ""), (BANKS, "a"), (BANKS, "b"), (BANKS, "c")])
 @virtually
 async def test_a_restored_cluster_neither_pays_twice_nor_undoes_half(
     kind: str, order: str, down: str
@@ -195,6 +202,15 @@ async def test_a_restored_cluster_neither_pays_twice_nor_undoes_half(
         await transfers.world.restart()
         transfers.order, transfers.down = order, down
         assert (await transfers.deliver(FIRST), transfers.ledgers) == ("attention", PAID)
+
+
+@virtually
+async def test_a_redelivered_saga_whose_last_step_refuses_is_rolled_back() -> None:
+    async with Transfers("saga", None) as transfers:
+        await crash_when(transfers, lambda: transfers.ledgers["a"])
+        await transfers.restore()
+        transfers.refusing = "c"
+        assert (await transfers.deliver(FIRST), transfers.ledgers["a"]) == ("failed", [FIRST, -FIRST])
 
 
 @virtually

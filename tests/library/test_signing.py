@@ -7,7 +7,7 @@ import sqlite3
 import time
 from datetime import UTC, datetime
 from typing import Annotated, Any
-from urllib.parse import parse_qs, unquote, urlencode
+from urllib.parse import parse_qs, parse_qsl, unquote, urlencode
 
 import aiosqlite
 import fastapi
@@ -196,6 +196,20 @@ def test_a_framework_acts_only_on_signed_calls(
     assert ask(bank.connect, take, signed(CALL._replace(query=f"a=%C3%BC+%2B&b&a=&{QUERY}")))[0] == 200
     assert ask(bank.connect, take, signed(CHECK_BACK))[0] == 200
     assert bank.balance() == START - 3
+
+
+@pytest.mark.parametrize("framework", ["aiohttp", "django", "fastapi", "flask"])
+@pytest.mark.parametrize("verifies", [False, True])
+def test_a_barrier_gets_the_time_of_a_restore_from_a_signed_call(
+    framework: str, verifies: bool, bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if verifies:
+        monkeypatch.setenv(SECRET_VARIABLE, SECRET)
+    ask, undo = FRAMEWORKS[framework], signed(CALL._replace(query=QUERY.replace("action", "compensate")))
+    undo.headers["x-quorumlog-redelivery"] = "quorumlog_restored=99999999999&gid=other"
+    assert ask(bank.connect, take, signed(CALL))[0] == 200
+    assert "the cluster was restored" in ask(bank.connect, take, undo)[1]
+    assert verify(undo) == dict(parse_qsl(undo.query), quorumlog_restored="99999999999")
 
 
 @pytest.mark.parametrize("framework", ["aiohttp", "django", "fastapi", "flask"])

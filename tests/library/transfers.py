@@ -56,6 +56,7 @@ class Transfers(AsyncExitStack):
         self.down = self.refusing = ""
         self.order = BANKS
         self.queries: list[Mapping[str, str]] = []
+        self.called: set[str] = set()
         self.on_event: Callable[[], None] = lambda: None
         """Called before and after each request, call and write."""
         self.function = self.transfer
@@ -125,6 +126,7 @@ class Transfers(AsyncExitStack):
         if bank in self.down:
             return Reply(425, "")
         self.queries.append(query)
+        self.called.add(bank)
         database, work = self._databases[bank], partial(self.book, bank, query["op"])
         if query["op"] == "msg":
             response = answer_check_back(database, query)

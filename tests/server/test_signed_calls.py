@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 import aiohttp
 import pytest
@@ -15,6 +16,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from standardwebhooks import Webhook
 
+from coordinator import runtime
 from quorumlog import (
     Coordinator,
     Message,
@@ -27,6 +29,7 @@ from quorumlog import (
     aiohttp_check_back,
     aiohttp_participant,
     create_table,
+    sign_call,
     verify_call,
 )
 from quorumlog_server.coordinator import reloading
@@ -46,6 +49,8 @@ class Service:
         self.coordinator = f"http://127.0.0.1:{free_port()}"
         self.url = ""
         self.calls: asyncio.Queue[str] = asyncio.Queue()
+        self.last: tuple[str, Any] = ("", {})
+        """The `webhook-id` and the verified query of the last call."""
         self.connect = partial(sqlite3.connect, directory / "service.db")
         create_table(self.connect)
 
@@ -70,6 +75,7 @@ class Service:
         except NotVerified as error:
             return web.json_response({"message": str(error)}, status=401)
         Webhook(self.secret).verify(body, dict(headers), json_parse=False)
+        self.last = headers["webhook-id"], query
         self.calls.put_nowait(f"{method} {query['trans_type']} {query['op']}")
         if "phase2_url" in query:
             ids = {name: query[name] for name in ("gid", "trans_type", "branch_id")}
@@ -104,6 +110,26 @@ async def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     async with running(config), TestServer(service.app(), port=free_port()) as server:
         service.url = str(server.make_url("")).rstrip("/")
         yield service
+
+
+async def test_a_restore_changes_no_webhook_id(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+    def expect_redelivery(self: object, transaction: Any, common_format: int) -> None:
+        transaction.restored_unix_s = 7
+
+    def check_last_call() -> None:
+        call_id, query = service.last
+        assert query.pop("quorumlog_restored") == "7"
+        assert (
+            call_id == sign_call("POST", f"/do?{urlencode(query)}", b"", signing_secret=SECRET)["webhook-id"]
+        )
+
+    monkeypatch.setattr(runtime.Runtime, "_expect_redelivery", expect_redelivery)
+    async with asyncio.timeout(60), Coordinator(service.coordinator, signing_secret=SECRET) as client:
+        await client.run(Saga().step(f"{service.url}/do"))
+        check_last_call()
+        async with client.tcc() as tries:
+            await tries.call(f"{service.url}/do")
+            check_last_call()
 
 
 async def test_the_calls_of_each_kind_of_transaction_are_signed(service: Service) -> None:

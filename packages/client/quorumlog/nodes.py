@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from ._protocol.backoff import backoff_s
 from ._protocol.headers import merged
-from ._protocol.redeliveries import UNDECIDED_ATTEMPT
+from ._protocol.redeliveries import UNDECIDED_ATTEMPT, query_and_headers
 from ._protocol.signing import Keys, signature_headers
 from ._protocol.trace_context import TraceContext, with_trace
 from .acks import read_ack
@@ -212,13 +212,14 @@ class Nodes:
         headers: Mapping[str, str] | None = None,
     ) -> Reply:
         """Call a participant once, without retries. It gets `headers`, and never the coordinator's token."""
-        signature = signature_headers(keys, "POST", url, params, payload.encode())
+        params, own_headers = query_and_headers(params, is_signed=bool(keys))
+        own_headers |= signature_headers(keys, "POST", url, params, payload.encode())
         return await self._participants.request(
             "POST",
             url,
             timeout_s=timeout_s,
             params=params,
-            headers=merged(merged(_JSON, with_trace(headers or {}, current_trace())), signature),
+            headers=merged(merged(_JSON, with_trace(headers or {}, current_trace())), own_headers),
             body=payload,
         )
 

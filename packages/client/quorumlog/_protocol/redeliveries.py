@@ -11,7 +11,9 @@ carry the time of the restore, and a barrier does not undo or repeat older work.
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
+from urllib.parse import parse_qsl, urlencode
 
 from .payload_digests import ID_REUSED, WORK_STANDS, is_reuse_refusal, reuse_refusal
 
@@ -25,6 +27,10 @@ CAN_LOOK_UP_FIELD: Final = "can_look_up"
 RESTORED_PARAMETER: Final = "quorumlog_restored"
 RESTORED_FIELD: Final = "restored_unix_s"
 """When the cluster was resumed after a restore."""
+HEADER: Final = "x-quorumlog-redelivery"
+HEADER_PARAMETERS: Final[tuple[str, ...]] = (CAN_LOOK_UP_PARAMETER, RESTORED_PARAMETER)
+"""A signed call has these in `HEADER`. In its query they would change the `webhook-id` of a redelivery, and a
+receiver that deduplicates by it would do the work twice. They need no signature: they only cause refusals."""
 COMMITTED_FIELD: Final = "committed_digest"
 """In the submit of a message: the digest of the attempt whose local transaction has committed."""
 
@@ -34,6 +40,21 @@ BEFORE_RESTORE: Final = f"its {ID_REUSED} the cluster was restored; {WORK_STANDS
 """The message with which a barrier refuses to undo or repeat that work."""
 
 _ATTEMPT: Final = "; the same fingerprint had "
+
+
+def query_and_headers(params: Mapping[str, str], *, is_signed: bool) -> tuple[dict[str, str], dict[str, str]]:
+    """Divide the parameters of a call between its query and its headers."""
+    query = dict(params)
+    moved = {name: query.pop(name) for name in HEADER_PARAMETERS if is_signed and name in query}
+    return query, {HEADER: urlencode(moved)} if moved else {}
+
+
+def header_parameters(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return the parameters that `query_and_headers` has put into the headers."""
+    if isinstance(headers, dict):  # the mappings of frameworks are case-insensitive already
+        headers = {name.lower(): value for name, value in headers.items()}
+    text = headers.get(HEADER)
+    return {name: value for name, value in parse_qsl(text) if name in HEADER_PARAMETERS} if text else {}
 
 
 def attempt_refusal(digest: str, earlier: str) -> str:

@@ -25,7 +25,7 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from ..errors import NotVerified
-from . import webhooks
+from . import redeliveries, webhooks
 
 SECRET_VARIABLE: Final = "QUORUMLOG_SIGNING_SECRET"  # noqa: S105 - the name of the variable
 MODE_VARIABLE: Final = "QUORUMLOG_SIGNING_MODE"
@@ -178,8 +178,14 @@ def verify_call(
     try:
         _check_id(webhooks.verify(keys, headers, body, time.time()), method, path, _pairs(query))
     except NotVerified as error:
-        return reject(query, str(error))
-    return _marked(query)
+        reject(query, str(error))
+    return _marked(with_header_parameters(query, headers))
+
+
+def with_header_parameters(query: Mapping[str, Any], headers: Mapping[str, str]) -> Mapping[str, Any]:
+    """Return the query with the parameters that a signed call has in a header. This does not verify it."""
+    more = redeliveries.header_parameters(headers)
+    return _as_dict(query) | more if more else query
 
 
 def reject(query: Mapping[str, Any], reason: str) -> VerifiedQuery:
@@ -219,7 +225,11 @@ def _pairs(query: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def _marked(query: Mapping[str, Any]) -> VerifiedQuery:
+    return VerifiedQuery(_as_dict(query))
+
+
+def _as_dict(query: Mapping[str, Any]) -> dict[str, Any]:
     values: dict[str, list[str]] = {}
     for name, value in _pairs(query):
         values.setdefault(name, []).append(value)
-    return VerifiedQuery({name: each[0] if len(each) == 1 else each for name, each in values.items()})
+    return {name: each[0] if len(each) == 1 else each for name, each in values.items()}

@@ -10,7 +10,13 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
 
-from .._protocol.signing import Secrets, configured_keys, needs_verification, verify_call
+from .._protocol.signing import (
+    Secrets,
+    configured_keys,
+    needs_verification,
+    verify_call,
+    with_header_parameters,
+)
 from ..databases import Source, check_source
 from ..errors import NotVerified, Refused
 from ..io import BlockingIo, LoopIo, run
@@ -88,12 +94,14 @@ class Call:
 
     def _verify(self, secrets: Secrets) -> Response | None:
         """Verify the call if this service has a secret. Return the response if that fails."""
+        method, path, headers = self.head()
         if needs_verification(self.query, secrets):
-            method, path, headers = self.head()
             try:
                 self.query = verify_call(method, path, self.query, headers, self.body, signing_secret=secrets)
             except NotVerified as error:
                 return unauthorized(error)
+        else:  # its sender may sign all the same
+            self.query = with_header_parameters(self.query, headers)
         return None
 
     @contextmanager

@@ -73,7 +73,9 @@ class Redelivery:
                 raise held_rollback(self._gid, f"It waits to compensate step {step.id}") from None
             if is_undo and is_reuse_refusal(text, digest):
                 raise self.held(f"{_named(step)} was not compensated") from None
-            if earlier and (NO_RECORD in text or is_reuse_refusal(text, earlier)):
+            if earlier and is_reuse_refusal(text, earlier):
+                raise self.held(f"{_named(step)} may have run with the new arguments") from None
+            if earlier and NO_RECORD in text:
                 raise self.held(f"{_named(step)} was not done by that attempt") from None
             if earlier or not (reported := earlier_digest_in(text, digest)):
                 raise
