@@ -70,6 +70,7 @@ SUITES: Final = {
     "upgrades": Suite(
         tests="compatibility/",
         sources="proto/ raft/storage/ raft/transport/ kvstore/storage/ coordinator/storage/",
+        distribution="loadfile",  # or all workers would wait for the fixed ports of the stored data
     ),
     "docs": Suite(
         tests="docs/ style/ suites/",

@@ -9,6 +9,7 @@ this: this program replaces some of its functions before it starts.
 import sys
 from typing import Any
 
+import quorumlog_server.member.process  # noqa: F401 - its modules must import the real CommandKind
 from kvstore import commands
 from kvstore.commands import CommandKind
 from kvstore.interpreter import Interpreter
