@@ -25,6 +25,8 @@ from quorumlog_cli.testing.exchanges import Interceptor
 
 SHUTDOWN_S: Final = 0.1
 """How long calls in flight may delay the end of the cluster."""
+HEADER_BYTES_MAX: Final = 1 << 20
+"""As in Go's HTTP server. aiohttp's default would reject a long token that the service accepts."""
 
 _HOP_BY_HOP: Final = frozenset({"connection", "keep-alive", "transfer-encoding", "expect", "upgrade"})
 
@@ -57,9 +59,11 @@ class ParticipantLinks:
             cookie_jar=aiohttp.DummyCookieJar(),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             auto_decompress=False,
+            max_field_size=HEADER_BYTES_MAX,
         )
         self._resources.push_async_exit(service)
-        server = web.Server(partial(self._handle, service, port), access_log=None, auto_decompress=False)
+        handle = partial(self._handle, service, port)
+        server = web.Server(handle, access_log=None, auto_decompress=False, max_field_size=HEADER_BYTES_MAX)
         runner = web.ServerRunner(server, shutdown_timeout=SHUTDOWN_S)
         await runner.setup()
         self._resources.push_async_callback(runner.cleanup)

@@ -110,11 +110,27 @@ async def test_an_action_is_held_only_if_a_compensation_can_follow(transaction, 
     for op in ops:
         await service.call(op)
     await service.call("action", gid="message", kind="msg")
+    await service.injector.end()
     events = service.injector.events.noted
     found = cases_at(events, events, size=3, timeout_s=60, kinds=Options(faults="all", partitions=True).kinds)
     cases = [case for case, reason in found if not reason]
     assert [case.kind for case in cases] == [*["lost response"] * len(events), *kinds]
     assert all(Case.parse(str(case)) == case for case in cases)
+
+
+@pytest.mark.parametrize(
+    ("kind", "undos", "reason"),
+    [("xa", [], "gets no rollback"), ("workflow", [""], "has no compensation"), ("workflow", [URL, ""], "")],
+)
+async def test_xa_and_a_post_without_an_undo_are_not_held(kind, undos, reason):
+    service = Service()
+    await service.call("action", kind=kind)
+    entries = [{"id": "01", "type": "post", "undo": undo} for undo in undos]
+    service.injector.transactions.note({"commands": [{"gid": "g", "entries": entries}]})
+    await service.injector.end()
+    events = service.injector.events.noted
+    [found] = {why for _, why in cases_at(events, events, size=1, timeout_s=60, kinds=ACTION_KINDS)}
+    assert found.endswith(reason) if reason else not found
 
 
 async def test_a_block_hides_only_the_calls_of_its_own_transactions():
@@ -153,13 +169,16 @@ async def links():
 async def test_the_proxy_changes_nothing_that_is_signed(links, status):
     body, received = gzip.compress(b"{}"), []
     head = b"POST /a%2Fb//%7e?gid=a%2Bb&trans_type=saga&branch_id=01&op=action HTTP/1.1\r\nHost: proxy\r\n"
+    long_header = b"X-Token: %s\r\n" % (b"x" * 20_000)
+    head += long_header
     head += b"Content-Encoding: gzip\r\nContent-Length: %d\r\nConnection: close\r\n\r\n" % len(body)
 
     async def serve(reader, writer):
         with closing(writer):
             received.append(await reader.readuntil(body))
             if status:
-                writer.write(b"HTTP/1.0 307 Moved\r\nLocation: /b\r\nContent-Encoding: gzip\r\n\r\n" + body)
+                writer.write(b"HTTP/1.0 307 Moved\r\n" + long_header)
+                writer.write(b"Location: /b\r\nContent-Encoding: gzip\r\n\r\n" + body)
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         direct = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"

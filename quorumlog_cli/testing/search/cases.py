@@ -69,7 +69,7 @@ class Event(NamedTuple):
     is not allowed to see them."""
     source: Source = "request"
     step: Step = Step()
-    """Of a call."""
+    """Of a call, once its run has ended. A workflow may record a step only after its call."""
 
     def suits(self, kind: Kind) -> bool:
         if kind == "abandoned write" and not self.request.written_keys:
@@ -190,6 +190,8 @@ def _sides(size: int, zones: Sequence[str]) -> list[tuple[str, ...]]:
 def _why_not_held(kind: Kind, event: Event, events: Sequence[Event]) -> str:
     action, step = event.request, event.step
     assert isinstance(action, Call)
+    if action.trans_type == "xa":
+        return "an XA branch that its service has not registered gets no rollback"
     if not step.has_compensation:
         return "the step has no compensation"
     if step.has_check_back:

@@ -81,8 +81,11 @@ class Injector(Interceptor):
         """Ends a fault that lasts for some time."""
 
     async def end(self) -> None:
-        """Cut the fault short."""
+        """Cut the fault short, and add its step to each call."""
         self.is_armed = False
+        for index, event in enumerate(self.events.noted):
+            if isinstance(event.request, Call):
+                self.events.noted[index] = event._replace(step=self.transactions.step_of(event.request))
         self._unanswerable.clear()
         if self._lasting is not None:
             self._lasting.cancel()
@@ -164,7 +167,7 @@ class Injector(Interceptor):
         if not call.gid:
             self.plain_requests += not self.events.pauses
         elif event := self.events.at_call(call):
-            self.events.note(event := event._replace(step=self.transactions.step_of(call)))
+            self.events.note(event)
             if self._case is not None and self._case.is_at(event):
                 self._inject_at_call(self._case, event, call)
         forward = partial(self._timeline.call, call, forward)
@@ -194,7 +197,7 @@ class Injector(Interceptor):
             self.fault = LostReply(call, self._timeline, self._limit_s)
         else:
             kind = LateAction if case.kind == "late action" else LostAction
-            hold_s = self._hold_s if event.step.can_give_up else 0
+            hold_s = self._hold_s if self.transactions.step_of(call).can_give_up else 0
             self.fault = kind(call, self._timeline, self._limit_s, hold_s)
         self._start(event, self.fault.run())
 

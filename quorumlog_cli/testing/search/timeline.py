@@ -13,6 +13,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from kvstore.checking.describe import data_text, shown
+from kvstore.key_ranges import RESERVED_PREFIX
 from quorumlog_cli.testing.calls import Call, Forward, Reply
 from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.exchanges import Conversation, Exchange
@@ -29,8 +30,6 @@ REPEATS_SHOWN: Final = 3
 """Of a line that recurs, as when a client polls."""
 
 _FAULT: Final = "FAULT"
-_COORDINATOR_PREFIX: Final = b"quorumlog/tx/"
-"""The coordinator's own writes would crowd out the calls."""
 
 
 @dataclass
@@ -113,10 +112,11 @@ class Timeline:
         return list(map(str, excerpt))
 
     def _with_changes(self, changes: Changes) -> Iterator[Line]:
+        # The coordinator's own writes would crowd out the calls.
         revisions = [
             revision
             for revision in sorted(changes, reverse=True)
-            if not all(each.kv.key.startswith(_COORDINATOR_PREFIX) for each in changes[revision])
+            if not all(each.kv.key.startswith(RESERVED_PREFIX) for each in changes[revision])
         ]
 
         def up_to(revision: int) -> Iterator[Line]:

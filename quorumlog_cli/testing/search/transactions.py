@@ -14,7 +14,7 @@ _URL_FIELDS: Final = ("confirm", "cancel", "url")
 
 
 class Step(NamedTuple):
-    """What can follow an action that fails. The defaults are for all but sagas."""
+    """What can follow an action that fails. The defaults are those of a try."""
 
     has_compensation: bool = True
     has_check_back: bool = False
@@ -49,6 +49,8 @@ class Transactions:
         for entry in _objects(fields.get("entries")):  # of a workflow's journal
             if entry.get("type") == "post":
                 urls += entry.get("name"), entry.get("undo")
+                branch = gid, str(entry.get("id"))
+                self._steps.setdefault(branch, Step(has_compensation=bool(entry.get("undo"))))
         for url in urls:
             with suppress(ValueError):
                 if (parts := urlsplit(str(url))).scheme in ("http", "https"):
