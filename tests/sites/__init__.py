@@ -1,11 +1,10 @@
 """Every feature, under every ack policy, in every condition of a cluster in two sites, on virtual time.
 
-    cluster.py       real nodes, stores and coordinators, with their default timing and real data directories
+    cluster.py       real members on the machines of tests/cluster_simulator, with their default timing
     conditions.py    what happens to the cluster
     features.py      what clients do meanwhile, and what they may be told
     planted_bugs.py  bugs that these tests must find
 
 A new feature or condition meets all the others as soon as it is in its list. Faults are scripted here, so
-that a test can tell how long something may take. tests/kvstore/simulation has random ones. In both, the real
-client reaches the members through tests/support/kvstore/channel.py.
+that a test can tell how long something may take. tests/cluster_simulator has random ones.
 """

@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from kvstore.server import ack_status
 from raft import OnTimeout
-from tests.sites.cluster import ONE_WAY_S, peer_urls
+from tests.cluster_simulator.world.machine import peer_urls
+from tests.sites.cluster import ONE_WAY_S
 
 
 class Condition(NamedTuple):
@@ -76,41 +77,41 @@ async def leader_moves_in_outage(sites):
 
 
 async def leader_dies(sites):
-    await sites.kill("n1")
+    sites.kill("n1")
     await asyncio.sleep(8)
-    await sites.start("n1")
+    sites.start("n1")
 
 
 async def replacement(sites):
     old_id = sites.running["n3"].node.node_id
-    await sites.kill("n3")
+    sites.kill("n3")
     await asyncio.sleep(timeout_s(sites) + 2)
     async with sites.client() as client:
         added = await client.member_replace(old_id, peer_urls("n3"))
     await asyncio.sleep(3)
     check_status(sites, f"unmet: {added.member.member_id:x} is down")
-    await sites.join("n3", added.member.member_id)
+    await sites.join("n3")
 
 
 async def lost_site(sites):
     """Follow docs/operations/two-data-centres.md."""
     sites.is_cut = True
     await asyncio.sleep(timeout_s(sites) + 4)
-    await sites.kill(*sites.running)
+    sites.kill(*sites.running)
     sites.force_new_cluster("n3")
     is_safe = sites.policy.is_on and sites.policy.on_timeout is OnTimeout.FAIL
     assert sites.report["may_lack_acknowledged_writes"] is not is_safe
     if not is_safe:
         await asyncio.sleep(lock_ttl_s(sites))
     sites.is_cut = False
-    await sites.start("n3")
+    sites.start("n3")
     await sites.ready()
-    await sites.leader.coordinator.resume("operator")
+    await sites.leader.process.spawn(sites.leader.coordinator.resume("operator"))
     await asyncio.sleep(5)
     async with sites.client() as client:
         for name in ("n1", "n2"):
             added = await client.member_add(peer_urls(name), is_learner=True)
-            await sites.join(name, added.member.member_id)
+            await sites.join(name)
             await asyncio.sleep(2)
             await client.member_promote(added.member.member_id)
     check_status(sites, "suspended")

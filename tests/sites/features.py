@@ -7,14 +7,13 @@ import itertools
 import random
 from contextlib import aclosing, contextmanager, suppress
 
-from coordinator.acks import Verdict
-from coordinator.errors import CoordinatorError
-from coordinator.transaction import Branch, Options, Status, Transaction
 from kvstore.client import ClientError, LeaseLost
 from kvstore.client.connection import Method
 from kvstore.pb import election_pb2, lock_pb2, rpc_pb2
+from quorumlog import Coordinator, Saga, TransactionError
 from raft import AckState, OnTimeout, WaitPoint
-from tests.sites.cluster import ZONES, now_s, until
+from tests.cluster_simulator.world.loop import now_s, until
+from tests.sites.cluster import ZONES
 from tests.sites.conditions import check_status, lock_ttl_s, timeout_s
 
 LOCK = Method("/v3lockpb.Lock/Lock", lock_pb2.LockResponse, True)
@@ -64,7 +63,7 @@ class Trial:
     def writing(self):
         try:
             yield
-        except (ClientError, CoordinatorError) as error:
+        except (ClientError, TransactionError) as error:
             assert self.may_fail, f"a write failed: {error}"
 
 
@@ -217,32 +216,20 @@ async def roles(trial, client):
 
 
 async def sagas(trial, client):
-    sites, acknowledged = trial.sites, []
-
-    async def submit(coordinator, gid):
-        urls = dict.fromkeys(("action", "compensate"), "http://shop")
-        steps = [Branch(branch, urls, "{}") for branch in ("01", "02")]
-        with trial.writing():
-            await coordinator.submit(Transaction(gid, "saga", Status.PREPARED, 0, 0, Options(), steps))
-            ack = await coordinator.ack_barrier()
-            if ack is not None and ack.verdict is Verdict.UNKNOWN and not trial.condition.meets_policy:
-                ack = await coordinator.ack_barrier()  # the library retries
-            assert ack is None or ack.allows_success or trial.may_fail, f"a write failed: {ack}"
-            if ack is None or ack.allows_success:
-                acknowledged.append((gid, ack is not None and ack.verdict is Verdict.MET))
-
+    sites, acknowledged, url = trial.sites, [], f"{trial.sites.participant.url}/done"
     async for number in trial.rounds(0.5):
         if member := sites.running.get("n2") or sites.leader:
-            submitting = member.run(submit(member.coordinator, f"saga-{number}"))
-            await asyncio.wait([submitting])
-            if not submitting.cancelled():
-                submitting.result()
+            saga = Saga(gid=f"saga-{number}").step(url, compensate=url).step(url, compensate=url)
+            async with Coordinator(member.coordinator_url) as coordinator:
+                with trial.writing():
+                    ack = await coordinator.submit(saga)
+                    acknowledged.append((saga.gid, sites.policy.is_on and not ack.is_degraded))
     assert acknowledged
     for gid, is_met in acknowledged:
         if is_met or not trial.may_lose:
             await sites.leader.coordinator.wait(gid, 60)
             assert (await sites.leader.coordinator.get(gid)).status.value == "succeed", "a saga is lost"
-            assert sites.calls[gid] == {"01", "02"}
+            assert sites.participant.steps[gid, "action"] == {"01", "02"}
 
 
 FEATURES = (

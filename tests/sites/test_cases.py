@@ -6,19 +6,21 @@ import asyncio
 import re
 from contextlib import aclosing
 from itertools import pairwise
+from unittest import mock
 
 import pytest
 
-import ngrpc
 from kvstore import CommandKind
 from kvstore.client import AckSettings, AckWish, Client, ClientError, HistoryCompacted, LeaseLost, PolicyUnmet
 from kvstore.client.connection import Method
 from kvstore.pb import lock_pb2, rpc_pb2
+from ngrpc import ServerContext
 from quorumlog_cli.doctor.acks import diagnose_acks
 from quorumlog_server.member.cluster_view import ClusterView
 from quorumlog_server.monitoring.acks import ack_metrics
 from raft import AckPolicy
-from tests.sites.cluster import peer_urls, run_sites
+from tests.cluster_simulator.world.machine import peer_urls
+from tests.sites.cluster import run_sites
 from tests.sites.features import LOCK, ROLE_ADD
 from tests.sites.policies import DEGRADE, FAIL, POLICIES
 from tests.support import ROOT
@@ -36,8 +38,8 @@ def under(policy):
             async with sites.client() as client:
                 await case(sites, client)
 
-        def test(tmp_path):
-            run_sites(tmp_path, policy, work)
+        def test():
+            run_sites(policy, work)
 
         return test
 
@@ -45,9 +47,9 @@ def under(policy):
 
 
 async def fail_over(sites):
-    await sites.kill(*sites.running)
+    sites.kill(*sites.running)
     sites.force_new_cluster("n3")
-    await sites.start("n3")
+    sites.start("n3")
     await sites.ready()
 
 
@@ -110,8 +112,8 @@ async def test_a_suspended_policy_is_reported_until_an_operator_decides(sites, c
     assert finding.is_urgent and "`quorumlog ack set --require zone:2`" in finding.advice
     assert metrics(sites.leader)["quorumlog_ack_policy_suspended"] == 1
     await client.ack_set(AckSettings(replicas=0, rules=()))
-    await sites.kill("n3")
-    await sites.start("n3")
+    sites.kill("n3")
+    sites.start("n3")
     await sites.ready()
     assert not await doctor(client, "n3")
 
@@ -270,15 +272,18 @@ async def test_a_waiter_obeys_a_policy_that_was_set_while_it_waited(sites, clien
     await waiting
 
 
-@pytest.mark.skipif(ngrpc.WHY_GRPCIO is not None, reason="only ngrpc has direct calls")
 @under(FAIL)
 async def test_small_requests_take_the_fast_path(sites, client):
-    await client.get("a")
-    assert (await client.put("a", "")).ack.met == "yes", "trailers arrive"
-    await client.get_prefix("a")
-    await client.put("a", "", ack=AckWish(replicas=1))
-    assert sites.answered["Range on the fast path"] == 2
-    assert sites.answered["Put on the fast path"] == sites.answered["Put on the general path"] == 1
+    await client.put("first", "")
+    with mock.patch.object(
+        ServerContext, "_run", autospec=True, side_effect=ServerContext._run
+    ) as general_path:
+        await client.get("a")
+        assert (await client.put("a", "")).ack.met == "yes", "trailers arrive"
+        await client.get_prefix("a")
+        assert not general_path.called
+        await client.put("a", "", ack=AckWish(replicas=1))
+        assert general_path.called
 
 
 @under(FAIL)
@@ -295,12 +300,12 @@ async def test_a_retried_revocation_waits_for_the_policy_like_the_first(sites, c
     sites.is_cut = True
     revoking = asyncio.create_task(client.lease_revoke(lease_id))
     await asyncio.sleep(0.2)
-    sites.running["n1"].server.kill()
+    sites.running["n1"].reset_clients()
     with pytest.raises(PolicyUnmet):
         await revoking
 
 
-def test_a_member_with_outdated_users_does_not_refuse_a_new_one(tmp_path):
+def test_a_member_with_outdated_users_does_not_refuse_a_new_one():
     async def work(sites):
         sites.is_cut = True
         for command in user("new"):
@@ -313,7 +318,7 @@ def test_a_member_with_outdated_users_does_not_refuse_a_new_one(tmp_path):
             client._calls._prefer(client._calls._connections["n3:2379"])
             await client.member_list()
 
-    run_sites(tmp_path, AckPolicy(), work, has_users=True)
+    run_sites(AckPolicy(), work, has_users=True)
 
 
 @under(AckPolicy())
@@ -323,5 +328,5 @@ async def test_serializable_pages_go_on_at_a_member_that_is_behind(sites, client
     async with sites.client(["n1", "n3"]) as reader:
         pages = reader.range_pages("a", "c", page_keys=1, serializable=True)
         await anext(pages)
-        await sites.kill("n1")
+        sites.kill("n1")
         assert [kv.key async for page in pages for kv in page] == [b"b"]

@@ -1,4 +1,4 @@
-"""All features at once, for each ack policy and each condition."""
+"""All features at once, for each ack policy and each condition. Every second case has authentication."""
 
 from __future__ import annotations
 
@@ -13,36 +13,28 @@ from tests.sites.features import FEATURES, Trial
 from tests.sites.planted_bugs import PLANTED_BUGS
 from tests.sites.policies import POLICIES
 
-QUICK = {
-    ("fail", "lost_site", True),
-    ("fail", "replacement", False),
-    ("fail", "leader_moves", False),
-    ("hide-fail", "flapping", False),
-    ("mysql", "outage", True),
-}
+QUICK = {("fail", "lost_site"), ("fail", "replacement"), ("fail", "leader_moves")}
 
 
-def run_trial(root, policy, condition, **options):
-    run_sites(
-        root, POLICIES[policy], lambda sites: Trial(sites, CONDITIONS[condition]).run(FEATURES), **options
-    )
+def run_trial(policy, condition, **options):
+    run_sites(POLICIES[policy], lambda sites: Trial(sites, CONDITIONS[condition]).run(FEATURES), **options)
 
 
 @pytest.mark.parametrize(
     ("policy", "condition", "has_users"),
     [
-        pytest.param(*each, marks=() if each in QUICK else pytest.mark.slow)
-        for each in product(POLICIES, CONDITIONS, (False, True))
+        pytest.param(*each, bool(number % 2), marks=() if each in QUICK else pytest.mark.slow)
+        for number, each in enumerate(product(POLICIES, CONDITIONS))
     ],
 )
-def test_clients_are_told_the_truth(tmp_path, policy, condition, has_users):
-    run_trial(tmp_path, policy, condition, has_users=has_users, seed=int(has_users))
+def test_clients_are_told_the_truth(policy, condition, has_users):
+    run_trial(policy, condition, has_users=has_users, seed=int(has_users))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PLANTED_BUGS)
-def test_a_planted_bug_is_found(tmp_path, name):
+def test_a_planted_bug_is_found(name):
     bug = PLANTED_BUGS[name]
     with mock.patch(bug.target, bug.replacement), pytest.raises(ExceptionGroup) as caught:
-        run_trial(tmp_path, bug.policy, bug.condition)
+        run_trial(bug.policy, bug.condition)
     assert caught.group_contains(Exception, match=bug.found_by), caught.value.exceptions

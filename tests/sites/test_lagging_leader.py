@@ -13,13 +13,14 @@ from kvstore.pb.history_pb2 import HistoryReadableRequest
 from kvstore.server.kv import KvService
 from kvstore.server.maintenance import MaintenanceService
 from raft import AckPolicy
-from tests.sites.cluster import Member, Sites, now_s, run_sites
+from tests.cluster_simulator.world.loop import now_s
+from tests.cluster_simulator.world.machine import Machine
+from tests.sites.cluster import Sites, run_sites
 from tests.support.kvstore.auth import user
-from tests.support.kvstore.channel import Channel
 from tests.support.kvstore.replicas import LocalCall, command_of
 
 
-def hold_back(member: Member, seconds: float) -> None:
+def hold_back(member: Machine, seconds: float) -> None:
     """Let a member apply nothing for a while."""
     applier = member.node._components.applier
     applier.is_suspended = True
@@ -45,7 +46,7 @@ async def activate(sites: Sites) -> None:
 
 @pytest.mark.parametrize(("change", "refusal"), [(enable, "user name is empty"), (activate, "space")])
 @pytest.mark.parametrize(("name", "lag_s"), [("n1", 3), ("n2", 0.9)], ids=["leader", "follower"])
-def test_an_acknowledged_restriction_is_enforced(tmp_path, change, refusal, name, lag_s) -> None:
+def test_an_acknowledged_restriction_is_enforced(change, refusal, name, lag_s) -> None:
     async def script(sites: Sites) -> None:
         await add_root(sites)
         async with sites.client([name]) as lagging:
@@ -56,21 +57,21 @@ def test_an_acknowledged_restriction_is_enforced(tmp_path, change, refusal, name
                 await lagging.put("after")
             assert sites.running[name].store.get_nowait(b"after") is None
 
-    run_sites(tmp_path, AckPolicy(), script)
+    run_sites(AckPolicy(), script)
 
 
-def test_a_stuck_follower_does_not_prevent_it(tmp_path, caplog) -> None:
+def test_a_stuck_follower_does_not_prevent_it(caplog) -> None:
     async def script(sites: Sites) -> None:
         await add_root(sites)
         hold_back(sites.running["n2"], 20)
         await enable(sites)
         assert not sites.running["n2"].store.auth.is_enabled
+        assert f"member {sites.running['n2'].node.node_id:x} has not confirmed" in caplog.text
 
-    run_sites(tmp_path, AckPolicy(), script)
-    assert "member 2 has not confirmed" in caplog.text
+    run_sites(AckPolicy(), script)
 
 
-def test_a_stuck_leader_is_reported(tmp_path) -> None:
+def test_a_stuck_leader_is_reported() -> None:
     async def script(sites: Sites) -> None:
         await add_root(sites)
         hold_back(sites.leader, 20)
@@ -78,10 +79,10 @@ def test_a_stuck_leader_is_reported(tmp_path) -> None:
             await enable(sites)
         assert caught.value.applied == "yes"
 
-    run_sites(tmp_path, AckPolicy(), script)
+    run_sites(AckPolicy(), script)
 
 
-def test_the_leader_knows_acknowledged_leases_and_revisions(tmp_path) -> None:
+def test_the_leader_knows_acknowledged_leases_and_revisions() -> None:
     async def script(sites: Sites) -> None:
         async with sites.client(["n3"]) as follower, sites.client(["n1"]) as leader:
 
@@ -104,25 +105,26 @@ def test_the_leader_knows_acknowledged_leases_and_revisions(tmp_path) -> None:
             _, revision = await write()
             assert (await leader.range("key", revision=revision)).kvs[0].mod_revision == revision
 
-    run_sites(tmp_path, AckPolicy(), script)
+    run_sites(AckPolicy(), script)
 
 
 def read_at(revision: int) -> pb.RangeRequest:
     return pb.RangeRequest(key=b"key", revision=revision, serializable=True)
 
 
-def call(member: Member, path: str, request):
+async def call(member: Machine, path: str, request):
     """Call without retries, as etcd's STM does."""
-    return Channel(lambda: member.server).unary_unary(path)(request.SerializeToString(), timeout=30)
+    async with ngrpc.insecure_channel(member.endpoint) as channel:
+        return await channel.unary_unary(path)(request.SerializeToString(), timeout=30)
 
 
-async def stream(member: Member, request: pb.RangeRequest) -> bytes:
+async def stream(member: Machine, request: pb.RangeRequest) -> bytes:
     pages = KvService(member.context).range_stream(request, LocalCall())
     return b"".join([page.SerializeToString() async for page in pages])
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"], ids=["leader", "follower"])
-def test_every_request_can_use_an_acknowledged_revision(tmp_path, name) -> None:
+def test_every_request_can_use_an_acknowledged_revision(name) -> None:
     async def script(sites: Sites) -> None:
         member = sites.running[name]
         async with sites.client(["n3"]) as follower:
@@ -133,7 +135,7 @@ def test_every_request_can_use_an_acknowledged_revision(tmp_path, name) -> None:
         assert member.store.revision < revision, "it does not lag"
         read = {"request_range": read_at(revision)}
         txns = [read], [{"request_txn": {"success": [read]}}], [read, {"request_put": {"key": b"other"}}]
-        watch = Channel(lambda: member.server).stream_stream("/etcdserverpb.Watch/Watch")()
+        watch = sites.channels[name].stream_stream("/etcdserverpb.Watch/Watch")()
         create = pb.WatchRequest(create_request={"key": b"key", "start_revision": revision})
         await watch.write(create.SerializeToString())
         assert pb.WatchResponse.FromString(await watch.read()).created
@@ -148,11 +150,11 @@ def test_every_request_can_use_an_acknowledged_revision(tmp_path, name) -> None:
         watch.cancel()
         assert all(b"new" in reply for reply in replies)
 
-    run_sites(tmp_path, AckPolicy(), script)
+    run_sites(AckPolicy(), script)
 
 
 @pytest.mark.parametrize("leader", ["n1", "n3"], ids=["follower", "leader"])
-def test_an_unknown_revision_is_refused_promptly(tmp_path, leader) -> None:
+def test_an_unknown_revision_is_refused_promptly(leader) -> None:
     async def script(sites: Sites) -> None:
         await sites.lead(leader)
         for is_cut, limit_s in (False, 0.5), (True, 2.5), (True, 0.01):
@@ -161,10 +163,10 @@ def test_an_unknown_revision_is_refused_promptly(tmp_path, leader) -> None:
                 await call(sites.running["n3"], "/etcdserverpb.KV/Range", read_at(1000))
             assert now_s() - began_s < limit_s
 
-    run_sites(tmp_path, AckPolicy(), script)
+    run_sites(AckPolicy(), script)
 
 
-def test_a_stuck_member_lets_the_client_try_another(tmp_path) -> None:
+def test_a_stuck_member_lets_the_client_try_another() -> None:
     async def script(sites: Sites) -> None:
         hold_back(sites.running["n2"], 20)
         revision = await sites.leader.node.propose(command_of(pb.PutRequest(key=b"key")))
@@ -172,4 +174,4 @@ def test_a_stuck_member_lets_the_client_try_another(tmp_path) -> None:
             await call(sites.running["n2"], "/etcdserverpb.KV/Range", read_at(revision))
         assert caught.value.code().name == "UNAVAILABLE"
 
-    run_sites(tmp_path, AckPolicy(), script)
+    run_sites(AckPolicy(), script)

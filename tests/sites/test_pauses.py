@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import asynccontextmanager
 
 import pytest
 
 from raft import AckPolicy, AckRequirement
-from tests.sites.cluster import now_s, run_sites
+from tests.cluster_simulator.world.disk import JOB_S
+from tests.cluster_simulator.world.loop import now_s
+from tests.sites.cluster import run_sites
 
 POLICY = AckPolicy(AckRequirement(replicas=1), wait_timeout_ms=20_000)
 PAUSE_S_MAX = 3.0
@@ -18,9 +21,9 @@ SICK, MAJORITY = "n3", ("n1", "n2")
 
 @asynccontextmanager
 async def killed(sites):
-    await sites.kill(SICK)
+    sites.kill(SICK)
     yield
-    await sites.start(SICK)
+    sites.start(SICK)
 
 
 @asynccontextmanager
@@ -32,11 +35,10 @@ async def cut_off(sites):
 
 @asynccontextmanager
 async def hung_disk(sites):
-    sites.disks[SICK].clear()
-    try:
-        yield
-    finally:
-        sites.disks[SICK].set()
+    disk = sites.running[SICK].disk
+    disk.job_s = math.inf
+    yield
+    disk.job_s = JOB_S
 
 
 async def keep_calling(client, seconds):
@@ -51,7 +53,7 @@ async def keep_calling(client, seconds):
 @pytest.mark.slow
 @pytest.mark.parametrize("leader", [SICK, MAJORITY[0]], ids=["leader", "follower"])
 @pytest.mark.parametrize("trouble", [killed, cut_off, hung_disk])
-def test_calls_pause_only_briefly(tmp_path, trouble, leader):
+def test_calls_pause_only_briefly(trouble, leader):
     async def work(sites):
         await sites.lead(leader)
         async with (
@@ -66,4 +68,4 @@ def test_calls_pause_only_briefly(tmp_path, trouble, leader):
                 await asyncio.sleep(2 * TTL_S)
             await calling
 
-    run_sites(tmp_path, POLICY, work)
+    run_sites(POLICY, work)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, Final
 
@@ -58,6 +58,7 @@ def change_from(event: WatchEvent) -> Change:
 class Watch:
     """A watch that continues at another member now and then, and sometimes reads slowly."""
 
+    connect: Callable[[Sequence[str]], Client] = Client
     stays: Sequence[int] = (1, 30, 300, 3000)
     """For how many revisions it may stay at a member."""
     rests = 0.001
@@ -90,7 +91,7 @@ class Watch:
         while True:
             endpoints = self._random.sample(self._endpoints, len(self._endpoints))
             try:
-                async with Client(endpoints) as client:
+                async with self.connect(endpoints) as client:
                     await self._read(client, self._random.choice(self.stays))
                 self._told.counts["watches continued at another member"] += 1
                 await asyncio.sleep(self._random.uniform(0, self.away_s_max))
@@ -129,6 +130,9 @@ class Watch:
 class Worker:
     """Does one kind of work again and again, until it is told to stop."""
 
+    connect: Callable[[Sequence[str]], Client] = Client
+    rest_s = PAUSE_S
+
     def __init__(self, endpoints: Sequence[str], told: Told, seed: str) -> None:
         self.endpoints = endpoints
         self.told = told
@@ -136,7 +140,7 @@ class Worker:
         self.is_stopping = False
 
     async def run(self) -> None:
-        async with Client(self.random.sample(self.endpoints, len(self.endpoints))) as client:
+        async with self.connect(self.random.sample(self.endpoints, len(self.endpoints))) as client:
             while not self.is_stopping:
                 try:
                     await self.work(client)
@@ -146,7 +150,7 @@ class Worker:
                 except grpc.aio.AioRpcError as error:
                     self.told.counts[f"{type(self).__name__}: {error.code().name}"] += 1
                     await asyncio.sleep(AFTER_ERROR_S)
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(self.rest_s)
 
     async def work(self, client: Client) -> None:
         raise NotImplementedError
@@ -157,6 +161,7 @@ class Worker:
         """Write a new value to each key in one revision. Return whether the condition was true."""
         value = head + (b"%016x" % self.random.getrandbits(64)).ljust(VALUE_BYTES, b".")
         txn = Txn().then(*(Put(key, value) for key in keys))
+        newest = self.told.revision
         try:
             if compare is None and len(keys) == 1:
                 done: Any = await client.put(keys[0], value, timeout_s=CALL_S_MAX)
@@ -177,6 +182,8 @@ class Worker:
         self.told.answered(revision)
         has_written: bool = compare is None or done.succeeded
         if has_written:
+            if revision <= newest:
+                self.told.problems.append(f"a write got revision {revision} after {newest} was acknowledged")
             self.told.written += (Change(revision, key, value) for key in keys)
             self.told.counts["writes acknowledged"] += 1
         else:
@@ -203,6 +210,7 @@ class Writer(Worker):
         revision = found.header.revision
         if revision < newest:
             self.told.problems.append(f"a read saw revision {revision} after {newest} was acknowledged")
+        self.told.answered(revision)
         asked = [each for each in DATA_KEYS if each == key or key < each < end]
         values, keys = {kv.key: kv.value for kv in found.kvs}, [kv.key for kv in found.kvs]
         if keys != [each for each in asked if each in values]:

@@ -27,9 +27,14 @@ SUITES: Final = {
     ),
     "explorer": Suite(tests="explorer/", sources="raft/core/", workers=2),
     "store": Suite(
-        tests="kvstore/ sites/ powercut/ fuzz/",
+        tests="kvstore/ powercut/ fuzz/",
         sources="kvstore/ raft/ proto/",
         needs="fault-tools etcd",
+    ),
+    "clusters": Suite(
+        tests="cluster_simulator/ sites/",
+        sources="quorumlog_server/ kvstore/ raft/ ngrpc/ coordinator/",
+        workers=2,
     ),
     "members": Suite(
         tests="server/ process/",

@@ -49,8 +49,8 @@ def test_a_suite_names_only_what_exists(name):
     [
         ("docs/tour.md", "docs"),
         ("README.md", "docs"),
-        ("raft/core/raft.py", "raft explorer store members faults"),
-        ("coordinator/coordinator.py", "transactions workflows"),
+        ("raft/core/raft.py", "raft explorer store clusters members faults"),
+        ("coordinator/coordinator.py", "clusters transactions workflows"),
         ("tests/cli/test_typos.py", "cli"),
         ("tests/library/databases/test_xa.py", "databases"),
         ("tests/library/conftest.py", "transactions workflows databases"),

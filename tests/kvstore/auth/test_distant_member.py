@@ -16,9 +16,9 @@ from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.lock_pb2 import UnlockRequest
 from kvstore.server.calls import SESSION_KEY
 from raft import AckPolicy
-from tests.sites.cluster import ONE_WAY_S, Sites, now_s, run_sites, until
+from tests.cluster_simulator.world.loop import now_s, until
+from tests.sites.cluster import ONE_WAY_S, Sites, run_sites
 from tests.support.kvstore.auth import PASSWORD, READWRITE, grant, new_password, revoke, user
-from tests.support.kvstore.channel import Channel
 from tests.support.kvstore.replicas import GENERAL_PATH, command_of
 
 KEY = b"a/1"
@@ -50,7 +50,7 @@ class Ada:
 
     async def call(self, path: str, request, metadata=()) -> bytes:
         session = f"{self.member.node.cluster_id:016x}{1:016x}{1:016x}{next(self._sequence):016x}"
-        method = Channel(lambda: self.member.server).unary_unary(path)
+        method = self._sites.channels["n3"].unary_unary(path)
         metadata = (*metadata, *self._login, (SESSION_KEY, session))
         return await method(request.SerializeToString(), timeout=30, metadata=metadata)
 
@@ -67,7 +67,7 @@ async def commit(sites: Sites, *requests) -> None:
         await sites.leader.node.propose(command_of(request))
 
 
-def test_an_acknowledged_change_applies_to_every_later_write(tmp_path) -> None:
+def test_an_acknowledged_change_applies_to_every_later_write() -> None:
     async def script(sites: Sites) -> None:
         ada = Ada(sites)
         await commit(sites, LEASE)
@@ -92,11 +92,11 @@ def test_an_acknowledged_change_applies_to_every_later_write(tmp_path) -> None:
             assert await outcome_after(new_password("root"), write) == ("OK", 1), name
         assert await outcome_after(new_password("ada"), WRITES["fast path"]) == ("UNAUTHENTICATED", 0)
 
-    run_sites(tmp_path, AckPolicy(), script)
+    run_sites(AckPolicy(), script)
 
 
 @pytest.mark.parametrize("leader", ["n1", "n3"], ids=["at a follower", "at the leader"])
-def test_authentication_costs_no_round_trip(tmp_path, leader: str) -> None:
+def test_authentication_costs_no_round_trip(leader: str) -> None:
     async def script(sites: Sites) -> None:
         await sites.lead(leader)
         ada = Ada(sites)
@@ -114,10 +114,10 @@ def test_authentication_costs_no_round_trip(tmp_path, leader: str) -> None:
         assert anonymous["fast path"] == 1
         assert await round_trips(("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=7))) == 1
 
-    run_sites(tmp_path, AckPolicy(), script)
+    run_sites(AckPolicy(), script)
 
 
-def test_a_member_without_a_leader_reports_that_nothing_was_applied(tmp_path) -> None:
+def test_a_member_without_a_leader_reports_that_nothing_was_applied() -> None:
     async def script(sites: Sites) -> None:
         ada = Ada(sites)
         await ada.enable_authentication()
@@ -128,4 +128,4 @@ def test_a_member_without_a_leader_reports_that_nothing_was_applied(tmp_path) ->
                 await ada.call(*WRITES[name])
             assert ("quorumlog-applied", "no") in tuple(caught.value.trailing_metadata())
 
-    run_sites(tmp_path, AckPolicy(), script)
+    run_sites(AckPolicy(), script)

@@ -1,4 +1,4 @@
-"""A gRPC channel to a member in this process, for clusters on virtual time.
+"""A gRPC channel for unary calls to a store's handlers in this process, on virtual time.
 
 It replaces only ngrpc. The client library is on one side, and the handlers of the real gRPC server are on the
 other, so a request takes the fast path exactly when it would in production.
@@ -19,9 +19,6 @@ from kvstore.server.grpc_server import GrpcServerSettings, Handlers
 from ngrpc import StatusCode
 from ngrpc.handlers import HandlerCallDetails
 
-UNREAD_MAX = 4
-"""Flow control: a member waits while its client has this many unread replies of a stream."""
-
 
 def connecting_to(find_server):
     """Return a patch under which clients connect to `find_server(endpoint)`: a Server, or None if the member
@@ -38,22 +35,11 @@ def _call_soon(action, *arguments):
 class Server:
     """The client port of one process."""
 
-    def __init__(
-        self, methods, counts=None, *, run=asyncio.create_task, to_server=_call_soon, to_client=_call_soon
-    ):
-        """`run` starts a handler's task. `to_server` and `to_client` are the network: they schedule a
-        function at the other end, in order."""
+    def __init__(self, methods):
         self.gate = Gate(methods)
         self.handlers = Handlers(methods, self.gate, GrpcServerSettings().stalled_write_s)
-        self.counts = Counter() if counts is None else counts
+        self.counts = Counter()
         """How many calls each path has answered, under keys such as "Range on the fast path"."""
-        self.run, self.to_server, self.to_client = run, to_server, to_client
-        self.calls = {}
-
-    def kill(self):
-        """Reset all calls, including those that have not arrived yet. The caller ends their tasks."""
-        for call in [*self.calls]:
-            call.close(StatusCode.UNAVAILABLE, "connection reset by peer")
 
 
 class Channel:
@@ -69,14 +55,12 @@ class Channel:
             raise ConnectionRefusedError("connection refused")
 
     def unary_unary(self, path, request_serializer=bytes, response_deserializer=bytes):
-        def call(request=None, *, timeout=None, metadata=()):
+        def call(request, *, timeout=None, metadata=()):
             made = _ClientCall(request_serializer, response_deserializer, timeout)
             made.start(self._find_server(), path, request, metadata)
             return made
 
         return call
-
-    stream_stream = unary_unary
 
     async def close(self, grace):
         pass
@@ -86,30 +70,25 @@ class _ClientCall:
     def __init__(self, serialize, parse, timeout_s):
         self._serialize, self._parse, self.timeout_s = serialize, parse, timeout_s
         self.replies = asyncio.Queue()
-        """Messages, and at last EOF or an error."""
         self._trailers = None
 
     def start(self, server, path, request, metadata):
         if server is None:
             self.closed(StatusCode.UNAVAILABLE, "connection reset by peer")
             return
-        self._server, self._peer = server, _ServerCall(server, self, path, metadata)
-        self._send(_ServerCall.arrive, None if request is None else self._serialize(request))
+        self._peer = _ServerCall(server, self, path, metadata)
+        self._send(_ServerCall.arrive, self._serialize(request))
 
-    def closed(self, code, details, trailers=(), reply=ngrpc.EOF):
+    def closed(self, code, details, trailers=(), reply=None):
         self._trailers = trailers
         is_ok = code is StatusCode.OK
         self.replies.put_nowait(reply if is_ok else ngrpc.AioRpcError(code, (), trailers, details))
-
-    async def write(self, request):
-        self._send(_ServerCall.receive, self._serialize(request))
 
     async def read(self):
         reply = await self.replies.get()
         if isinstance(reply, Exception):
             raise reply
-        self._send(_ServerCall.open_window)
-        return reply if reply is ngrpc.EOF else self._parse(reply)
+        return self._parse(reply)
 
     async def trailing_metadata(self):
         return self._trailers
@@ -131,7 +110,7 @@ class _ClientCall:
 
     def _send(self, action, *arguments):
         if self._trailers is None:
-            self._server.to_server(action, self._peer, *arguments)
+            _call_soon(action, self._peer, *arguments)
 
 
 class _Aborted(Exception):
@@ -144,10 +123,8 @@ class _ServerCall:
     def __init__(self, server, client, path, metadata):
         self._server, self._client, self._path, self._metadata = server, client, path, metadata
         self._handler = server.handlers.service(HandlerCallDetails(path, ()))
-        self._requests, self._window = asyncio.Queue(), asyncio.Semaphore(UNREAD_MAX)
         self._task, self._trailers = None, ()
         self.timeout_s, self.is_over, self.when_over = client.timeout_s, False, None
-        server.calls[self] = None
 
     # The connection
 
@@ -159,12 +136,6 @@ class _ServerCall:
         if not (direct and all(allows_fast_path(key) for key, _ in self._metadata) and direct(request, self)):
             self.fall_back(0)
 
-    def receive(self, request):
-        self._requests.put_nowait(request)
-
-    def open_window(self):
-        self._window.release()
-
     def cancel(self):
         self._finish(StatusCode.CANCELLED, "")
         if self._task is not None:
@@ -172,8 +143,7 @@ class _ServerCall:
 
     def close(self, *status):
         self.is_over = True
-        del self._server.calls[self]
-        self._server.to_client(self._client.closed, *status)
+        _call_soon(self._client.closed, *status)
 
     def _finish(self, code, *rest):
         if self.is_over:
@@ -204,25 +174,14 @@ class _ServerCall:
 
     def fall_back(self, waited_s):
         self.when_over = None
-        self._task = self._server.run(self._handle())
+        self._task = asyncio.create_task(self._handle())
 
     # ServerContext
 
     async def _handle(self):
         with suppress(_Aborted):
-            if self._handler.request_streaming:
-                await self._handler.stream_stream(self._each_request(), self)
-                reply = ngrpc.EOF
-            else:
-                reply = await self._handler.unary_unary(self._request, self)
+            reply = await self._handler.unary_unary(self._request, self)
             self.answer(reply, self._trailers)
-
-    async def _each_request(self):
-        if self._request is not None:  # the client treats the method as a unary one
-            yield self._request
-            return
-        while True:
-            yield await self._requests.get()
 
     def invocation_metadata(self):
         return self._metadata
@@ -237,11 +196,6 @@ class _ServerCall:
 
     def add_done_callback(self, callback):
         self._task.add_done_callback(lambda _: callback(self))
-
-    async def write(self, reply):
-        await self._window.acquire()
-        if not self.is_over:
-            self._server.to_client(self._client.replies.put_nowait, reply)
 
     async def abort(self, code, details, trailers=()):
         self.fail(code, details, trailers)

@@ -1,15 +1,26 @@
-"""Bugs that the simulation must find. Each replaces one method of the real code while a test runs."""
+"""Bugs that random seeds must find. Each replaces one method of the real code while a test runs."""
 
 from __future__ import annotations
 
+import asyncio
+import math
 from typing import Any, Final, NamedTuple
+from unittest import mock
 
+from kvstore.errors import MEMBER_NOT_FOUND
 from kvstore.mvcc import kept_deletes
 from kvstore.mvcc.leases import Lease
 from kvstore.mvcc.sessions import Sessions
+from kvstore.server import command_kinds
+from kvstore.server.cluster import ClusterService
+from kvstore.server.context import ApiContext
 from kvstore.server.direct import DirectKv
+from kvstore.tasks.state_repair import StateRepair
 from kvstore.watch.hub import WatchHub
 from kvstore.watch.watcher import Watcher
+from raft.core import follower_commit
+from raft.core.follower_commit import FollowerCommit
+from raft.runtime.membership import join_rules
 
 
 class PlantedBug(NamedTuple):
@@ -19,20 +30,51 @@ class PlantedBug(NamedTuple):
     found_by: str
     """A pattern in what the judge says."""
 
+    def planted(self):
+        return mock.patch.object(self.target, self.name, self.replacement)
+
 
 def _add_too_early(hub: WatchHub, watcher: Watcher, add: Any = WatchHub.add) -> None:
     watcher.next_revision = min(watcher.next_revision, hub._store.revision + 1)
     add(hub, watcher)
 
 
-async def _do_not_wait(kv: DirectKv, timeout_s: float) -> None:
+async def _do_nothing(*_: object) -> None:
     pass
 
 
+async def _allow_each_alone(member, kind, lock, timeout_s, allow=command_kinds.allow):
+    await allow(member, kind, asyncio.Lock(), timeout_s)
+
+
+async def _know_no_evicted_member(*_):
+    raise MEMBER_NOT_FOUND.error()
+
+
 PLANTED_BUGS: Final = {
+    # The next six were faults of release 0.8.0.
+    "commits are offered while a voter is missing": PlantedBug(
+        FollowerCommit, "_voters_keep_up", lambda *_: True, "a small read at the leader.*slow_disk"
+    ),
+    "commits are offered behind a backlog": PlantedBug(
+        follower_commit, "BACKLOG_BYTES_MAX", math.inf, "a small read at the leader"
+    ),
+    "a read does not wait for an acknowledged revision": PlantedBug(
+        ApiContext, "wait_for_revision", _do_nothing, "refused.*future revision"
+    ),
+    "each of the first leases makes a change of members": PlantedBug(
+        command_kinds, "allow", _allow_each_alone, "refused.*too many requests"
+    ),
+    "a rebooted voter does not get its vote back": PlantedBug(
+        join_rules, "_displaces", lambda *_: False, "no longer have"
+    ),
+    "an evicted machine cannot be retired": PlantedBug(
+        ClusterService, "_retire", _know_no_evicted_member, "was retired"
+    ),
+    "damaged values are not repaired": PlantedBug(StateRepair, "run", _do_nothing, "is damaged"),
     # The member may be behind, or know nothing of a new leader.
     "a get does not wait for the log": PlantedBug(
-        DirectKv, "_wait_for_log", _do_not_wait, "a read saw revision"
+        DirectKv, "_wait_for_log", _do_nothing, "a read saw revision"
     ),
     # Its deletes have left the history (etcd #18089).
     "a watch from the compact revision misses an event": PlantedBug(

@@ -1,0 +1,16 @@
+"""Whole clusters of the real server, with all features at once, on virtual time. A seed determines a run.
+
+    simulation.py    the phases of a run. Begin here
+    settings.py      what a seed chooses
+    cluster.py       founds that cluster, and tells its state
+    faults.py        what goes wrong for a while
+    replacements.py  machines that are replaced, and return
+    clients/         what users do, and what they may be told
+    availability.py  judges whether a healthy majority serves every kind of call
+    tolerance.py     which losses a cluster survives
+    planted_bugs.py  bugs that random seeds must find
+    scripted.py      runs scripted tests on the same machines
+    world/           the simulated machines
+
+`python -m tests.cluster_simulator --help` says how to run seeds.
+"""

@@ -1,0 +1,65 @@
+"""Simulate clusters of the real server. The exit status is 1 if a seed finds a violation.
+
+python -m tests.cluster_simulator --seeds 0:100
+python -m tests.cluster_simulator --seed 7 --trace | less -S
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import sys
+import time
+from collections import Counter
+from contextlib import nullcontext
+
+import ngrpc
+from tests.cluster_simulator.planted_bugs import PLANTED_BUGS
+from tests.cluster_simulator.simulation import run_seed
+
+
+def seeds(text):
+    first, _, end = text.partition(":")
+    return range(int(first), int(end) if end else int(first) + 1)
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.cluster_simulator",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--seeds", "--seed", type=seeds, default=range(10), metavar="FIRST[:END]")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="begin no seed after this real time")
+    parser.add_argument("--trace", action="store_true", help="print the faults and the logs of all members")
+    parser.add_argument("--counts", action="store_true", help="print how often each thing has happened")
+    parser.add_argument("--plant", choices=PLANTED_BUGS, metavar="NAME", help="plant one of planted_bugs.py")
+    return parser.parse_args()
+
+
+def main():
+    arguments, counts = parse_arguments(), Counter()
+    if ngrpc.WHY_GRPCIO:
+        print(f"skipped, since the simulator needs ngrpc: {ngrpc.WHY_GRPCIO}")
+        return 0
+    end_s = time.monotonic() + 60 * arguments.minutes
+    for seed in arguments.seeds:
+        with PLANTED_BUGS[arguments.plant].planted() if arguments.plant else nullcontext():
+            result = run_seed(seed, print if arguments.trace else None)
+        counts.update(result.counts, seeds=1, violations=int(bool(result.violation)))
+        if result.violation:
+            print(f"seed {seed}: {result.violation}\n{result.detail}\n", flush=True)
+        if time.monotonic() > end_s:
+            break
+    for name in sorted(counts) if arguments.counts else ():
+        print(f"{name:<44} {counts[name]}")
+    faults = sum(count for name, count in counts.items() if name.startswith("faults: "))
+    print(
+        f"{counts['seeds']} seeds, {counts['simulated seconds']} simulated seconds, {faults} faults, "
+        f"{counts['violations']} violations; {time.process_time():.0f} s of CPU time"
+    )
+    return 1 if counts["violations"] else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,75 @@
+"""Judges whether a healthy majority serves every kind of call promptly, whatever ails the other members."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing, asynccontextmanager
+
+from kvstore.client import ClientError, Compare, Put, Txn
+from quorumlog import Coordinator, TransactionError
+from tests.cluster_simulator.cluster import eventually
+from tests.cluster_simulator.tolerance import meets
+from tests.cluster_simulator.world.loop import now_s
+
+ROUND_TRIPS = {"read": 3, "watch": 3, "write": 4, "lease": 12, "lock": 16, "saga": 20}
+"""The limit for each kind of call. A lease is granted, renewed and revoked; a lock is taken and released."""
+ROUNDS = 2
+"""So many rounds in a row must succeed, two seconds apart."""
+
+
+async def check_available(cluster, healthy, sagas):
+    async def attempt():
+        voters = [
+            each for each in await cluster.voters([each.endpoint for each in healthy]) if each in healthy
+        ]
+        may_write = meets(cluster.settings.policy, [cluster.zones[each] for each in voters])
+        rounds = (_call_repeatedly(cluster, each, sagas, may_write) for each in voters)
+        for error in filter(None, await asyncio.gather(*rounds, return_exceptions=True)):
+            raise error
+
+    names = ", ".join(each.name for each in healthy)
+    await eventually(attempt, f"{names} serve every call", (ClientError, TransactionError, AssertionError))
+
+
+async def _call_repeatedly(cluster, machine, sagas, may_write):
+    @asynccontextmanager
+    async def promptly(kind):
+        began_s, limit = now_s(), ROUND_TRIPS[kind]
+        try:
+            async with asyncio.timeout(10):
+                yield
+        except TimeoutError:
+            raise AssertionError(f"a {kind} at {machine.name} got no answer") from None
+        took = (now_s() - began_s) / cluster.settings.round_trip_s
+        assert took <= limit, f"a {kind} at {machine.name} took {took:.1f} round trips, more than {limit}"
+
+    key = f"probe/{machine.name}"
+    async with (
+        cluster.client([machine.endpoint]) as client,
+        Coordinator(machine.coordinator_url) as coordinator,
+    ):
+        await (client.put(key) if may_write else client.get(key))  # connects, logs in and opens a session
+        for number in range(ROUNDS):
+            await asyncio.sleep(2 * bool(number))
+            async with promptly("read"):
+                await client.get_prefix(key)
+            if may_write:
+                await _write_in_every_way(client, key, promptly)
+                async with promptly("saga"):
+                    await coordinator.run(sagas.new())
+
+
+async def _write_in_every_way(client, key, promptly):
+    async with promptly("write"):
+        revision = (await client.put(key)).header.revision
+    async with promptly("watch"), aclosing(client.watch(key, start_revision=revision)) as events:
+        await anext(events)
+    async with promptly("write"):
+        await client.txn(Txn().when(Compare("MOD", key, "=", revision)).then(Put(key)))
+    async with promptly("write"):
+        await client.delete(key)
+    async with promptly("lease"):
+        await client.lease_keep_alive(lease := await client.lease_grant(5))
+        await client.lease_revoke(lease)
+    async with promptly("lock"), client.lock(key, ttl_s=5):
+        pass

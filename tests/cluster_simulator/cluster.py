@@ -1,0 +1,122 @@
+"""Founds the cluster of a seed, and tells its state, with the same calls as an operator."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from random import Random
+
+from kvstore.client import Client, ClientError
+from raft import MemberRemoved
+from tests.cluster_simulator.world.loop import now_s, until
+from tests.cluster_simulator.world.machine import initial_cluster, peer_urls
+from tests.support.kvstore.auth import PASSWORD
+
+RECOVERY_S = 60
+"""How long a cluster may take for elections, restarts, snapshots and changes of its members."""
+
+
+async def eventually(attempt, what, errors=(ClientError, AssertionError), timeout_s=RECOVERY_S):
+    """Return the result of the first `attempt()` that raises none of `errors`."""
+    deadline_s = now_s() + timeout_s
+    while True:
+        try:
+            return await attempt()
+        except errors as error:
+            assert now_s() < deadline_s, f"not within {timeout_s} s: {what}: {error}"
+        await asyncio.sleep(1)
+
+
+async def enable_authentication(client):
+    await client.auth.user_add("root", PASSWORD)
+    await client.auth.role_add("root")
+    await client.auth.user_grant_role("root", "root")
+    await client.auth.enable()
+
+
+class Cluster:
+    def __init__(self, world, settings, random):
+        self.world, self.settings, self.random = world, settings, random
+        self.machines, self.endpoints, self.zones, self._labels = [], [], {}, {}
+        self.troubles = []
+        """All faults so far."""
+        self.counts = Counter()
+
+    def random_for(self, purpose):
+        """Return a separate generator, so that a seed's faults change little when the product does."""
+        return Random(f"{self.world.seed} {purpose}")
+
+    def client(self, endpoints=None, **options):
+        login = {"user": "root", "password": PASSWORD} if self.settings.has_users else {}
+        return Client(
+            endpoints or self.random.sample(self.endpoints, len(self.endpoints)), **login, **options
+        )
+
+    def add_machine(self, zone, priority=1):
+        machine = self.world.machine(f"n{len(self.machines) + 1}")
+        machine.expected_errors = (MemberRemoved,) * self.settings.has_target
+        self.zones[machine], self._labels[machine] = zone, f"--labels=zone={zone},leader-priority={priority}"
+        for other in self.machines:
+            if self.zones[other] != zone:
+                for link in self.links_between(machine, other):
+                    link.delay_s = self.settings.delays_s[zone] + self.settings.delays_s[self.zones[other]]
+                    link.bytes_per_s = self.settings.bytes_per_s
+        self.machines.append(machine)
+        self.endpoints.append(machine.endpoint)
+        return machine
+
+    def links_between(self, one, other):
+        links = self.world.network.links
+        return links[one.address, other.address], links[other.address, one.address]
+
+    def start(self, machine, state):
+        listed = initial_cluster(each.name for each in self.machines)
+        machine.start(listed, f"--initial-cluster-state={state}", self._labels[machine], *self.settings.flags)
+
+    async def found(self):
+        settings = self.settings
+        places = [*zip(settings.zones, settings.priorities, strict=True)]
+        for machine in [self.add_machine(*place) for place in places[: settings.voters]]:
+            self.start(machine, "new")
+        await self._wait_until_ready()
+        async with Client(self.endpoints) as client:
+            for place in places[settings.voters :]:
+                learner = self.add_machine(*place)
+                await client.member_add(peer_urls(learner.name), is_learner=True)
+                self.start(learner, "existing")
+                await self._wait_until_ready()
+            if settings.policy:
+                await eventually(lambda: client.ack_set(settings.policy), "all labels are published")
+            if settings.has_users:
+                await enable_authentication(client)
+
+    async def _wait_until_ready(self):
+        await until(lambda: all(machine.is_ready for machine in self.machines), "a new cluster is ready")
+        await asyncio.sleep(
+            12 * self.settings.round_trip_s
+        )  # a new cluster changes its configuration a few times
+
+    async def members(self, endpoints=None):
+        """Return each member by its machine. Raises ClientError."""
+        async with self.client(endpoints) as client:
+            listed = (await client.member_list()).members
+        by_urls = {member.peer_urls: member for member in listed}
+        return {each: by_urls[urls] for each in self.machines if (urls := peer_urls(each.name)) in by_urls}
+
+    async def voters(self, endpoints=None):
+        return [
+            machine for machine, member in (await self.members(endpoints)).items() if not member.is_learner
+        ]
+
+    @property
+    def leader(self):
+        """A machine that believes that it leads, or None. This looks inside, so no verdict relies on it."""
+        running = (each for each in self.machines if each.is_ready)
+        return next((each for each in running if each.node.leader == each.node.node_id), None)
+
+    def pick(self, machines=None, random=None):
+        """Return one of `machines` or of all, and the leader more often than another."""
+        machines = machines or self.machines
+        return (random or self.random).choice(
+            [*machines, self.leader if self.leader in machines else machines[0]]
+        )

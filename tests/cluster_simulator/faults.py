@@ -1,0 +1,207 @@
+"""What goes wrong with a machine for a while. Each kind of fault is a context manager."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field
+
+from kvstore.client import AckSettings, ClientError
+from raft import LogStalled
+from tests.cluster_simulator.settings import THIN_BYTES_PER_S, draw_waiting
+from tests.cluster_simulator.world.disk import FREE_BYTES, JOB_S
+from tests.cluster_simulator.world.loop import now_s
+from tests.cluster_simulator.world.machine import Machine
+from tests.support.kvstore.files import flip
+
+
+@contextmanager
+def _cut(cluster, routes):
+    routes = [(one.address, other.address) for one, other in routes]
+    cluster.world.network.cut(routes)
+    yield
+    cluster.world.network.heal(routes)
+
+
+def _routes(machine, others):
+    return [
+        route for other in others if other is not machine for route in ((machine, other), (other, machine))
+    ]
+
+
+@contextmanager
+def switched_off(cluster, machine):
+    """Unlike after a kill, nobody is told that the connections have ended."""
+    with _cut(cluster, _routes(machine, [*cluster.machines, cluster.world.clients])):
+        machine.kill()
+        machine.disk.boots += 1
+        yield
+
+
+@asynccontextmanager
+async def kill(cluster, machine):
+    machine.kill()
+    yield
+    machine.start()
+
+
+@asynccontextmanager
+async def stop(cluster, machine):
+    await machine.stop()
+    yield
+    machine.start()
+
+
+@asynccontextmanager
+async def reboot(cluster, machine):
+    with switched_off(cluster, machine):
+        yield
+    machine.start()
+
+
+@asynccontextmanager
+async def pause(cluster, machine):
+    machine.start()
+    machine.process.pause()
+    yield
+    machine.process.resume()
+
+
+@asynccontextmanager
+async def isolation(cluster, machine):
+    with _cut(cluster, _routes(machine, cluster.machines)):
+        yield
+
+
+@asynccontextmanager
+async def one_way_cuts(cluster, machine):
+    routes = _routes(machine, cluster.machines)
+    with _cut(cluster, cluster.random.choice((routes[::2], routes[1::2], cluster.random.sample(routes, 2)))):
+        yield
+
+
+@asynccontextmanager
+async def thin_links(cluster, machine):
+    """Throttle what the machine receives."""
+    links = [cluster.links_between(other, machine)[0] for other in cluster.machines]
+    before = [link.bytes_per_s for link in links]
+    for link in links:
+        link.bytes_per_s = THIN_BYTES_PER_S / 5
+    yield
+    for link, bytes_per_s in zip(links, before, strict=True):
+        link.bytes_per_s = bytes_per_s
+
+
+@asynccontextmanager
+async def slow_disk(cluster, machine):
+    machine.expected_errors += (LogStalled,)
+    machine.disk.job_s = cluster.random.choice((0.3, 2, math.inf))
+    cluster.world.note(f"a write to the disk of {machine.name} takes {machine.disk.job_s} s")
+    yield
+    machine.disk.job_s = JOB_S
+
+
+@asynccontextmanager
+async def full_disk(cluster, machine):
+    machine.disk.free_bytes = cluster.random.choice((0, 12 << 20))
+    yield
+    machine.disk.free_bytes = FREE_BYTES
+
+
+@asynccontextmanager
+async def damaged_value(cluster, machine):
+    """Flip a bit in a file of large values. Only one machine does that, so that an intact copy remains."""
+    first = next(each.machine for each in cluster.troubles if each.kind == "damaged_value")
+    files = [path for path in sorted(machine.data_dir.glob("state/*/*.values")) if path.stat().st_size]
+    if files and machine is first:
+        path = cluster.random.choice(files)
+        flip(str(path), int(cluster.random.random() * path.stat().st_size))
+        cluster.counts["flipped bits"] += 1
+    yield
+
+
+@asynccontextmanager
+async def leader_move(cluster, machine):
+    """An operator moves the leader here, and changes how writes wait for the ack policy."""
+    with suppress(ClientError):
+        async with cluster.client() as client:
+            if cluster.leader and machine.is_ready:
+                await client.move_leader(cluster.leader.endpoint, machine.node.node_id)
+            if cluster.settings.policy:
+                await client.ack_set(AckSettings(**draw_waiting(cluster.random)))
+    yield
+
+
+FAMILIES = (
+    (kill, stop, reboot, pause),
+    (isolation, one_way_cuts, thin_links, leader_move),
+    (slow_disk, slow_disk, full_disk, damaged_value),
+)
+"""The faults of processes, networks and disks."""
+FAULTS = {fault.__name__: fault for family in FAMILIES for fault in family}
+
+
+@dataclass
+class Trouble:
+    """One fault of one machine. A machine has one at a time."""
+
+    kind: str
+    machine: Machine
+    began_s: float = field(default_factory=now_s)
+    ended_s: float = math.inf
+    should_end: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def __str__(self):
+        return f"{self.kind} of {self.machine.name}"
+
+    def begin(self, cluster):
+        cluster.troubles.append(self)
+        cluster.counts[f"faults: {self.kind}"] += 1
+        cluster.world.note(f"fault begins: {self}")
+
+    def end(self, cluster):
+        self.ended_s = now_s()
+        cluster.world.note(f"fault ends: {self}")
+
+
+def lasting(cluster):
+    return [trouble for trouble in cluster.troubles if trouble.ended_s == math.inf]
+
+
+def untroubled(cluster):
+    troubled = [trouble.machine for trouble in lasting(cluster)]
+    return [machine for machine in cluster.machines if machine not in troubled]
+
+
+def inject(cluster, kind, machine):
+    """Begin a fault, which lasts until its `should_end` is set."""
+
+    async def last():
+        async with FAULTS[kind](cluster, machine):
+            await trouble.should_end.wait()
+        trouble.end(cluster)
+
+    trouble = Trouble(kind, machine)
+    trouble.begin(cluster)
+    cluster.world.spawn(last())
+    return trouble
+
+
+async def keep_injecting(cluster):
+    """Begin faults at random, until cancelled. They may hit a majority."""
+    random, settings = cluster.random_for("faults"), cluster.settings
+    if settings.is_degraded:
+        followers = [each for each in cluster.machines if each is not cluster.leader]
+        inject(cluster, random.choice(("kill", "reboot", "isolation")), random.choice(followers))
+        await asyncio.sleep(random.uniform(0, 5))
+    while True:
+        spared = cluster.leader if settings.is_degraded else None
+        if machines := [each for each in untroubled(cluster) if each is not spared]:
+            kind = random.choice(settings.faults)
+            for machine in machines if random.random() < 0.05 else [cluster.pick(machines, random)]:
+                trouble = inject(cluster, kind, machine)
+                cluster.world.loop.call_later(
+                    random.uniform(0, random.choice((2, 8, 14))), trouble.should_end.set
+                )
+        await asyncio.sleep(random.expovariate(1 / settings.fault_interval_s))

@@ -1,0 +1,62 @@
+"""Random seeds pass, are repeatable, reach every fault and client, and find the planted bugs."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from kvstore.client.acks import AckRule, AckSettings
+from tests.cluster_simulator.faults import FAULTS
+from tests.cluster_simulator.planted_bugs import PLANTED_BUGS
+from tests.cluster_simulator.simulation import run_seed
+from tests.cluster_simulator.tolerance import survived_losses
+from tests.support import ROOT
+from tests.support.seeds import first_violation, run_until_counted
+
+
+@pytest.mark.slow
+def test_seeds_pass_with_every_fault_and_client():
+    run_until_counted(
+        run_seed,
+        *(f"faults: {kind}" for kind in (*FAULTS, "new_disk", "new_machine", "maintenance")),
+        *("flipped bits", "bulk loads", "bursts", "reads at an acknowledged revision"),
+        *("range reads", "renewals", "locks taken", "watches that a compaction overtook"),
+        *("ack policy met: yes", "ack policy met: no", "timed reads at the leader", "sagas: failed"),
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_a_seed_gives_the_same_trace_in_another_process(seed):
+    events = []
+    run_seed(seed, events.append)
+    command = [sys.executable, "-m", "tests.cluster_simulator", f"--seed={seed}", "--trace"]
+    printed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1"}, text=True)
+    assert printed.splitlines()[:-1] == "\n".join(map(str, events)).splitlines()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", PLANTED_BUGS)
+def test_a_planted_bug_is_found(name):
+    with PLANTED_BUGS[name].planted():
+        result = first_violation(run_seed)
+    assert re.search(PLANTED_BUGS[name].found_by, result.violation), f"seed {result.seed}: {result.violation}"
+    assert "zones: " in result.detail and "phase: healthy" in result.detail
+    assert not run_seed(result.seed).violation
+
+
+def test_a_planted_bug_replaces_something_that_exists():
+    for bug in PLANTED_BUGS.values():
+        assert bug.name in vars(bug.target)
+
+
+def test_a_vote_that_moves_to_another_zone_lowers_what_is_survived():
+    policy = AckSettings(rules=(AckRule("zone", "", 2),))
+    assert survived_losses(policy, "aabbc") - survived_losses(policy, "aaabb") == {
+        "a majority without zone a",
+        *(f"the policy without {loss}" for loss in ("zone a", "zone b", "any 2")),
+    }
