@@ -1,6 +1,6 @@
-"""The ack policy on real processes: rows A1 to A9 of the fault matrix.
+"""The ack policy of whole members: rows A1 to A9 of the fault matrix.
 
-The tests pause or kill members or cut them off with injected faults. Members report which writes wait, so
+The tests pause or kill members or cut them off. Members report which writes wait, so
 no test depends on the clock.
 """
 
@@ -12,12 +12,12 @@ import time
 import pytest
 
 from kvstore.pb import ack_pb2
-from raft import describe_cluster
+from raft import address_of, describe_cluster
+from tests.cluster_simulator.scripted import on_virtual_time
 from tests.process.conftest import MakeCluster
 from tests.support.cluster.ack_client import AckClient, Told
 from tests.support.cluster.cluster import LocalCluster, wait_until
 from tests.support.cluster.cuts import apart
-from tests.support.cluster.links import FAULT_INJECTION, cut, heal
 
 pytestmark = pytest.mark.ours
 
@@ -53,7 +53,7 @@ async def wait_quiet(cluster: LocalCluster, acks: AckClient, index: int) -> None
     await wait_labels(acks, index, {("zone", "a"), ("zone", "dr")})
 
     async def are_known() -> bool:
-        address = f"127.0.0.1:{cluster.members[index].peer_port}"
+        address = address_of(cluster.members[index].peer_url)
         return all(member.incarnation for member in (await describe_cluster(address, timeout_s=10)).members)
 
     await wait_until(are_known, "the configuration has each member's data directory")
@@ -119,6 +119,7 @@ async def test_a_failing_policy_says_that_the_write_is_applied(make_cluster: Mak
 
 
 @pytest.mark.slow
+@on_virtual_time
 async def test_parts_of_the_policy_that_are_set_at_once_are_all_set(make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     await start(cluster, labels=("x=1",) * 3)
@@ -137,6 +138,7 @@ async def test_parts_of_the_policy_that_are_set_at_once_are_all_set(make_cluster
 
 
 @pytest.mark.slow
+@on_virtual_time
 async def test_a_degrading_policy_reports_its_state(make_cluster: MakeCluster) -> None:
     """A2, A3, and A5 while degraded."""
     cluster = make_cluster()
@@ -173,6 +175,7 @@ async def test_a_degrading_policy_reports_its_state(make_cluster: MakeCluster) -
 
 
 @pytest.mark.slow
+@on_virtual_time
 async def test_an_unstable_follower_does_not_make_the_policy_state_flap(make_cluster: MakeCluster) -> None:
     """A4. Again and again, the follower returns for less than the hold time."""
     cluster = make_cluster()
@@ -213,6 +216,7 @@ async def test_an_unstable_follower_does_not_make_the_policy_state_flap(make_clu
 
 
 @pytest.mark.slow
+@on_virtual_time
 async def test_waiting_writes_are_invisible_until_applied(make_cluster: MakeCluster) -> None:
     """A6."""
     cluster = make_cluster()
@@ -256,10 +260,11 @@ async def test_waiting_writes_are_invisible_until_applied(make_cluster: MakeClus
 
 
 @pytest.mark.slow
+@on_virtual_time
 async def test_a_write_that_waits_during_a_change_of_leader_never_succeeds(make_cluster: MakeCluster) -> None:
     """A5 with a waiting write, and A7: when the old leader returns, it loses the entries that only it
     had."""
-    cluster = make_cluster(size=5, extra_args=FAULT_INJECTION)
+    cluster = make_cluster(size=5)
     leader = await start(cluster, labels=("x=1",) * 5)
     asked, missing, *_ = cluster.others(leader)
     async with AckClient(cluster) as acks:
@@ -286,14 +291,14 @@ async def test_a_write_that_waits_during_a_change_of_leader_never_succeeds(make_
         # A7
         assert (await acks.set(asked, replicas=0)).is_ok
         old = await cluster.leader()
-        await cut(cluster, apart([[old], cluster.others(old)]))
+        cluster.cut(apart([[old], cluster.others(old)]))
         tail = asyncio.ensure_future(acks.put(old, b"tail", timeout_s=3.0))
         new = await cluster.leader(among=cluster.others(old))
         told = await tail
         assert not told.is_ok and told.applied in ("no", "unknown"), told
         cluster.kill(old)
         assert (await acks.wait_ok(new, b"after")).is_ok
-        await heal(cluster)
+        cluster.cut([])
         cluster.start(old)
         await cluster.wait_healthy()
         await acks.equal(range(5))
@@ -302,10 +307,11 @@ async def test_a_write_that_waits_during_a_change_of_leader_never_succeeds(make_
 
 
 @pytest.mark.slow
+@on_virtual_time
 async def test_lost_leader_only_writes_are_reported(make_cluster: MakeCluster) -> None:
     """A8."""
     unsafe = ("--unsafe-allow-leader-ack", "--max-unreplicated-ms", "3000")
-    cluster = make_cluster(election_ms=3000, extra_args=(*FAULT_INJECTION, *unsafe))
+    cluster = make_cluster(election_ms=3000, extra_args=unsafe)
     leader = await start(cluster)
     rest = cluster.others(leader)
     async with AckClient(cluster) as acks:
@@ -315,7 +321,7 @@ async def test_lost_leader_only_writes_are_reported(make_cluster: MakeCluster) -
         told = await acks.put(rest[0], b"elsewhere", x_ack="leader")
         assert (told.code, told.applied) == ("UNAVAILABLE", "no"), told
 
-        await cut(cluster, apart([[leader], rest]))
+        cluster.cut(apart([[leader], rest]))
         puts = [acks.put(leader, b"lost/%d" % i, x_ack="leader") for i in range(100)]
         answers: list[Told] = await asyncio.gather(*puts)
         places = {answer.place for answer in answers if answer.is_ok}
@@ -324,7 +330,7 @@ async def test_lost_leader_only_writes_are_reported(make_cluster: MakeCluster) -
         assert await acks.get(leader, b"lost/0", serializable=True) is None
         new = await cluster.leader(among=rest)
         assert (await acks.wait_ok(new, b"after")).is_ok
-        await heal(cluster)
+        cluster.cut([])
         await cluster.wait_healthy()
         await acks.equal(range(3))
         fates = ack_pb2.ConfirmWriteResponse

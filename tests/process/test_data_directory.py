@@ -19,6 +19,7 @@ from kvstore.mvcc.keys import LATEST
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
 from raft.storage.record import FRAME_BYTES, MAGIC
+from tests.cluster_simulator.scripted import on_virtual_time
 from tests.process.conftest import MakeCluster
 from tests.process.refusals import refusal
 from tests.support.cluster.cluster import LocalCluster, wait_until
@@ -74,6 +75,7 @@ async def test_directories_of_another_node_and_of_another_cluster_are_refused(
     await verify_equal_members(cluster, revision)
 
 
+@on_virtual_time
 async def test_a_wiped_node_under_its_old_id_is_refused(make_cluster: MakeCluster) -> None:
     """It could vote a second time in the same term (known bug 47)."""
     cluster = await started(make_cluster)
@@ -142,6 +144,7 @@ async def test_a_log_that_is_gone_is_refused(make_cluster: MakeCluster) -> None:
 
 
 @pytest.mark.parametrize("fault", ["deleted", "overwritten", "cut"])
+@on_virtual_time
 async def test_a_lost_or_corrupt_state_is_built_again(make_cluster: MakeCluster, fault: str) -> None:
     """The applied state can always be rebuilt from the log. LevelDB finds damaged files at the start or
     during a read. Then the node ends, and its next start rebuilds the state. A supervisor would start it
@@ -172,6 +175,7 @@ async def test_a_lost_or_corrupt_state_is_built_again(make_cluster: MakeCluster,
     await verify_equal_members(cluster, revision)
 
 
+@on_virtual_time
 async def test_a_state_that_differs_is_found_and_built_again(make_cluster: MakeCluster) -> None:
     """The files are intact, and no read shows the difference."""
     cluster = make_cluster()

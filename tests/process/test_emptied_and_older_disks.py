@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
+from tests.cluster_simulator.scripted import on_virtual_time
 from tests.process.conftest import MakeCluster
 from tests.support.cluster.changing_members import ChangingCluster
 from tests.support.cluster.cluster import LocalCluster, Member
@@ -73,6 +74,7 @@ async def grow(cluster: ChangingCluster) -> None:
 
 
 @pytest.mark.slow
+@on_virtual_time
 async def test_a_member_with_an_older_disk_does_not_vote_until_it_has_caught_up(
     make_cluster: MakeCluster,
 ) -> None:
@@ -155,6 +157,7 @@ async def test_an_old_copy_from_a_cluster_of_one_does_not_serve_alone(
 
 
 @pytest.mark.slow
+@on_virtual_time
 async def test_an_emptied_member_and_a_late_one_found_no_cluster(make_cluster: MakeCluster) -> None:
     """Member 2 returns with an empty disk while member 3 starts for the first time. Member 1, which has
     the writes, is down."""
@@ -176,6 +179,7 @@ async def test_an_emptied_member_and_a_late_one_found_no_cluster(make_cluster: M
 
 
 @pytest.mark.slow
+@on_virtual_time
 async def test_the_leader_recognizes_a_disk_copied_from_a_running_member(
     make_cluster: MakeCluster,
 ) -> None:

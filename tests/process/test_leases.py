@@ -1,6 +1,6 @@
 """Leases and locks outlive members: none is lost while it is renewed, and none lives on when it is not.
 
-Paused leaders and outages that members survive are tested on virtual time, in tests/kvstore/simulation.
+Paused leaders and outages that members survive are tested on virtual time, in tests/cluster_simulator.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from contextlib import aclosing
 import pytest
 
 from kvstore.client import Client, Put, Txn
+from tests.cluster_simulator.scripted import on_virtual_time
 from tests.process.conftest import MakeCluster
 from tests.support.cluster.cluster import HANG_S, LocalCluster, command_of, wait_until
 from tests.support.etcd import ETCDCTL
@@ -53,7 +54,7 @@ async def test_a_lock_is_kept_while_each_member_dies(cluster: LocalCluster) -> N
 
 @pytest.mark.ours
 async def test_nobody_waits_for_a_candidate_that_died_with_all_members(cluster: LocalCluster) -> None:
-    """New processes learn the length of the outage from the machine's clock, which no simulator has.
+    """New processes learn the length of the outage from the machine's clock.
 
     The candidate's key is deleted before that of an ordinary lease, which was due earlier.
     """
@@ -82,8 +83,13 @@ async def test_nobody_waits_for_a_candidate_that_died_with_all_members(cluster: 
         assert kv.key == candidate.key, "it has waited for the lease"
 
 
-async def test_time_goes_on_under_the_next_leader(cluster: LocalCluster) -> None:
+@pytest.mark.ours
+@on_virtual_time
+async def test_time_goes_on_under_the_next_leader(make_cluster: MakeCluster) -> None:
     """A change of the leader does not begin the time of a lease anew, and its keys end together."""
+    cluster = make_cluster()
+    cluster.start()
+    await cluster.wait_healthy()
     now_s = asyncio.get_running_loop().time
     async with Client(cluster.endpoints, timeout_s=HANG_S) as client:
         began_s = now_s()

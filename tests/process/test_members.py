@@ -213,6 +213,26 @@ async def test_a_member_moves_to_another_address(make_cluster: MakeCluster) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.ours
+async def test_a_machine_is_replaced_automatically_and_then_retired(make_cluster: MakeCluster) -> None:
+    cluster = await started(
+        make_cluster, extra_args=["--auto-join", "--target-voters=3", "--dead-voter-timeout=1"]
+    )
+    cluster.kill(2)
+    cluster.start(cluster.make_member(joins=True))
+
+    async def is_evicted() -> bool:
+        return cluster.members[2].peer_url not in await ctl(cluster, "member", "list")
+
+    await cluster.wait_healthy([0, 1, 3])
+    await wait_until(is_evicted, "n3 is evicted", poll_s=0.2)
+    for status in 0, 2:
+        await own(cluster, "member", "remove", "n3", status=status)
+    cluster.start(2)
+    assert await cluster.wait_exit(2) == 1
+
+
+@pytest.mark.slow
 async def test_leadership_is_moved(make_cluster: MakeCluster) -> None:
     cluster = await started(make_cluster)
     leader = await cluster.leader()

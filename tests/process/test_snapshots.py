@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import ALL, Rpc
+from tests.cluster_simulator.scripted import on_virtual_time
 from tests.process.backups import restore, snapshot
 from tests.process.conftest import MakeCluster
 from tests.support.cluster.cluster import LocalCluster, Member, wait_until
@@ -93,6 +94,7 @@ async def test_a_follower_comes_back_by_a_snapshot_while_writes_go_on(make_clust
         await verify_all(cluster, filler)
 
 
+@on_virtual_time
 async def test_the_receiver_is_killed_on_the_way(make_cluster: MakeCluster) -> None:
     cluster, filler = await filled(make_cluster, bytes_per_s=SLOW_BYTES_PER_S)
     victim = await left_behind(cluster, filler)
@@ -108,6 +110,7 @@ async def test_the_receiver_is_killed_on_the_way(make_cluster: MakeCluster) -> N
     assert said.count(SENDS) == said.count("from its beginning") == len(STAGES) + 1
 
 
+@on_virtual_time
 async def test_the_sender_is_killed_on_the_way(make_cluster: MakeCluster) -> None:
     """Each time, the next leader starts with its own state, which has another number."""
     cluster, filler = await filled(make_cluster, bytes_per_s=SLOW_BYTES_PER_S)
@@ -180,6 +183,7 @@ async def sender_stands_still(make_cluster: MakeCluster, stage: float) -> None:
     assert said.numbers(r"the state is that of entry (\d+) now") == [max(sent)]
 
 
+@on_virtual_time
 async def test_a_diverged_log_is_replaced_by_a_snapshot(make_cluster: MakeCluster) -> None:
     """A leader dies with hundreds of entries that nobody else has. The others continue from the entry
     before them and shorten their logs. The old leader then receives a snapshot that ends *below* the end
@@ -249,6 +253,7 @@ async def comes_back_without_a_state(cluster: LocalCluster, filler: Filler, inde
 
 
 @pytest.mark.parametrize("fault", ["removed", "overwritten"])
+@on_virtual_time
 async def test_a_lost_state_is_asked_for(make_cluster: MakeCluster, fault: str) -> None:
     """The log is intact, but does not reach back to the first entry. The member counts and votes, but
     answers no reads."""

@@ -1,22 +1,21 @@
-"""Real members with empty data directories, in the process of the test. Their flags never change."""
+"""Real members with empty data directories, on virtual time. Their flags never change."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
-import subprocess
-import sys
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-import aiohttp
 import pytest
 
 from kvstore.client import Client
+from ngrpc.addresses import parse_target
 from quorumlog_cli.commands.members import _move, find_member
 from quorumlog_server.backup.restore import check_is_new
 from quorumlog_server.files import set_aside
-from quorumlog_server.member.member import Member
 from quorumlog_server.member.rejoin import SET_ASIDE_MAX
 from raft import (
     ConfigError,
@@ -31,11 +30,13 @@ from raft import (
 )
 from raft.bootstrap import EmptyMemberTransport
 from raft.transport.interface import JoinRequest
+from tests.cluster_simulator.cluster import enable_authentication
+from tests.cluster_simulator.scripted import force_new_cluster, simulated, unsupervised
+from tests.cluster_simulator.world.loop import until
+from tests.cluster_simulator.world.machine import initial_cluster, peer_urls
+from tests.cluster_simulator.world.world import World
 from tests.support.cluster.cluster import wait_until
-from tests.support.members import config_for, served
-from tests.support.ports import free_port
-from tests.support.raft.cluster import until
-from tests.support.users import require_login
+from tests.support.members import served
 
 pytestmark = pytest.mark.slow
 
@@ -43,31 +44,25 @@ THREE = ("n1", "n2", "n3")
 
 
 class Pods:
-    def __init__(self, path: Path, caplog: pytest.LogCaptureFixture) -> None:
-        self.path, self.caplog = path, caplog
-        self.urls = {name: f"http://127.0.0.1:{free_port()}" for name in (*THREE, "n4")}
+    def __init__(self, world: World) -> None:
+        self.machines = {name: unsupervised(world.machine(name)) for name in (*THREE, "n4")}
+        self.path, self.events = world.root / "volumes", world.events
+        self.path.mkdir()
+        for name, machine in self.machines.items():
+            machine.data_dir = self.path / name
+        self.urls = {name: peer_urls(name)[0] for name in self.machines}
         self.listed, self.flags = THREE, ["--auto-join"]
-        self.running, self.endpoints = {}, {}
+
+    @property
+    def log(self) -> str:
+        return "\n".join(event.text for event in self.events)
 
     def start(self, *names: str) -> None:
         for name in names:
-            config = config_for(
-                self.path / name,
-                f"--name={name}",
-                f"--listen-peer-urls={self.urls[name]}",
-                f"--initial-advertise-peer-urls={self.urls[name]}",
-                "--initial-cluster=" + ",".join(f"{each}={self.urls[each]}" for each in self.listed),
-                "--election-timeout=500",
-                "--disk-reserve-bytes=0",
-                "--log-segment-bytes=1048576",
-                *self.flags,
-            )
-            member = Member(config)
-            self.running[name] = member, asyncio.create_task(member.run())
-            self.endpoints[name] = config.advertise_client_urls[0]
+            self.machines[name].start(initial_cluster(self.listed), "--election-timeout=500", *self.flags)
 
     def client(self, name: str) -> Client:
-        return Client([self.endpoints[name]], timeout_s=30)
+        return Client(self.machines[name].endpoint, timeout_s=30)
 
     async def serve(self, *names: str) -> None:
         """Start members, and wait until they serve as voters."""
@@ -75,21 +70,21 @@ class Pods:
         await self.ready(*names)
 
     async def ready(self, *names: str) -> None:
+        await until(lambda: all(self.machines[name].is_ready for name in names), f"{names} are ready")
         for name in names:
-            await self.logs(f"ready to serve client requests on {self.endpoints[name]}")
             async with self.client(name) as client:
                 await served(client)
 
     async def logs(self, text: str) -> None:
-        await until(lambda: text in self.caplog.text, text, 40)
+        await until(lambda: text in self.log, text, 40)
 
     async def exits(self, name: str) -> None:
-        await asyncio.wait_for(self.running.pop(name)[1], 40)
+        await until(lambda: not self.machines[name].process, f"{name} exits")
+        if error := self.machines[name].error:
+            raise error
 
     async def stop(self, *names: str) -> None:
-        for name in names:
-            self.running[name][0].stop()
-        await asyncio.gather(*map(self.exits, names))
+        await asyncio.gather(*(self.machines[name].stop() for name in names), *map(self.exits, names))
 
     async def lose(self, *names: str) -> None:
         await self.stop(*names)
@@ -109,18 +104,11 @@ class Pods:
             await client.member_replace(await find_member(client, name), self.urls[name], name=name)
 
 
-@pytest.fixture
-async def pods(tmp_path: Path, caplog: pytest.LogCaptureFixture):
-    caplog.set_level("INFO")
-    pods = Pods(tmp_path, caplog)
-    yield pods
-    await pods.stop(*pods.running)
-
-
+@simulated(Pods)
 async def test_members_found_join_and_replace_by_themselves(pods: Pods) -> None:
     pods.start("n1", "n2", "n4")
     await pods.logs("a new cluster needs all members")
-    assert not any(map(pods.has_identity, pods.running))
+    assert not any(map(pods.has_identity, pods.machines))
     await pods.serve("n3")
     await pods.ready("n1", "n2", "n4")
     async with pods.client("n1") as client:
@@ -138,7 +126,7 @@ async def test_members_found_join_and_replace_by_themselves(pods: Pods) -> None:
         await pods.ready("n4")
 
     await pods.lose(*THREE)  # only a member that is not listed is left
-    pods.caplog.clear()
+    pods.events.clear()
     pods.start(*THREE)
     await pods.logs("it does not lead")
     await pods.logs("quorumlog manual backup")
@@ -146,21 +134,14 @@ async def test_members_found_join_and_replace_by_themselves(pods: Pods) -> None:
         check_is_new(str(pods.path / name))  # a backup can be restored there
 
     await pods.stop("n4", *THREE)
-    force = [
-        sys.executable,
-        "-m",
-        "quorumlog",
-        "force-new-cluster",
-        "--yes",
-        f"--data-dir={pods.path / 'n4'}",
-    ]
-    await asyncio.to_thread(subprocess.run, force, check=True)
+    force_new_cluster(pods.machines["n4"])
     pods.listed = ("n1", "n4")
     await pods.serve("n4", "n1")
     async with pods.client("n1") as client:
         assert await client.get("kept")
 
 
+@simulated(Pods)
 async def test_machines_are_replaced_in_turn(pods: Pods) -> None:
     flags = ["--auto-join", "--target-voters=3", "--dead-voter-timeout=1"]
     for name in THREE:
@@ -176,7 +157,7 @@ async def test_machines_are_replaced_in_turn(pods: Pods) -> None:
 
         await pods.lose("n2")
         pods.flags = [*flags, "--labels=zone=elsewhere"]
-        url = f"http://127.0.0.1:{free_port()}"
+        url = "http://127.0.1.2:3380"
         pods.flags += [f"--listen-peer-urls={url}", f"--initial-advertise-peer-urls={url}"]
         await pods.serve("n2")
         members = (await client.member_list()).members
@@ -200,6 +181,7 @@ async def wait_for_voters(pods: Pods, *names: str) -> None:
         await wait_until(are_listed, f"the voters are {names}")
 
 
+@simulated(Pods)
 async def test_machines_return_after_any_number_of_reboots_beside_a_spare(pods: Pods) -> None:
     pods.flags = TARGET_FLAGS
     await serve_with_data(pods)
@@ -209,13 +191,14 @@ async def test_machines_return_after_any_number_of_reboots_beside_a_spare(pods: 
         await wait_for_voters(pods, "n1", "n2", spare)
         await assert_has_data(pods, spare)
         await until(lambda: not any(pods.path.glob("*/set-aside-*")), "the old data is deleted", 40)
-        pods.caplog.clear()
+        pods.events.clear()
         pods.start(rebooted)
         await pods.logs("returns once that needs a voter")
         assert pods.has_identity(rebooted)
 
 
 @pytest.mark.parametrize("leader", ["n1", "n4"])
+@simulated(Pods)
 async def test_a_rebooted_voter_gets_its_vote_and_its_labels_back(pods: Pods, leader: str) -> None:
     pods.flags = TARGET_FLAGS
     await serve_with_data(pods)
@@ -231,7 +214,7 @@ async def test_a_rebooted_voter_gets_its_vote_and_its_labels_back(pods: Pods, le
             if spare == "n4":
                 members = (await client.member_list()).members
                 await _move(client, members, await find_member(client, leader))
-            pods.caplog.clear()
+            pods.events.clear()
             pods.start(rebooted)
             await pods.logs("n4 was removed from the cluster, and returns once")
         await wait_for_voters(pods, *THREE)
@@ -242,6 +225,7 @@ async def test_a_rebooted_voter_gets_its_vote_and_its_labels_back(pods: Pods, le
 
 
 @pytest.mark.parametrize("leader", ["n1", "n2"])
+@simulated(Pods)
 async def test_an_evicted_machine_is_retired(pods: Pods, leader: str) -> None:
     pods.flags = TARGET_FLAGS
     await serve_with_data(pods)
@@ -252,15 +236,13 @@ async def test_an_evicted_machine_is_retired(pods: Pods, leader: str) -> None:
     await pods.logs("returns once that needs a voter")
     async with pods.client("n1") as client:
         await _move(client, (await client.member_list()).members, await find_member(client, leader))
-    remove = [sys.executable, "-m", "quorumlog", "member", "remove", "n3"]
-    for status in 0, 2:
-        done = await asyncio.to_thread(subprocess.run, [*remove, f"--endpoints={pods.endpoints['n1']}"])
-        assert done.returncode == status
+        await client.member_remove(0, evicted_name="n3")
     with pytest.raises(MemberRemoved):
         await pods.exits("n3")
     await pods.is_refused("n3", MemberRemoved, "removed")
 
 
+@simulated(Pods)
 async def test_a_member_that_an_operator_removed_stays_out_below_the_target(pods: Pods) -> None:
     pods.flags = TARGET_FLAGS
     await serve_with_data(pods)
@@ -271,12 +253,12 @@ async def test_a_member_that_an_operator_removed_stays_out_below_the_target(pods
         await pods.is_refused("n3", MemberRemoved, "removed")
 
 
+@simulated(Pods)
 async def test_a_member_with_another_token_is_not_admitted(pods: Pods) -> None:
     pods.listed, pods.flags = ("n1",), ["--auto-join", "--initial-cluster-token=production-7"]
     await pods.serve("n1")
     await pods.stop("n1")  # the new cluster's ids say nothing about the token
-    force = [sys.executable, "-m", "quorumlog", "force-new-cluster", "--yes"]
-    await asyncio.to_thread(subprocess.run, [*force, f"--data-dir={pods.path / 'n1'}"], check=True)
+    force_new_cluster(pods.machines["n1"])
     await pods.serve("n1", "n2")
     pods.flags = ["--auto-join", "--initial-cluster-token=staging-7"]
     pods.start("n3")
@@ -284,18 +266,21 @@ async def test_a_member_with_another_token_is_not_admitted(pods: Pods) -> None:
     pods.flags = ["--auto-join"]
     await pods.serve("n4")
     assert not pods.has_identity("n3")
-    assert "production-7" not in pods.caplog.text and "staging-7" not in pods.caplog.text
+    assert "production-7" not in pods.log and "staging-7" not in pods.log
 
 
+@simulated(Pods)
 async def test_joining_is_no_way_around_authentication(pods: Pods) -> None:
     pods.listed = ("n1",)
     await pods.serve("n1")
-    await asyncio.to_thread(require_login, pods.endpoints["n1"])
+    async with pods.client("n1") as client:
+        await enable_authentication(client)
     pods.start("n2")
     await pods.logs("--auto-join needs TLS between members")
     assert not pods.has_identity("n2")
 
 
+@simulated(Pods)
 async def test_an_invalid_request_changes_nothing(pods: Pods) -> None:
     pods.listed = ("n1",)
     await pods.serve("n1")
@@ -314,6 +299,7 @@ async def test_an_invalid_request_changes_nothing(pods: Pods) -> None:
     assert len((await peers.describe(address)).members) == 1
 
 
+@simulated(Pods)
 async def test_a_leader_without_the_flag_admits_nobody(pods: Pods) -> None:
     pods.listed, pods.flags = ("n1",), []
     await pods.serve("n1")
@@ -323,6 +309,7 @@ async def test_a_leader_without_the_flag_admits_nobody(pods: Pods) -> None:
     await pods.logs("the leader runs without --auto-join")
 
 
+@simulated(Pods)
 async def test_a_refused_start_does_not_block_the_next_one(pods: Pods) -> None:
     pods.flags = []
     await pods.serve(*THREE)
@@ -340,6 +327,7 @@ async def test_a_refused_start_does_not_block_the_next_one(pods: Pods) -> None:
     await pods.serve("n3")
 
 
+@simulated(Pods)
 async def test_a_second_cluster_stops_and_stays_stopped(pods: Pods) -> None:
     pods.listed = ("n1",)
     await pods.serve(*THREE)
@@ -362,6 +350,7 @@ async def test_a_second_cluster_stops_and_stays_stopped(pods: Pods) -> None:
         assert await client.get("only")
 
 
+@simulated(Pods)
 async def test_founders_that_all_lost_their_disks_stop_when_another_member_returns(pods: Pods) -> None:
     pods.listed = ("n1", "n2")
     await pods.serve(*THREE)
@@ -374,6 +363,7 @@ async def test_founders_that_all_lost_their_disks_stop_when_another_member_retur
             await pods.exits(name)
 
 
+@simulated(Pods)
 async def test_a_directory_with_data_is_never_discarded(pods: Pods) -> None:
     await pods.serve(*THREE)
     await pods.stop("n3")
@@ -399,20 +389,26 @@ async def assert_has_data(pods: Pods, name: str) -> None:
         assert (await client.get("kept")).value == b"a value to damage"
 
 
+async def page(url: str, path: str) -> str:
+    reader, writer = await asyncio.open_connection(*parse_target(address_of(url)))
+    with closing(writer):
+        writer.write(f"GET {path} HTTP/1.1\r\nConnection: close\r\n\r\n".encode())
+        return (await reader.read()).decode()
+
+
+@simulated(Pods)
 async def test_a_damaged_member_rejoins_once_the_others_have_a_majority(pods: Pods) -> None:
     await serve_with_data(pods)
     await pods.stop("n2", "n3")
     damage_log(data_dir := pods.path / "n3")
     (data_dir / "notes").touch()
     log = {path.name: path.read_bytes() for path in data_dir.glob("log/*.segment")}
-    probes = f"http://127.0.0.1:{free_port()}"
+    probes = "http://127.0.1.3:2381"
     pods.flags = ["--auto-join", f"--listen-metrics-urls={probes}"]
     pods.start("n3")
     await pods.logs("waits to rejoin: no leader")
-    async with aiohttp.request("GET", f"{probes}/livez") as live:
-        assert live.ok
-    async with aiohttp.request("GET", f"{probes}/readyz") as ready:
-        assert ready.status == 503 and "is corrupt at byte" in await ready.text()
+    assert "200 OK" in await page(probes, "/livez")
+    assert re.search("(?s) 503 .*is corrupt at byte", await page(probes, "/readyz"))
     async with pods.client("n1") as client:
 
         async def knows_why() -> bool:
@@ -427,10 +423,10 @@ async def test_a_damaged_member_rejoins_once_the_others_have_a_majority(pods: Po
     await assert_has_data(pods, "n3")
     assert {path.name: path.read_bytes() for path in data_dir.glob("set-aside-1/log/*.segment")} == log
     assert (data_dir / "notes").exists()
-    async with aiohttp.request("GET", f"{probes}/metrics") as metrics:
-        assert f"{set_aside.METRIC} 1" in await metrics.text()
+    assert f"{set_aside.METRIC} 1" in await page(probes, "/metrics")
 
 
+@simulated(Pods)
 async def test_a_disk_that_keeps_damaging_files_is_left_to_an_operator(pods: Pods) -> None:
     await serve_with_data(pods)
     data_dir = pods.path / "n3"
@@ -446,6 +442,7 @@ async def test_a_disk_that_keeps_damaging_files_is_left_to_an_operator(pods: Pod
     assert len(set_aside.directories(str(data_dir))) == 3
 
 
+@simulated(Pods)
 async def test_a_volume_that_returns_after_its_member_was_replaced_rejoins(pods: Pods) -> None:
     await serve_with_data(pods)
     await pods.stop("n3")
@@ -455,10 +452,11 @@ async def test_a_volume_that_returns_after_its_member_was_replaced_rejoins(pods:
     volume.rename(pods.path / "n3")
     await pods.serve("n3")
     await assert_has_data(pods, "n3")
-    assert "the cluster has replaced that member since" in pods.caplog.text
+    assert "the cluster has replaced that member since" in pods.log
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
+@simulated(Pods)
 async def test_a_member_that_was_removed_does_not_rejoin(pods: Pods, is_damaged: bool) -> None:
     await serve_with_data(pods)
     await pods.stop("n3")
@@ -470,6 +468,7 @@ async def test_a_member_that_was_removed_does_not_rejoin(pods: Pods, is_damaged:
     assert not set_aside.directories(str(pods.path / "n3"))
 
 
+@simulated(Pods)
 async def test_a_damaged_directory_is_kept_from_a_cluster_that_was_founded_again(pods: Pods) -> None:
     await serve_with_data(pods)
     await pods.stop("n3")
@@ -488,6 +487,7 @@ async def test_a_damaged_directory_is_kept_from_a_cluster_that_was_founded_again
 
 
 @pytest.mark.parametrize("case", ["without the flag", "alone", "log on another disk"])
+@simulated(Pods)
 async def test_a_damaged_member_that_cannot_rejoin_exits(pods: Pods, case: str) -> None:
     pods.flags = [] if case == "without the flag" else pods.flags
     pods.listed = ("n1",) if case == "alone" else ("n1", "n2")
@@ -499,13 +499,14 @@ async def test_a_damaged_member_that_cannot_rejoin_exits(pods: Pods, case: str) 
     await pods.is_refused("n1", StorageError, "starts.json")
 
 
+@simulated(Pods)
 async def test_members_that_wait_notice_their_volumes(pods: Pods) -> None:
     await serve_with_data(pods)
     await pods.stop(*THREE)
     volumes = {name: (pods.path / name).rename(pods.path / f"{name}.volume") for name in ("n2", "n3")}
-    pods.caplog.clear()
+    pods.events.clear()
     pods.start(*THREE)
-    await until(lambda: pods.caplog.text.count("quorumlog manual backup") >= 4, "both wait", 40)
+    await until(lambda: pods.log.count("quorumlog manual backup") >= 4, "both wait", 40)
     for name, volume in volumes.items():
         (pods.path / name).rename(pods.path / f"{name}.hidden")
         volume.rename(pods.path / name)
@@ -513,6 +514,7 @@ async def test_members_that_wait_notice_their_volumes(pods: Pods) -> None:
     await assert_has_data(pods, "n2")
 
 
+@simulated(Pods)
 async def test_a_member_whose_log_volume_is_late_is_not_replaced(pods: Pods) -> None:
     await serve_with_data(pods)
     await pods.stop("n3")
@@ -526,6 +528,7 @@ async def test_a_member_whose_log_volume_is_late_is_not_replaced(pods: Pods) -> 
 
 
 @pytest.mark.parametrize("hidden", ["n1", "n1/state"])
+@simulated(Pods)
 async def test_a_running_member_stops_when_a_volume_hides_its_directory(pods: Pods, hidden: str) -> None:
     pods.listed = ("n1",)
     await pods.serve("n1")
@@ -534,6 +537,7 @@ async def test_a_running_member_stops_when_a_volume_hides_its_directory(pods: Po
         await pods.exits("n1")
 
 
+@simulated(Pods)
 async def test_members_that_never_started_are_found_by_name(pods: Pods) -> None:
     pods.flags = ["--initial-cluster-allow-missing"]
     await pods.serve("n1", "n2")
