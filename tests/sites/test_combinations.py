@@ -13,7 +13,7 @@ from tests.sites.features import FEATURES, Trial
 from tests.sites.planted_bugs import PLANTED_BUGS
 from tests.sites.policies import POLICIES
 
-QUICK = {("fail", "lost_site"), ("fail", "replacement"), ("fail", "leader_moves")}
+QUICK = {("fail", "lost_site"), ("fail", "replacement")}
 
 
 def run_trial(policy, condition, **options):
