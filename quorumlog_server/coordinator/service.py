@@ -27,6 +27,7 @@ from coordinator.execution.membership import Leadership
 from coordinator.participants import Admission, AllowList, Participants
 from coordinator.storage.kv import KV, DeleteRange
 from coordinator.tools import HEARTBEAT_TIMEOUT_S, Tools
+from kvstore.errors import ApiError
 from ngrpc.addresses import listening_sockets
 from ngrpc.listener import Listener
 from ngrpc.tls import server_credentials
@@ -154,6 +155,8 @@ async def _keep_denying_cluster_ports(
         await asyncio.sleep(MEMBERS_POLL_S)
         try:
             _deny_cluster_ports(allowed, config, backend)
+        except ApiError as error:  # a node that fails closes its store before the coordinator stops
+            logger.debug("cannot read the member addresses: %s", error)
         except Exception:
             logger.exception("cannot update the member addresses that transactions must not call; will retry")
 
