@@ -1,4 +1,4 @@
-"""All features at once, for each ack policy and each condition. Every second case has authentication."""
+"""All features at once, for each ack policy and each condition."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.sites.features import FEATURES, Trial
 from tests.sites.planted_bugs import PLANTED_BUGS
 from tests.sites.policies import POLICIES
 
-QUICK = {("fail", "lost_site"), ("fail", "replacement")}
+QUICK = {("fail", "lost_site", True), ("fail", "replacement", False)}
 
 
 def run_trial(policy, condition, **options):
@@ -23,8 +23,8 @@ def run_trial(policy, condition, **options):
 @pytest.mark.parametrize(
     ("policy", "condition", "has_users"),
     [
-        pytest.param(*each, bool(number % 2), marks=() if each in QUICK else pytest.mark.slow)
-        for number, each in enumerate(product(POLICIES, CONDITIONS))
+        pytest.param(*each, marks=() if each in QUICK else pytest.mark.slow)
+        for each in product(POLICIES, CONDITIONS, (False, True))
     ],
 )
 def test_clients_are_told_the_truth(policy, condition, has_users):
