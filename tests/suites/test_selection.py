@@ -44,6 +44,13 @@ def test_a_suite_names_only_what_exists(name):
     assert set(suite.needs.split()) <= set(installable.split())
 
 
+def test_the_guide_for_contributors_shows_the_table():
+    section = (ROOT / "CONTRIBUTING.md").read_text("utf-8").partition("### The slow tests")[2]
+    rows = re.findall(r"(?m)^\| `(\w+)` \|[^|]*\|([^|]*)\|", section.partition("\n## ")[0])
+    shown = {name: re.findall("`(.*?)`", sources) for name, sources in rows}
+    assert shown == {name: suite.sources.split() for name, suite in SUITES.items()}
+
+
 @pytest.mark.parametrize(
     ("path", "suites"),
     [
