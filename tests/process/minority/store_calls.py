@@ -204,7 +204,7 @@ async def one_name_for_all_nodes(case: Case) -> None:
         return [*map(parse_target, case.cluster.endpoints(*case.nodes))] if is_shared else [endpoint]
 
     case.stack.enter_context(mock.patch.object(channels, "resolve_endpoint", resolve))
-    client = await connected(case, "members.test:1")
+    client = await connected(case, "members.test:1", connect_timeout_s=TTL_S / 3)
     async with client.lock(case.name, ttl_s=TTL_S) as lock:
         await case.fault()
         await client.put(case.name, "new")
