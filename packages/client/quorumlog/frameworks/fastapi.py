@@ -167,7 +167,8 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
 
 def _head(request: starlette.requests.Request) -> tuple[str, str, Mapping[str, str]]:
     """The path is the one that was routed. `request.url` is built from the header Host, too."""
-    return request.method, request.scope["path"], request.headers
+    scope = request.scope  # a request that a unit test has made may lack some of these
+    return scope.get("method", ""), scope.get("path", ""), request.headers if "headers" in scope else {}
 
 
 def _guard(secrets: Secrets) -> Callable[..., Awaitable[None]]:
