@@ -1,4 +1,4 @@
-"""The suites of slow tests. Each takes at most 15 minutes on two cores; CONTRIBUTING.md has their times."""
+"""The suites of slow tests. CONTRIBUTING.md has their times, and the limit for them."""
 
 from __future__ import annotations
 
