@@ -10,6 +10,7 @@
     tolerance.py     which losses a cluster survives
     planted_bugs.py  bugs that random seeds must find
     scripted.py      runs scripted tests on the same machines
+    round_trips/     scripted tests that count round trips among distant members
     world/           the simulated machines
 
 `python -m tests.cluster_simulator --help` says how to run seeds.

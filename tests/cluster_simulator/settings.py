@@ -13,24 +13,24 @@ THIN_BYTES_PER_S = 500_000
 
 class Settings(NamedTuple):
     voters: int
-    learners: int
     zones: str
     """A letter for each member, the voters first."""
     priorities: tuple[int, ...]
     delays_s: dict[str, float]
     """By zone. From one zone to another, a packet takes the sum of both."""
-    bytes_per_s: float
+    learners: int = 0
+    bytes_per_s: float = math.inf
     """Between two machines in different zones."""
-    policy: AckSettings | None
-    has_users: bool
-    auto_join: bool
-    has_target: bool
-    other_flags: tuple[str, ...]
-    faults: tuple[str, ...]
-    fault_interval_s: float
-    is_degraded: bool
+    policy: AckSettings | None = None
+    has_users: bool = False
+    auto_join: bool = False
+    has_target: bool = False
+    other_flags: tuple[str, ...] = ()
+    faults: tuple[str, ...] = ()
+    fault_interval_s: float = math.inf
+    is_degraded: bool = False
     """Whether one follower stays down, while the faults strike the other followers."""
-    clients: tuple[str, ...]
+    clients: tuple[str, ...] = ()
 
     def __str__(self):
         return "\n".join(f"{name}: {value}" for name, value in self._asdict().items())
