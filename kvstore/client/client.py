@@ -375,6 +375,11 @@ class Client:
         metadata = () if txn.is_serializable else wire.REQUIRE_LEADER
         return results.txn_from(await self._calls.read(wire.TXN_READ, request, timeout_s, metadata))
 
+    async def _idempotent_txn(self, txn: Txn) -> results.TxnResult:
+        """Execute a write that is safe to repeat. It needs no session, so a retry reads the current state."""
+        response, trailers = await self._calls.write(wire.TXN_IDEMPOTENT, txn.to_request())
+        return results.txn_from(response, acks.report_from(trailers))
+
     def watch(
         self,
         key: StrOrBytes,

@@ -92,6 +92,7 @@ RANGE: Final = Method("/etcdserverpb.KV/Range", rpc_pb2.RangeResponse, False, _H
 PUT: Final = Method("/etcdserverpb.KV/Put", rpc_pb2.PutResponse, True)
 DELETE_RANGE: Final = Method("/etcdserverpb.KV/DeleteRange", rpc_pb2.DeleteRangeResponse, True)
 TXN_WRITE: Final = Method("/etcdserverpb.KV/Txn", rpc_pb2.TxnResponse, True)
+TXN_IDEMPOTENT: Final = Method("/etcdserverpb.KV/Txn", rpc_pb2.TxnResponse, True, _INTERRUPT)
 TXN_READ: Final = Method("/etcdserverpb.KV/Txn", rpc_pb2.TxnResponse, False, _HEDGE)
 COMPACT: Final = Method("/etcdserverpb.KV/Compact", rpc_pb2.CompactionResponse, True, _INTERRUPT)
 MEMBER_LIST: Final = Method("/etcdserverpb.Cluster/MemberList", rpc_pb2.MemberListResponse, False, _HEDGE)

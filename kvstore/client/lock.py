@@ -4,6 +4,10 @@ with `etcdctl lock` and `etcdctl elect`. An election is a lock whose key names i
 Each client that wants the lock puts a key under the lock's name, with a lease. The key with the lowest create
 revision holds the lock, and every other client waits until the key before its own is gone.
 
+A client reads the queue within a write: first the one that puts its key, and after each wait one that changes
+nothing. Unlike a read, a write waits until the current ack policy is met for the deletion of the earlier
+keys. Otherwise a failover to another site could bring back the previous holder.
+
 A lock alone protects nothing. Its holder may be paused for a minute right before it writes: meanwhile its
 lease expires, somebody else takes the lock, and then both write. Therefore each holder has a *fencing token*,
 which is larger than those of all earlier holders. Send it with every write, and have the receiver reject a
@@ -24,18 +28,14 @@ from kvstore.client.errors import Fault, OutcomeUnknown, PolicyUnmet, RequestRef
 from kvstore.client.interface import BasicClient
 from kvstore.client.lease import RETRY_BACKOFF_S, LeaseLost
 from kvstore.client.lease_file import LeaseFile
-from kvstore.client.operations import Compare, Delete, Put, Txn, prefix_range
+from kvstore.client.operations import Compare, Delete, Put, Range, Txn, prefix_range
 from kvstore.client.prefix_cache import states
-from kvstore.client.results import KeyValue, RangeResult
+from kvstore.client.results import KeyValue, RangeResult, TxnResult
 from kvstore.client.watch import HistoryCompacted
 from kvstore.printable import printable
 
 LOCK_TTL_S: Final = 10
 """How long others wait for a lock after its holder has died."""
-
-POLICY_KNOWN_S: Final = 0.5
-"""Only the response to a write says whether an ack policy is on. A candidate that has waited longer than this
-assumes that one may have been set meanwhile. A busy lock without a policy is spared the additional write."""
 
 
 class LockTimeout(Unavailable):
@@ -137,16 +137,15 @@ class Lock:
             if self._lease_file is not None:
                 self._lease_file.write(lease.id)
             self.key = self._prefix + b"%x" % lease.id
-            put = Put(self.key, self._value, lease=lease.id)
-            written = await self._client.txn(Txn().when(Compare("VERSION", self.key, "=", 0)).then(put))
-            self.token = written.header.revision
-            now_s = asyncio.get_running_loop().time
-            queued_s = now_s()
-            revision = await self._wait_for_others()
+            found = await self._enqueue()
+            while previous := self._previous(found):
+                self._has_seen_others = True
+                await self._wait_for_deletion(previous, found.header.revision)
+                found = await self._read_in_write()
             lease.verify = self._is_first
-            may_have_policy = written.ack is not None or now_s() - queued_s > POLICY_KNOWN_S
-            if may_have_policy and revision > self.token:
-                await self._wait_for_acks()
+            # An ack policy can delay a response for long after its read, and the key may be gone by then.
+            if found.ack is not None and not await self._is_first():
+                raise LeaseLost(lease.id)
             self._held = stack.pop_all()
 
     async def _revoke_previous(self, file: LeaseFile) -> None:
@@ -167,52 +166,59 @@ class Lock:
         finally:
             self._is_used = False
 
-    async def _own_and_previous(self) -> RangeResult:
-        """Read our key and the one before it in the queue."""
-        low, end = prefix_range(self._prefix)
-        return await self._client.range(
-            low, end, max_create_revision=self.token, sort_target="CREATE", sort_order="DESCEND", limit=2
+    def _last_two(self, max_create_revision: int = 0) -> Range:
+        """Return the operation that reads the last two keys of the queue, the newer one first."""
+        return Range(
+            *prefix_range(self._prefix),
+            max_create_revision=max_create_revision,
+            sort_target="CREATE",
+            sort_order="DESCEND",
+            limit=2,
         )
 
-    async def _is_first(self) -> bool:
-        return [kv.key for kv in await self._own_and_previous()] == [self.key]
+    def _if_missing(self, write: Put | Delete, read: Range) -> Txn:
+        """Return a txn that executes `write` if our key does not exist, and then `read` in any case."""
+        return Txn().when(Compare("VERSION", self.key, "=", 0)).then(write, read).otherwise(read)
 
-    async def _wait_for_acks(self) -> None:
-        """Wait until the ack policy is met for the deletion of the keys before ours. Otherwise a failover to
-        another site could bring back the previous holder."""
-        no_change = Txn().when(Compare("VERSION", self.key, "=", 0)).then(Delete(self.key))
+    async def _enqueue(self) -> TxnResult:
+        """Put our key, and read it and the one before it."""
+        put = Put(self.key, self._value, lease=self._lease.id)
+        written = await self._client.txn(self._if_missing(put, self._last_two()))
+        self.token = written.header.revision
+        return written
+
+    async def _read_in_write(self) -> TxnResult:
+        """Read our key and the one before it, in a write that changes nothing. Retry until that succeeds."""
+        no_change = self._if_missing(Delete(self.key), self._last_two(self.token))
         while True:
             try:
-                await self._client.txn(no_change)
-                break
+                return await self._client._idempotent_txn(no_change)
             except (PolicyUnmet, OutcomeUnknown, Unavailable):
                 await asyncio.sleep(RETRY_BACKOFF_S)
-        if not await self._is_first():  # such a failover may have happened meanwhile
-            raise LeaseLost(self._lease.id)
 
-    async def _wait_for_others(self) -> int:
-        """Wait until no key is older than ours, which must still exist. Return the revision then."""
-        client = self._client
-        low, end = prefix_range(self._prefix)
-        while True:
-            found = await self._own_and_previous()
-            if not found.kvs or found.kvs[0].key != self.key:
-                raise LeaseLost(self._lease.id)
-            if len(found.kvs) == 1:
-                return found.header.revision
-            self._has_seen_others = True
-            awaited: tuple[bytes, ...] = (found.kvs[1].key,)
-            if not found.kvs[1].lease:
-                # The lock's holder may have put this key. It may delete it, or leave it behind on release.
-                await self._check_oldest()
-                awaited = low, end
-            with suppress(HistoryCompacted):  # then look again
-                async with aclosing(
-                    client.watch(*awaited, start_revision=found.header.revision + 1)
-                ) as events:
-                    async for event in events:
-                        if event.kind == "DELETE":
-                            break
+    def _previous(self, found: TxnResult) -> KeyValue | None:
+        """Return the key before ours that a txn has read, if any. Raises LeaseLost if ours was missing."""
+        match found.responses[-1]:
+            case RangeResult(kvs=[own, *others]) if own.key == self.key:
+                return others[0] if others else None
+        raise LeaseLost(self._lease.id)
+
+    async def _is_first(self) -> bool:
+        found = await self._client.range(*prefix_range(self._prefix), max_create_revision=self.token, limit=2)
+        return [kv.key for kv in found] == [self.key]
+
+    async def _wait_for_deletion(self, previous: KeyValue, revision: int) -> None:
+        """Wait until the key before ours, which existed at `revision`, may be gone."""
+        awaited: tuple[bytes, ...] = (previous.key,)
+        if not previous.lease:
+            # The lock's holder may have put this key. It may delete it, or leave it behind on release.
+            await self._check_oldest()
+            awaited = prefix_range(self._prefix)
+        with suppress(HistoryCompacted):
+            async with aclosing(self._client.watch(*awaited, start_revision=revision + 1)) as events:
+                async for event in events:
+                    if event.kind == "DELETE":
+                        break
 
     async def _check_oldest(self) -> None:
         """Raise RequestRefused if the oldest key has no lease, and so would hold the lock forever."""

@@ -14,6 +14,10 @@ key is deleted only if that equals the number of its calls that have failed at t
 stops first, the key stays, and its client may retry elsewhere. So, as in etcd, cancelling the latest call of
 a key also deletes it, but only while it is behind another key and nobody else waits with it here.
 
+The txn that puts a key also counts the queue, so a free lock takes one write. A waiter follows this member's
+own state, since no key can get ahead of it. Only when its turn has come does it ask the leader, because its
+own key may be gone by then.
+
 Under an ack policy, a candidate wins only once the policy is met for the deletion of the keys before it.
 Otherwise a failover to the second site could bring back the previous holder.
 """
@@ -74,6 +78,8 @@ class Candidate:
     lease_id: int
     joined: int = field(compare=False)
     """The revision at which this call has put the key. The candidates of all calls of one key are equal."""
+    was_alone: bool = field(compare=False)
+    """Whether the queue had no other key at that revision."""
 
 
 class Candidates:
@@ -95,14 +101,17 @@ class Candidates:
             await context.read_barrier(call)  # so that a call without a leader has certainly put nothing
         put = PutRequest(key=prefix_of(name) + b"%x" % lease_id, value=value, lease=lease_id, prev_kv=True)
         is_new = Compare(key=put.key, target=Compare.VERSION, version=0)
+        count = _for_queue(name, RangeRequest(count_only=True))
+        ops = [RequestOp(request_put=put), RequestOp(request_range=count)]
         # In two steps, so that a retry which fails like the call before it does not touch that call's key.
-        candidate = await self._try_put(put, [is_new], call) or await self._try_put(put, [], call)
+        candidate = await self._try_put(TxnRequest(compare=[is_new], success=ops), call)
+        candidate = candidate or await self._try_put(TxnRequest(success=ops), call)
         assert candidate is not None
         return candidate
 
-    async def _try_put(self, put: PutRequest, conditions: list[Compare], call: Call) -> Candidate | None:
+    async def _try_put(self, txn: TxnRequest, call: Call) -> Candidate | None:
         """Return None if a condition is false. The write outlives the call, to learn what to remove."""
-        context, txn = self._context, TxnRequest(compare=conditions, success=[RequestOp(request_put=put)])
+        context, put = self._context, txn.success[0].request_put
         call_s, outcome_s = context.write_timeout_s(call), context.write_timeout_s() + OUTCOME_S_MAX
         joining = asyncio.create_task(
             context.propose(CommandKind.TXN, call, txn, data=txn.SerializeToString(), timeout_s=outcome_s)
@@ -126,6 +135,8 @@ class Candidates:
         """Wait until the candidate is first in the queue, and return the revision at which it was. If the
         call is cancelled meanwhile, the candidate leaves the queue. Raises ApiError, also if its lease has
         expired."""
+        if candidate.was_alone and self._is_queued(candidate):
+            return candidate.joined
         request = RangeRequest(
             max_create_revision=candidate.revision,
             sort_target=RangeRequest.CREATE,
@@ -136,12 +147,11 @@ class Candidates:
         self._waiting_calls[candidate] += 1
         try:
             while True:
-                await self._context.read_barrier(call)
                 newest, revision = await self._range(name, request)
                 if not newest or newest[0].key != candidate.key:
                     raise EXPIRED.error()
                 if len(newest) == 1:
-                    if revision == candidate.joined or await self._is_confirmed(candidate, call):
+                    if await self._is_confirmed(candidate, call):
                         return revision
                     continue
                 with self.waits.on(*(kv.key for kv in newest)) as changed:
@@ -157,10 +167,13 @@ class Candidates:
                 del self._waiting_calls[candidate]
 
     async def _is_confirmed(self, candidate: Candidate, call: Call) -> bool:
-        """Wait for the ack policy, with a write that changes nothing. Return whether the policy has let that
-        succeed, and the candidate is still there. Raises ApiError."""
-        if not ack_wait_s(self._context.replica):
-            return True
+        """Catch up with the leader, and return whether the candidate is still there. Under an ack policy, do
+        so with a write that changes nothing, and return False if that misses the policy. Raises ApiError."""
+        replica = self._context.replica
+        if not ack_wait_s(replica):
+            await self._context.read_barrier(call)
+            if not ack_wait_s(replica):  # this member may only now have learned of a policy
+                return self._is_queued(candidate)
         is_gone = Compare(key=candidate.key, target=Compare.VERSION, version=0)
         try:
             await self.change(_delete_if(candidate.key, is_gone), call)
@@ -169,7 +182,7 @@ class Candidates:
                 raise
             await asyncio.sleep(BACKOFF_S)
             return False
-        return self._is_there(KeyValue(key=candidate.key, create_revision=candidate.revision))
+        return self._is_queued(candidate)
 
     async def first(self, name: bytes) -> tuple[KeyValue | None, int]:
         """Return the first candidate as this member knows it, and the revision."""
@@ -178,12 +191,14 @@ class Candidates:
         return (found[0] if found else None), revision
 
     async def _range(self, name: bytes, request: RangeRequest) -> tuple[list[KeyValue], int]:
-        request.key, request.range_end = prefix_of(name), name + b"0"  # "0" follows "/"
-        found = await self._context.store.range(request)
+        found = await self._context.store.range(_for_queue(name, request))
         kvs = [KeyValue() for _ in found.items]
         for kv, (key, stored) in zip(kvs, found.items, strict=True):
             fill_kv(kv, key, stored)
         return kvs, found.revision
+
+    def _is_queued(self, candidate: Candidate) -> bool:
+        return self._is_there(KeyValue(key=candidate.key, create_revision=candidate.revision))
 
     def _is_there(self, kv: KeyValue) -> bool:
         stored = self._context.store.get_nowait(kv.key)
@@ -229,7 +244,7 @@ class Candidates:
         while True:
             try:
                 await propose_own(context.replica, CommandKind.TXN, txn, timeout_s=timeout_s)
-                if not self._is_there(KeyValue(key=key, create_revision=candidate.revision)):
+                if not self._is_queued(candidate):
                     del failed[candidate]
                 return
             except (Stopping, ProposalTooLarge, ApiError) as error:
@@ -250,8 +265,16 @@ def _candidate(put: PutRequest, done: object) -> Candidate | None:
     assert isinstance(done, TxnResponse)
     if not done.succeeded:
         return None
-    before = done.responses[0].response_put.prev_kv
-    return Candidate(put.key, before.create_revision or done.header.revision, put.lease, done.header.revision)
+    written, counted = done.responses
+    joined = done.header.revision
+    created = written.response_put.prev_kv.create_revision or joined
+    return Candidate(put.key, created, put.lease, joined, was_alone=counted.response_range.count == 1)
+
+
+def _for_queue(name: bytes, request: RangeRequest) -> RangeRequest:
+    """Set the range of `request` to the keys of all candidates, and return it."""
+    request.key, request.range_end = prefix_of(name), name + b"0"  # "0" follows "/"
+    return request
 
 
 def prefix_of(name: bytes) -> bytes:

@@ -307,14 +307,42 @@ async def test_the_holder_of_a_lock_may_put_a_key_below_it(
             await (await taking).__aexit__(None, None, None)
 
 
+@pytest.mark.parametrize("loses_lease", [False, True])
+async def test_a_waiter_whose_key_is_gone_gets_no_lock(endpoint: str, key: str, loses_lease: bool) -> None:
+    async with WatchingClient(endpoint) as client:
+        waiter = client.lock(key, ttl_s=3600)
+        async with client.lock(key):
+            taking = asyncio.create_task(waiter.__aenter__())
+            await client.waits.wait()
+            await (client.lease_revoke(waiter.lease_id) if loses_lease else client.delete(waiter.key))
+        with pytest.raises(LeaseLost):
+            await taking
+
+
+async def test_a_waiter_keeps_waiting_if_the_one_before_it_gives_up(endpoint: str, key: str) -> None:
+    async with WatchingClient(endpoint) as client:
+        async with client.lock(key):
+            waiters = []
+            for _ in range(2):
+                waiters.append(asyncio.create_task(client.lock(key).__aenter__()))
+                await client.waits.wait()
+                client.waits.clear()
+            first, second = waiters
+            first.cancel()
+            waits_again = asyncio.create_task(client.waits.wait())
+            await asyncio.wait([second, waits_again], return_when=asyncio.FIRST_COMPLETED)
+            assert not second.done()
+        await (await second).__aexit__(None, None, None)
+
+
 async def test_a_lock_is_not_said_to_be_taken_if_nobody_knows(endpoint: str, key: str) -> None:
     async with Relay(int(endpoint.rpartition(":")[2])) as relay, Client(f"127.0.0.1:{relay.port}") as client:
         lock = client.lock(key, timeout_s=0.3)
 
-        async def wait_for_others() -> None:
+        async def enqueue() -> None:
             await asyncio.Event().wait()  # no server answers
 
-        lock._wait_for_others = wait_for_others
+        lock._enqueue = enqueue
         with pytest.raises(Unavailable, match="no answer within") as caught:
             await lock.__aenter__()
         assert not isinstance(caught.value, LockTimeout)

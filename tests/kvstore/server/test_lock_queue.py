@@ -182,6 +182,36 @@ async def test_a_waiter_whose_key_vanishes_during_the_ack_wait_does_not_win(
     await all_have_left(run)
 
 
+async def test_a_free_lock_takes_one_write_also_in_a_busy_store_under_a_policy(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LocalReplica, "ack_wait_s", 1.0)
+    candidate = await run.candidates.join(NAME, 1, b"", LocalCall())
+    await run.candidates.join(NAME, 2, b"", LocalCall())
+    run.replica.failure = AssertionError("a needless request")
+    assert await run.candidates.wait_for_turn(NAME, candidate, LocalCall()) == candidate.revision
+
+
+async def test_a_free_lock_is_refused_if_its_lease_ends_before_the_response(run: Run) -> None:
+    candidate = await run.candidates.join(NAME, 1, b"", LocalCall())
+    await run.end_lease(1)
+    with pytest.raises(ApiError, match="session is expired"):
+        await run.candidates.wait_for_turn(NAME, candidate, LocalCall())
+    await all_have_left(run)
+
+
+async def test_a_lagging_member_catches_up_before_a_waiter_wins(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await run.candidates.join(NAME, 1, b"", LocalCall())
+    waiter = await run.candidates.join(NAME, 2, b"", LocalCall())
+    await run.end_lease(1)
+    monkeypatch.setattr(run.replica, "read_barrier", lambda timeout_s: run.end_lease(2))
+    with pytest.raises(ApiError, match="session is expired"):
+        await run.candidates.wait_for_turn(NAME, waiter, LocalCall())
+    await all_have_left(run)
+
+
 async def only_oneself(
     self: Candidates, name: bytes, request: RangeRequest, original: Any = Candidates._range
 ) -> Any:

@@ -1,0 +1,62 @@
+"""What happens to the ack policy or to a waiter's key while the client waits for a lock."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvstore.client import LeaseLost, PolicyUnmet
+from raft import AckPolicy
+from tests.sites.cluster import run_sites
+from tests.sites.policies import FAIL
+
+HOLDER = "job/holder"
+
+
+async def queue_behind_holder(client):
+    """Return a lock whose key is queued, and the task that takes and releases it."""
+    await client.put(HOLDER, lease=await client.lease_grant(600))
+    lock = client.lock("job", ttl_s=600)
+
+    async def take():
+        async with lock:
+            pass
+
+    taking = asyncio.create_task(take())
+    while not lock.token:  # noqa: ASYNC110 # on virtual time
+        await asyncio.sleep(0.01)
+    return lock, taking
+
+
+def test_a_policy_counts_however_short_the_wait_was():
+    async def script(sites):
+        async with sites.client() as client:
+            lock, taking = await queue_behind_holder(client)
+            await sites.leader.node.set_ack_policy(FAIL, timeout_s=5)
+            sites.is_cut = True
+            with pytest.raises(PolicyUnmet):
+                await client.delete(HOLDER)
+            assert await client.get(lock.key) and not taking.done()
+            sites.is_cut = False
+            await taking
+
+    run_sites(AckPolicy(), script)
+
+
+@pytest.mark.parametrize("loses_lease", [False, True])
+def test_a_waiter_whose_key_vanishes_during_the_ack_wait_does_not_win(loses_lease):
+    async def script(sites):
+        async with sites.client() as client:
+            lock, taking = await queue_behind_holder(client)
+            sites.is_cut = True
+            losing = client.lease_revoke(lock.lease_id) if loses_lease else client.delete(lock.key)
+            async with asyncio.TaskGroup() as writes:
+                for write in client.delete(HOLDER), losing:
+                    writes.create_task(write)
+                    await asyncio.sleep(0.1)
+                sites.is_cut = False
+            with pytest.raises(LeaseLost):
+                await taking
+
+    run_sites(FAIL, script)
