@@ -168,7 +168,9 @@ class Calls:
     async def _check_back(self, request: Request, check_back: str) -> Answer:
         """Ask the participant for the result of earlier attempts, within half of the call's timeout."""
         timeout_s = request.timeout_s / 2
-        question = replace(request, url=check_back, payload="", protocol="", timeout_s=timeout_s)
+        question = replace(
+            request, url=check_back, payload="", protocol="", timeout_s=timeout_s, is_idempotent=True
+        )
         return await self._tools.participants.call(question)
 
     def _request(self, transaction: Transaction, key: CallKey, timeout_s: int) -> Request:
@@ -195,6 +197,7 @@ class Calls:
             digest,
             transaction.fingerprint_hash,
         )
+        request.is_idempotent = not (branch and branch.check_back)
         redeliveries.add_parameters(request, transaction)
         return request
 

@@ -121,7 +121,9 @@ class Participants:
                 addresses = await self._allowed.resolve(target.host, target.port)
             except OSError as error:
                 raise NoConnection(f"no connection: {error.strerror or error}") from error
-            reply = await self._connections.exchange(target.origin, addresses, message, note_sending)
+            reply = await self._connections.exchange(
+                target.origin, addresses, message, note_sending, request.is_idempotent
+            )
             if b"location" not in reply.headers:
                 break
             location = reply.headers[b"location"].decode("latin-1")

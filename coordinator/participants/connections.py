@@ -3,7 +3,7 @@
 If a connection breaks, the request may or may not have been handled, and the caller decides whether to retry.
 There is one exception: servers and load balancers close idle connections, which a client may notice only when
 it reuses one. If a reused connection breaks at once, before any byte of a response, it was probably stale,
-and the request is retried on a new one. Browsers do the same (RFC 9110, section 9.2.2). Some servers first
+and an idempotent request is retried on a new one (RFC 9110, section 9.2.2). Some servers first
 send 408, which means that they received no request (section 15.5.9).
 
 httptools parses the responses. (aiohttp's client can do all this, but takes several times the CPU time.)
@@ -112,9 +112,10 @@ class Connections:
         addresses: Sequence[Address],
         request: bytes,
         before_sending: Callable[[], None] = _nothing,
+        is_idempotent: bool = True,
     ) -> Reply:
         """Send a request to one of the addresses of `origin`, and return its answer. `before_sending` is
-        called once a connection is established.
+        called once a connection is established. Only an idempotent request may be sent twice.
 
         Raises NoConnection, Broken, NotHttp.
         """
@@ -129,6 +130,8 @@ class Connections:
             try:
                 reply = await connection.send(request)
             except _Stale:  # the request probably did not arrive
+                if not is_idempotent:
+                    raise
                 connection = await self._dial(origin, addresses)
                 reply = await connection.send(request)
         except BaseException:

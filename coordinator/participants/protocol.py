@@ -65,6 +65,8 @@ class Request:
     """Overrules the digest at a barrier whose rows have one too."""
     more_parameters: Mapping[str, str] | None = None
     """What else the barrier needs to recognize an earlier attempt."""
+    is_idempotent: bool = True
+    """False for a step with a check-back, which must be asked before the call is sent again."""
 
     def is_post(self) -> bool:
         """DTM's participants expect a POST for XA, although it has no payload."""

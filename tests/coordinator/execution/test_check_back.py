@@ -6,8 +6,10 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
-from coordinator.participants import Answer
+from coordinator.participants import AllowList, Answer, Participants, connections
 from coordinator.transaction import CallKey, Result, Status
 from quorumlog._protocol.answers import NEVER_CAME
 from tests.support.coordinator.world import World, saga, virtually
@@ -89,6 +91,7 @@ async def test_the_call_gets_the_time_that_the_question_leaves() -> None:
         await world.client.submit(asking(saga(steps=1, request_timeout_s=4)))
         await world.finished("g")
         assert [request.timeout_s for request in requests] == [4, 2, 3.5]
+        assert [request.is_idempotent for request in requests] == [False, True, False]
 
 
 @virtually
@@ -115,3 +118,31 @@ async def test_the_check_back_of_a_service_moves_with_it() -> None:
         key = CallKey("01", "action")
         await world.client.repair("g", key, "redirect", "ada", "it has moved", "http://b.example:81/do")
         assert (await world.finished("g", within_s=1)).status is Status.SUCCEED
+
+
+@pytest.mark.parametrize(
+    ("check_back", "then"), [pytest.param("/ask", "/ask", marks=pytest.mark.slow), ("", "/02")]
+)
+async def test_a_reused_connection_breaks_after_the_call_has_arrived(monkeypatch, check_back, then) -> None:
+    """That looks like a stale connection. Only a call without a check-back may simply be sent again."""
+    monkeypatch.setattr(connections, "STALE_FAILS_WITHIN_S", 600)
+    paths = []
+
+    async def handle(request):
+        paths.append(request.path)
+        if len(paths) == 2:
+            request.transport.abort()
+        return web.Response()
+
+    participants = Participants(AllowList(["127.0.0.1"]))
+    await participants.start()
+    async with RawTestServer(handle) as server, World() as world:
+        world.living.ask = participants.call
+        url = f"http://127.0.0.1:{server.port}"
+        transaction = saga(steps=2, retry_interval_s=1, request_timeout_s=60)
+        for branch in transaction.branches:
+            branch.urls["action"] = f"{url}/{branch.branch_id}"
+        await world.client.submit(asking(transaction, check_back and url + check_back))
+        assert (await world.finished("g")).status is Status.SUCCEED
+        await participants.close()
+    assert paths == ["/01", "/02", then]
