@@ -39,7 +39,8 @@ def diagnose_aside(name: str, seen: Observation) -> Iterator[Finding]:
         yield Finding(
             name,
             f"has stepped aside {'once' if steps == 1 else f'{steps:.0f} times'} since it started",
-            "Its log says why. Check its disk.",
+            "Its log says why. If it ran out of space or found damaged data, check its disk. If the leader "
+            "had removed it, as a dead voter or a spare, there is nothing to do.",
             Section.ASIDE,
             is_urgent=False,
         )

@@ -8,7 +8,7 @@ from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.facts import Facts
 from quorumlog_cli.doctor.findings import Section
 from quorumlog_server.files import set_aside
-from quorumlog_server.monitoring.aside import Cause
+from quorumlog_server.monitoring.aside import STEPS_METRIC, Cause
 from tests.cli.observations import MEMBERS, seen
 
 
@@ -19,3 +19,8 @@ def test_doctor_reports_a_member_that_waits_and_one_that_has_rejoined() -> None:
         ("n3", Section.REJOINING, True),
         ("n2", Section.REJOINING, False),
     ]
+
+
+def test_doctor_does_not_blame_the_disk_of_a_spare_that_has_returned() -> None:
+    [found] = diagnose(Facts([seen(1), seen(2), seen(3, metrics={f"{STEPS_METRIC}_total": 1})], MEMBERS))
+    assert not found.is_urgent and "a spare, there is nothing to do" in found.advice
