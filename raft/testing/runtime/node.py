@@ -169,7 +169,6 @@ class RuntimeNode(SimNode):
             self.power.disarm()
             self.up = True
             world.note(self.node_id, "has started")
-            self._serve()
             self.loop.create_task(self._check_replayed(self.core.commit_index))
             await node.wait_stopped()
             world.note(self.node_id, "has stopped")
@@ -182,9 +181,6 @@ class RuntimeNode(SimNode):
             self.loop.add_finding(error)
             raise
         self.end_now(power_cut=self._disk_errors_due > 0 and self.random.random() < 0.5)
-
-    def _serve(self) -> None:
-        """Begin what runs beside the node in its process: nothing here."""
 
     async def _check_replayed(self, committed: LogIndex) -> None:
         """Check that `wait_replayed` returns only when the state has everything that this node's disk had

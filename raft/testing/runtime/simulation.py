@@ -71,7 +71,6 @@ def runtime_profile(seed: int) -> Profile:
 class RuntimeSimulation(Simulation):
     """Runs one seed with real nodes."""
 
-    node_type: type[RuntimeNode] = RuntimeNode
     liveness_steps_max = LIVENESS_STEPS_MAX * STEPS_FACTOR
     sees_stalls = True
 
@@ -116,7 +115,7 @@ class RuntimeSimulation(Simulation):
 
     def _make_node(self, node_id: NodeId) -> SimNode:
         voters = self.cluster.initial.voters
-        node = self.node_type(self, node_id, voters, self._make_core, self._node_class)
+        node = RuntimeNode(self, node_id, voters, self._make_core, self._node_class)
         self._made.append(node)
         return node
 
