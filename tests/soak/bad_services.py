@@ -28,8 +28,9 @@ import aiohttp
 from aiohttp import web
 
 from quorumlog_cli.bench.histogram import Histogram
-from tests.soak.common import parser_of, run, say
+from tests.soak.common import AFTER_ERROR_S, parser_of, run, say
 from tests.support.cluster import netns
+from tests.support.cluster.cluster import HANG_S
 from tests.support.cluster.coordinators import Coordinators
 from tests.support.ports import free_port
 
@@ -204,10 +205,20 @@ class Load:
         body = {"gid": f"saga{self._count}", "trans_type": "saga", "steps": steps, "wait_result": is_good}
         url = f"{self._urls[self._count % len(self._urls)]}/api/dtmsvr/submit"
         begin = time.monotonic()
-        async with session.post(url, json=body) as response:
-            assert response.status == 200, await response.text()
+        await _submit(session, url, body)
         if is_good:
             latencies.record(round((time.monotonic() - begin) * 1e6))
+
+
+async def _submit(session: aiohttp.ClientSession, url: str, body: dict[str, Any]) -> None:
+    """Submit a saga, and retry while it is still running or the node is unavailable, as a client would."""
+    end_s = time.monotonic() + HANG_S
+    while True:
+        async with session.post(url, json=body) as response:
+            if response.status == 200:
+                return
+            assert response.status in (425, 503) and time.monotonic() < end_s, await response.text()
+        await asyncio.sleep(AFTER_ERROR_S)
 
 
 async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:

@@ -30,7 +30,9 @@ from tests.support.cluster.lagging_member import Output
 MB = 1_000_000
 TRIES_MAX = 10
 AFTER_ERROR_S = 1.0
-BRIEF_RUN_S_MAX = 240.0
+BRIEF_RUN_S_MAX = 840.0
+"""Only ends a run that hangs, just before pytest would. A run's own limits must expire first, since they say
+what it was waiting for: after its last fault, a correct one may wait for a backoff of five minutes."""
 PART_S = 60.0
 
 

@@ -88,7 +88,7 @@ async def test_members_under_faults_answer_like_an_undisturbed_etcd(tmp_path: Pa
 async def test_bad_services_leave_no_saga_unfinished(tmp_path: Path) -> None:
     if lacking := netns.missing():
         pytest.skip(lacking)
-    figures = await run_briefly(tmp_path, "tests.soak.bad_services", "--seconds", "2", "--times", "1000")
+    figures = await run_briefly(tmp_path, "tests.soak.bad_services", "--seconds", "2", "--times", "inf")
     assert "s until all were finished" in figures
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.client import Client, ServiceInstance, SyncClient, Unavailable
 from kvstore.registry import instances_from
+from tests.cluster_simulator.scripted import on_virtual_time
 from tests.support.endpoints import refusing_endpoint
 
 
@@ -41,11 +42,16 @@ async def test_who_registers_an_address_last_has_it(etcd, name):
     assert seen == [(old.instance,), (new.instance,), ()]
 
 
-async def test_an_instance_whose_lease_is_lost_is_registered_again(etcd, name):
+@on_virtual_time
+async def test_an_instance_whose_lease_is_lost_is_registered_again(make_cluster):
+    """With our own server, since only on virtual time can a short lease not expire by chance."""
+    cluster = make_cluster(size=1)
+    cluster.start()
+    await cluster.wait_healthy()
     async with (
-        Client(etcd) as client,
-        client.service_register(name, "10.0.0.7:80", ttl_s=2) as registration,
-        aclosing(client.service_watch(name)) as states,
+        Client(cluster.members[0].endpoint) as client,
+        client.service_register("pay", "10.0.0.7:80", ttl_s=2) as registration,
+        aclosing(client.service_watch("pay")) as states,
     ):
         assert await anext(states) == (registration.instance,)
         kv = await client.get(registration.instance.key)

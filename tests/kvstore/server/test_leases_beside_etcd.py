@@ -24,7 +24,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from tests.kvstore.server.pair import Pair
-from tests.support.kvstore.rpc import Client
+from tests.support.kvstore.rpc import Client, Failure
 
 GRANT, REVOKE, TIME, ALL = (
     "Lease/LeaseGrant",
@@ -161,19 +161,30 @@ def test_keys_with_leases(pair: Pair, name: str) -> None:
     pair.same("KV/Range", everything)
 
 
+def put_with_a_short_lease(client: Client, *keys: bytes) -> float:
+    """Put keys in one revision, and return a time before the grant of their lease. If the lease expires
+    before the put, try another: that takes no revision."""
+    while True:
+        before_s = time.monotonic()
+        lease_id = client.call(GRANT, LeaseGrantRequest(TTL=1)).ID  # which becomes 2
+        puts = [RequestOp(request_put=PutRequest(key=key, lease=lease_id)) for key in keys]
+        answer = client.call("KV/Txn", TxnRequest(success=puts))
+        if not isinstance(answer, Failure):
+            return before_s
+        assert time.monotonic() - before_s >= 2 and "lease not found" in str(answer), answer
+
+
 @pytest.mark.slow
 def test_keys_end_with_their_lease(pair: Pair) -> None:
-    """Not before its time, and one revision later."""
-    before = time.monotonic()
-    for lease_id in (1, 2):
-        pair.same(GRANT, LeaseGrantRequest(TTL=1, ID=lease_id))  # which becomes 2
-    for key in (b"a", b"b"):
-        pair.same("KV/Put", PutRequest(key=key, lease=1))
+    """Not before its time, and all in one revision. A lease without keys takes none."""
     revision = pair.same("KV/Put", PutRequest(key=b"c")).header.revision
+    pair.same(GRANT, LeaseGrantRequest(TTL=1, ID=1))
     for client in (pair.ours, pair.theirs):
+        before_s = put_with_a_short_lease(client, b"a", b"b")
         while client.call("KV/Range", RangeRequest(key=b"a")).count:
             time.sleep(0.05)  # the pause between two looks
-        assert time.monotonic() - before >= 2
+        assert time.monotonic() - before_s >= 2
+        while client.call(ALL, LeaseLeasesRequest()).leases:
+            time.sleep(0.05)
     found = pair.same("KV/Range", RangeRequest(key=b"a", range_end=b"d"))
-    assert [kv.key for kv in found.kvs] == [b"c"] and found.header.revision == revision + 1
-    assert not pair.same(ALL, LeaseLeasesRequest()).leases
+    assert [kv.key for kv in found.kvs] == [b"c"] and found.header.revision == revision + 2

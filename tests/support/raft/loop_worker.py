@@ -21,6 +21,10 @@ class LoopWorker:
         self._free_s = max(self._free_s, loop.time()) + self._job_s
         loop.call_at(self._free_s, self._run, job, done)
 
+    def stall(self, seconds: float) -> None:
+        """Let the next job take this much longer. Needs a `job_s`."""
+        self._free_s = max(self._free_s, asyncio.get_running_loop().time()) + seconds
+
     def _run(self, job: Callable, done: Callable) -> None:
         try:
             result = job()

@@ -12,6 +12,7 @@ import pytest
 
 from quorumlog._protocol.trace_context import TraceContext
 from quorumlog.outbox import leases
+from quorumlog.outbox.rabbitmq import RabbitMq
 from quorumlog.tracing import resume_trace
 from tests.library.outbox.network import Endpoints, Proxy
 from tests.support.outbox_producer import Producer, largest_payload, until
@@ -203,14 +204,22 @@ async def test_a_restart_of_the_broker(
 
 
 async def test_a_blocked_connection(
-    producer: Producer, broker: Rabbitmq, name: str, caplog: pytest.LogCaptureFixture
+    producer: Producer, broker: Rabbitmq, name: str, caplog: pytest.LogCaptureFixture, monkeypatch
 ) -> None:
-    """The proxy sends what a broker sends during a memory or disk alarm."""
+    """The proxy sends what a broker sends during a memory or disk alarm. Only the first attempt after that
+    has a short timeout."""
     from pamqp import commands, frame
 
+    deliver, timeouts_s = RabbitMq.deliver, iter([60, 0.1])
+
+    async def deliver_within_next_timeout(transport, message):
+        transport._timeout_s = next(timeouts_s, 60)
+        return await deliver(transport, message)
+
+    monkeypatch.setattr(RabbitMq, "deliver", deliver_within_next_timeout)
     async with (
         Proxy(broker.port) as proxy,
-        producer.relay(rabbitmq=broker.url.replace(str(broker.port), str(proxy.port)), timeout_s=1),
+        producer.relay(rabbitmq=broker.url.replace(str(broker.port), str(proxy.port)), timeout_s=60),
     ):
         producer.add(f"rabbitmq://{name}", [1])
         await until(producer.is_done)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,11 +14,12 @@ from raft import (
     SnapshotChunk,
 )
 from raft.core.messages import AppendEntriesReply, Message
+from raft.runtime.snapshots.receiver import SnapshotReceiver
 from raft.transport.interface import PipeBroken
 from raft.transport.memory_network import DROP
 from tests.support.coordinator.world import virtually
 from tests.support.raft.cluster import Shelves, away, until
-from tests.support.raft.machines import Shelf, ShelfMachine, ShelfSink, ShelfSource
+from tests.support.raft.machines import ShelfMachine, ShelfSink, ShelfSource
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 
@@ -166,51 +167,25 @@ async def test_a_state_whose_acknowledgement_was_lost_is_not_sent_again(tmp_path
         await cluster.same_everywhere()
 
 
-class SlowSink(ShelfSink):
-    """Counts itself, and always takes longer to check a state than the sender waits."""
-
-    def __init__(self, machine: SlowMachine) -> None:
-        super().__init__(machine)
-        self.slow = machine
-        machine.sinks += 1
-
-    def finish(self) -> None:
-        failures_before = self.slow.sender_failures()
-        while self.slow.sender_failures() == failures_before and not self.slow.let_go.wait(0.005):
-            pass
-        super().finish()
-
-
-class SlowMachine(ShelfMachine):
-    sinks = 0
-
-    def __init__(self, shelf: Shelf, sender_failures: Callable[[], int]) -> None:
-        super().__init__(shelf)
-        self.sender_failures = sender_failures
-        self.let_go = threading.Event()
-
-    def begin_restore(self) -> ShelfSink:
-        return SlowSink(self)
-
-
-async def test_a_state_that_takes_long_to_check_is_installed_all_the_same(tmp_path: Path) -> None:
+@virtually
+async def test_a_state_that_takes_long_to_check_is_installed_all_the_same(tmp_path, monkeypatch) -> None:
     """The check of a large enough state takes longer than the sender waits. Such a state used to be thrown
     away, complete and checked, and sent again, and again."""
-    async with Shelves(tmp_path, snapshot_keep_s=2.0, snapshot_stall_s=2.0) as cluster:
-        leader = await cluster.leader()
-        follower = await cluster.a_follower()
-        await cluster.stop(follower)
-        stats = cluster.nodes[leader].stats
-        make = cluster.make_machine
-        machine = SlowMachine(cluster.shelves[follower], lambda: stats.snapshots_failed)
-        cluster.make_machine = lambda node_id: machine if node_id == follower else make(node_id)
-        await cluster.cut(leader, 60)
-        try:
-            await cluster.start(follower)
-            await until(lambda: machine.restores, "the state is there")
-        finally:
-            machine.let_go.set()
-        assert machine.sinks == 1
+    finish, failures_at_checks = SnapshotReceiver._finish, []
+
+    def finish_slowly(receiver, *arguments):
+        failures_at_checks.append(stats.snapshots_failed)
+        receiver._worker.stall(3.0)
+        return finish(receiver, *arguments)
+
+    async with Shelves(tmp_path, snapshot_keep_s=1.0, snapshot_stall_s=1.0) as cluster:
+        leader, follower = await away(cluster)
+        stats, machine = cluster.nodes[leader].stats, cluster.machine(follower)
+        monkeypatch.setattr(SnapshotReceiver, "_finish", finish_slowly)
+        cluster.network.heal()
+        await until(lambda: machine.restores or failures_at_checks[1:], "it is installed, or sent again")
+        assert len(failures_at_checks) == 1
+        assert stats.snapshots_failed > failures_at_checks[0], "the sender gave up during the check"
         await cluster.same_everywhere()
 
 
