@@ -33,6 +33,7 @@ SERVERS: Final = ("serve", "coordinator")
 """The commands whose flags are on the page of settings."""
 LIBRARY_PARSERS: Final = {"outbox": outbox.build_parser, "tables": tables.build_parser}
 """The commands that pass their arguments on to a parser of the library."""
+SUMMARIZED_SUBCOMMANDS_MIN: Final = 10
 
 
 # --- Commands -----------------------------------------------------------------------------------------------
@@ -156,6 +157,10 @@ def commands_page() -> Iterator[str]:
 
 
 def contents(command: Command) -> str:
+    """Return links to the subcommands. A few need no summaries, since their sections follow at once."""
+    if 0 < len(command.subcommands) < SUMMARIZED_SUBCOMMANDS_MIN:
+        links = (link(f"`{each.name.split()[-1]}`", each.name) for each in command.subcommands)
+        return paragraph(f"Subcommands: {', '.join(links)}.")
     return "\n".join(f"* {link(f'`{each.name}`', each.name)}: {each.summary}" for each in command.subcommands)
 
 
