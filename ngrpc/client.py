@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 import ssl
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -149,6 +149,8 @@ class Channel:
         self._races = self.settings.first_dial_races
         self._link: ClientLink | None = None
         self._dialling: asyncio.Task[ClientLink] | None = None
+        self.early_calls: dict[Callable[[Link], None], None] = {}
+        """Each is called once, with the next connection that begins its HTTP/2 handshake."""
         agent = f"{self.settings.user_agent} {USER_AGENT}".strip().encode()
         host = "localhost" if isinstance(self._endpoint, str) else str(self._endpoint)
         self._first_headers = [
@@ -318,6 +320,8 @@ class Channel:
         links = self._links
         links.add(link)
         link.closed.add_done_callback(lambda _: links.discard(link))  # must not keep the channel alive
+        while self.early_calls and not (link.ready.done() or link.is_ending):
+            self.early_calls.popitem()[0](link)
         try:
             await link.ready
         except asyncio.CancelledError:

@@ -93,6 +93,8 @@ class ClientCall(Call):
         self._deserializer = deserializer
         self._request = request
         self._retries_left = RETRIES_MAX
+        self._early_link: Link | None = None
+        """Where the call was sent while the channel is still dialling (ngrpc.early_method)."""
         self._outcome: asyncio.Future[Outcome] = loop.create_future()
         self._begun: asyncio.Future[None] | None = None
         """Set when the response's headers have arrived. None if no task waits for them."""
@@ -246,6 +248,8 @@ class ClientCall(Call):
     # The connection, and the end -----------------------------------------------------------------------
 
     async def _dial(self) -> None:
+        if (b":path", self._channel.settings.early_method.encode()) in self._headers:
+            self._channel.early_calls[self._open_early] = None
         try:
             link = await self._channel.link()
         except (OSError, ValueError) as error:  # ValueError for an invalid host name
@@ -255,8 +259,18 @@ class ClientCall(Call):
             logger.exception("dialling %s failed", self._channel.target)
             self._finish(Outcome(StatusCode.UNKNOWN, f"dialling failed: {error!r}"))
         else:
-            if not self._outcome.done():
+            early_link, self._early_link = self._early_link, None
+            if link is early_link:
+                self.wake()
+            elif not self._outcome.done():
                 self._open(link)
+        finally:
+            self._channel.early_calls.pop(self._open_early, None)
+
+    def _open_early(self, link: Link) -> None:
+        if not self._outcome.done():
+            self._early_link = link
+            self._open(link)
 
     def _open(self, link: Link) -> None:
         try:
@@ -285,6 +299,8 @@ class ClientCall(Call):
         return _WeakWaker(self)
 
     def wake(self) -> None:
+        if self._early_link is not None:
+            return  # the dial decides whether this connection counts
         stream = self._stream
         assert stream is not None
         if stream.fault is not None:

@@ -38,6 +38,8 @@ These are the names and defaults:
                                                     order and wrapping around; 0: in the resolver's order
     ngrpc.first_dial_races               1          0: a client's first dial tries the next address only if
                                                     one has failed, however slow that is
+    ngrpc.early_method                   none       the path of an idempotent unary method, whose calls a
+                                                    client sends without waiting for the HTTP/2 handshake
 """
 
 from __future__ import annotations
@@ -72,6 +74,7 @@ _ARGUMENTS: Final = {
     "grpc.ssl_target_name_override": "tls_name",
     "ngrpc.address_rotation": "address_rotation",
     "ngrpc.first_dial_races": "first_dial_races",
+    "ngrpc.early_method": "early_method",
     "ngrpc.max_connections": "connections_max",
     "ngrpc.spare_descriptors": "spare_descriptors",
     "ngrpc.stalled_write_ms": "stalled_write_s",
@@ -110,6 +113,8 @@ class Settings:
     address_rotation: int = 0
     """Channels with consecutive values begin with different addresses of a name."""
     first_dial_races: bool = True
+    early_method: str = ""
+    """Such a call is sent again if the dial ends with another connection."""
     connections_max: int = 0
     """0: as many as `spare_descriptors` allows."""
     spare_descriptors: int = 0

@@ -72,6 +72,9 @@ class Client:
     "host:port" means TLS as well. Raises ValueError for a malformed endpoint or file, and OSError for a
     missing file. Files that change later are read again for the next connection.
 
+    The client begins at the first endpoint, and returns to it after a failover if it is clearly nearer. With
+    `nearest=True`, it uses the nearest endpoint, wherever that is in the list.
+
     `user` and `password` are for a cluster with authentication. The client logs in at its first call, and
     again when its token expires. They do no harm while authentication is off.
 
@@ -103,6 +106,7 @@ class Client:
         password: str = "",
         response_bytes_max: int = wire.MESSAGE_BYTES_MAX,
         exactly_once: bool = True,
+        nearest: bool = False,
     ) -> None:
         parts = split_list(endpoints) if isinstance(endpoints, str) else endpoints
         self.endpoints = check_endpoints(parts, prefers_tls=bool(cacert or cert or key))
@@ -114,6 +118,7 @@ class Client:
         self._connect_timeout_s = connect_timeout_s
         self._response_bytes_max = response_bytes_max
         self._exactly_once = exactly_once
+        self._nearest = nearest
         self._given_leases: deque[int] = deque(maxlen=_GIVEN_LEASES_MAX)
         self._calls = Failover(
             self.endpoints,
@@ -123,6 +128,7 @@ class Client:
             login=Login(user, password) if user or password else None,
             response_bytes_max=response_bytes_max,
             retries_writes=exactly_once,
+            nearest=nearest,
         )
 
     def elsewhere(self, endpoints: str | Iterable[str], *, response_bytes_max: int = 0) -> Client:
@@ -134,6 +140,7 @@ class Client:
             connect_timeout_s=self._connect_timeout_s,
             response_bytes_max=response_bytes_max or self._response_bytes_max,
             exactly_once=self._exactly_once,
+            nearest=self._nearest,
             **self._identity,
         )
 

@@ -246,6 +246,8 @@ class Connection:
         """How many responses have shown that the member serves."""
         self.member_id = 0
         """Who has sent the last of them."""
+        self.revision = 0
+        """The highest revision in any response."""
         self.calls: dict[_Call, None] = {}
         self.on_call: Callable[[], None] = lambda: None
         """Starts the watchdog."""
@@ -259,6 +261,7 @@ class Connection:
         options = (
             ("ngrpc.address_rotation", self._address_rotation),
             ("ngrpc.first_dial_races", self._races_addresses),
+            ("ngrpc.early_method", SESSIONS_OPEN.path),
             # A web proxy cannot reach a cluster member. It would answer itself, and its 404 would look like
             # the member's answer.
             ("grpc.enable_http_proxy", 0),
@@ -276,6 +279,15 @@ class Connection:
         if self.endpoint.startswith(TLS_PREFIX):
             return ngrpc.secure_channel(self.endpoint.removeprefix(TLS_PREFIX), self._credentials, options)
         return ngrpc.insecure_channel(self.endpoint, options)
+
+    @property
+    def is_connected(self) -> bool:
+        return self._channel.is_ready
+
+    @property
+    def can_send_early(self) -> bool:
+        """Whether a request for a session could share the round trip of the HTTP/2 handshake."""
+        return not self._channel.is_ready and ngrpc.WHY_GRPCIO is None
 
     async def connect(self, deadline: Deadline) -> None:
         """Return when the channel can carry a request.
@@ -358,6 +370,7 @@ class Connection:
             raise self._error_from(error, method.is_write, deadline) from None
         finally:
             self.calls.pop(watched, None)
+        self._record_revision(response)
         if REQUIRE_LEADER[0] in metadata:
             self.record_response(response)
         trailers = _texts(await call.trailing_metadata())
@@ -423,6 +436,7 @@ class Connection:
                 sending = asyncio.create_task(send(more))
             while (response := await self._next(method, call, watched, limit_s)) is not ngrpc.EOF:
                 watched.has_begun = True
+                self._record_revision(response)
                 yield response
                 limit_s = None
             raise Unavailable("the server ended the stream", code="UNAVAILABLE", endpoint=self.endpoint)
@@ -431,6 +445,10 @@ class Connection:
             call.cancel()
             if sending is not None:
                 sending.cancel()
+
+    def _record_revision(self, response: Any) -> None:
+        if header := getattr(response, "header", None):
+            self.revision = max(self.revision, header.revision)
 
     async def _next(
         self, method: Method[Response], call: Any, watched: _Call, silence_s: float | None

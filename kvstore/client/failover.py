@@ -8,6 +8,7 @@ Anything else is OutcomeUnknown, and the caller decides. If servers answer that 
 example during an election, the client retries with exponential backoff until the timeout. If it cannot
 connect to any endpoint, the call fails at once, unless an attempt may have been applied. A member that says
 it is slow is tried last. Calls that wait at a failed member are interrupted (watchdog.py).
+Calls stay at the endpoint that has answered last, until a nearer one takes over (nearest.py).
 
 A *subscription* ends only when its caller wants that: see `subscribe`.
 """
@@ -25,7 +26,9 @@ from google.protobuf.message import Message
 from kvstore.client.arguments import check_seconds
 from kvstore.client.connection import (
     MESSAGE_BYTES_MAX,
+    RANGE,
     REQUIRE_LEADER,
+    TXN_READ,
     Connection,
     Deadline,
     Metadata,
@@ -35,6 +38,7 @@ from kvstore.client.connection import (
 )
 from kvstore.client.errors import ClientError, OutcomeUnknown, RequestRefused, Unavailable
 from kvstore.client.login import AuthenticatedConnection, Login
+from kvstore.client.nearest import NearestEndpoint, first_to_connect
 from kvstore.client.sessions import IdempotentWrite, Sessions, SessionWrite
 from kvstore.client.watchdog import Watchdog
 
@@ -80,6 +84,7 @@ class Failover:
         login: Login | None = None,
         response_bytes_max: int = MESSAGE_BYTES_MAX,
         retries_writes: bool = True,
+        nearest: bool = False,
     ) -> None:
         """`credentials`: ngrpc.channel_credentials, for endpoints with TLS. Without `retries_writes`, `write`
         does not retry even an idempotent write after an unknown outcome."""
@@ -92,6 +97,8 @@ class Failover:
         self._login = login
         self._response_bytes_max = response_bytes_max
         self._retries_writes = retries_writes
+        self._chooses_nearest = nearest and len(endpoints) > 1
+        self._is_race_due = False
         self._watchdogs: list[Watchdog] = []
         self._connections: dict[str, Connection] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -108,6 +115,9 @@ class Failover:
             Watchdog(each, self._connect_timeout_s, self._in_order, self._prefer)
             for each in self._connections.values()
         ]
+        candidates = [*self._connections.values()][: None if self._chooses_nearest else 1]
+        self._nearest = NearestEndpoint(candidates, self._connect_timeout_s, self._prefer)
+        self._is_race_due = self._chooses_nearest
 
     def _new_connection(self, endpoint: str) -> Connection:
         if self._login is None:
@@ -128,7 +138,10 @@ class Failover:
         connections, self._connections = self._connections, {}
         for task in self._soon:
             task.cancel()
-        if checks := [task for watchdog in self._watchdogs for task in watchdog.cancel()]:
+        checks = [task for watchdog in self._watchdogs for task in watchdog.cancel()]
+        if connections:
+            checks += self._nearest.cancel()
+        if checks:
             await asyncio.wait(checks)
         for connection in connections.values():
             await connection.close()
@@ -199,12 +212,17 @@ class Failover:
         deadline: Deadline,
         write: SessionWrite[Any] | IdempotentWrite[Any] | None = None,
     ) -> Item:
+        await self._race_once(deadline)
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
             for connection in self._round(errors):
+                moves = self._nearest.moves
                 try:
-                    await _connect(connection, deadline, errors)
+                    connecting = _connect(connection, deadline, errors)
+                    if isinstance(write, SessionWrite) and connection.can_send_early:
+                        connecting = write.prepare_while(connecting, connection)
+                    await connecting
                     answer = await attempt(connection)
                 except Unavailable as error:
                     errors.append(error)
@@ -214,7 +232,7 @@ class Failover:
                     self._avoid(connection.endpoint)
                     raise
                 else:
-                    self._preferred = connection.endpoint
+                    self._stay_at(connection, moves)
                     return answer
             is_in_doubt = write is not None and write.unknown is not None
             backoff_s = await _back_off_or_raise(
@@ -255,7 +273,11 @@ class Failover:
         def ask(connection: Connection, deadline: Deadline) -> Awaitable[Response]:
             return connection.call(method, request, deadline, metadata)
 
-        return await self.first_answer(ask, timeout_s, silence_s)
+        self._check_open()
+        deadline, read = self.deadline(timeout_s), self.first_answer(ask, timeout_s, silence_s)
+        if self._nearest.moves and REQUIRE_LEADER[0] not in metadata and method in (RANGE, TXN_READ):
+            read = self._nearest.read_monotonically(read, ask, deadline)
+        return await read
 
     async def first_answer(
         self,
@@ -265,6 +287,7 @@ class Failover:
     ) -> Response:
         """Like `read`, with a function that asks one endpoint."""
         deadline = self.deadline(timeout_s)
+        await self._race_once(deadline)
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
@@ -280,6 +303,7 @@ class Failover:
         first one, no other endpoint is tried."""
         deadline = self.deadline(timeout_s)
         silence_s = max(deadline.left_s, _ROUND_S_MIN)
+        await self._race_once(deadline)
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
@@ -311,12 +335,13 @@ class Failover:
         Then resume at another endpoint with what `next_request` returns, for as long as it takes. `timeout_s`
         applies until the first response. `more` makes further requests for each stream."""
         deadline = self.deadline(timeout_s)
+        await self._race_once(deadline)
         has_begun = False
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
             for connection in self._round(errors):
-                is_heard = False
+                is_heard, moves = False, self._nearest.moves
                 try:
                     await _connect(
                         connection, Deadline(self._connect_timeout_s) if has_begun else deadline, errors
@@ -332,7 +357,7 @@ class Failover:
                         async for response in stream:
                             is_heard = has_begun = True
                             backoff_s = _BACKOFF_S_MIN
-                            self._preferred = connection.endpoint
+                            self._stay_at(connection, moves)
                             yield response
                 except Unavailable as error:
                     errors.append(error)
@@ -374,10 +399,10 @@ class Failover:
         async def attempt(connection: Connection) -> Response:
             await connection.connect(deadline)
             response = await ask(connection, deadline)
-            self._preferred = connection.endpoint
+            self._stay_at(connection, moves)
             return response
 
-        waiting = self._in_order()
+        waiting, moves = self._in_order(), self._nearest.moves
         running: dict[asyncio.Task[Response], Connection] = {}
         failed: dict[Connection, Unavailable] = {}
         try:
@@ -423,17 +448,37 @@ class Failover:
         if len(answers) == 1 and answers[0].endpoint in self._connections:
             self._connections[answers[0].endpoint].suspect()
 
+    async def _race_once(self, deadline: Deadline) -> None:
+        """With `nearest`, begin at the endpoint that connects first."""
+        if self._is_race_due:
+            # If none connects, the call needs the rest of its time to find out why.
+            winner = await first_to_connect(self._in_order(), Deadline(deadline.left_s / 2))
+            if winner is not None and self._is_race_due:
+                self._prefer(winner)
+            self._is_race_due = False
+
+    def _stay_at(self, connection: Connection, moves: int) -> None:
+        """Prefer a connection that has answered, unless it is slow or the call predates the latest move."""
+        if moves == self._nearest.moves and not connection.is_slow:
+            self._preferred = connection.endpoint
+            self._nearest.record_response(connection)
+
     def _prefer(self, connection: Connection) -> None:
         connection.has_failed = False
         self._preferred = connection.endpoint
 
     def _in_order(self) -> list[Connection]:
         """Return the connections. The one that answered last comes first, and those that are slow or could
-        not be reached come last."""
+        not be reached come last. With `nearest`, so do those that are still connecting."""
         self._check_open()
         return sorted(
             self._connections.values(),
-            key=lambda each: (each.has_failed, each.is_slow, each.endpoint != self._preferred),
+            key=lambda each: (
+                each.has_failed,
+                each.is_slow,
+                each.endpoint != self._preferred,
+                self._chooses_nearest and not each.is_connected,
+            ),
         )
 
     def _check_open(self) -> None:

@@ -89,6 +89,11 @@ class AuthenticatedConnection(Connection):
         """The latest login that requires a leader, and the latest that does not, by their metadata."""
         self._next_refresh = Deadline(0)
 
+    @property
+    def can_send_early(self) -> bool:
+        """The login comes first, and no password is sent to a port that has yet to answer in HTTP/2."""
+        return self._login.token is not None and super().can_send_early
+
     async def _ask(
         self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
     ) -> tuple[Response, dict[str, str]]:

@@ -23,7 +23,7 @@ class RenewalStreams:
 
     async def renew(self, connection: Connection, deadline: Deadline) -> LeaseKeepAliveResponse:
         """Renew the lease at one endpoint. Raises ClientError. Cancelling this leaves the stream open."""
-        if connection not in self._streams:
+        if is_new := connection not in self._streams:
             self._streams[connection] = _Stream(connection, self._request, deadline.left_s)
         connection.suspect()  # the watchdog cannot tell that an open stream waits for a response
         try:
@@ -35,6 +35,8 @@ class RenewalStreams:
             message, code = f"no answer within {deadline.limit_s:g} s", "DEADLINE_EXCEEDED"
         except ClientError as error:
             del self._streams[connection]
+            if isinstance(error, Unavailable) and not is_new:  # the member may have restarted long ago
+                return await self.renew(connection, deadline)
             if not isinstance(error, AuthenticationFailed) or not self._streams:
                 raise
             message, code = error.message, error.code  # the stream to another endpoint may still work

@@ -15,6 +15,7 @@ was refused says nothing about the earlier one.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from dataclasses import dataclass
 from secrets import token_hex
 from typing import Final, Generic
@@ -72,7 +73,7 @@ class Sessions:
         if self._idle and (fresh := self._idle[-1].fresh) and fresh.left_s:
             session = self._idle.pop()
         else:
-            await self._refresh(connection, deadline)
+            await self.refresh(connection, deadline)
             if not self._opened.birth_index:
                 return None
             session = self._confirmed_session()
@@ -88,7 +89,7 @@ class Sessions:
                 return session
         return Session(cluster_id, birth_index, f"{cluster_id:016x}{birth_index:016x}{token_hex(8)}")
 
-    async def _refresh(self, connection: Connection, deadline: Deadline) -> None:
+    async def refresh(self, connection: Connection, deadline: Deadline) -> None:
         """Ask the member if that is due. A burst of writes shares one request."""
         while not self._recheck.left_s and (opening := self._opening.get(connection)):
             await asyncio.wait([opening], timeout=deadline.left_s)
@@ -151,6 +152,21 @@ class SessionWrite(Generic[Response]):
         self._session: Session | None = None
         self.unknown: OutcomeUnknown | None = None
         """The error of the last attempt that may have been applied."""
+
+    async def prepare_while(self, connecting: Awaitable[None], connection: Connection) -> None:
+        """Ask for a session while `connecting`, which saves a round trip. Raises ClientError.
+
+        The write itself waits for the member's answer: sent to one that hangs, it would be in doubt.
+        """
+        if self._session is not None:
+            return await connecting
+        asking = asyncio.create_task(self._sessions.refresh(connection, self._deadline))
+        try:
+            await connecting
+            await asking
+        finally:
+            asking.cancel()
+            await asyncio.gather(asking, return_exceptions=True)
 
     async def attempt(self, connection: Connection) -> tuple[Response, dict[str, str]]:
         """Send the write once. Raises Unavailable if it may be sent again, and otherwise ClientError."""

@@ -150,6 +150,7 @@ class SyncClient:
         password: str = "",
         response_bytes_max: int = MESSAGE_BYTES_MAX,
         exactly_once: bool = True,
+        nearest: bool = False,
     ) -> None:
         self._client = Client(
             endpoints,
@@ -162,6 +163,7 @@ class SyncClient:
             password=password,
             response_bytes_max=response_bytes_max,
             exactly_once=exactly_once,
+            nearest=nearest,
         )
         self.endpoints = self._client.endpoints
         self._lock = ForkSafeLock()

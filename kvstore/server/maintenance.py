@@ -107,6 +107,8 @@ class MaintenanceService:
                 response.errors.append(f"{published[member].name}: {found.about(member)}")
         response.errors.extend(_alarm_errors(context))
         response.errors.extend(ack_status.status_lines(context))
+        if hints := context.hints():
+            call.set_trailers(hints)
         return context.with_header(response, context.store.revision)
 
     async def alarm(self, request: AlarmRequest, call: Call) -> AlarmResponse:

@@ -13,7 +13,7 @@ import re
 from typing import TYPE_CHECKING, Final, cast
 
 from kvstore.text.words import split_list
-from quorumlog_cli.console.arguments import endpoints_text, tls_files
+from quorumlog_cli.console.arguments import endpoints_text, tls_files, wants_nearest
 from quorumlog_cli.console.login import wants_login
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def quick_get(args: argparse.Namespace, key: bytes, range_end: bytes) -> RangeRe
     endpoints = [_PLAIN_ENDPOINT.fullmatch(endpoint) for endpoint in split_list(endpoints_text(args))]
     if not all(endpoints) or not endpoints[0] or any(tls_files(args)) or args.sort_by or args.order:
         return None
-    if wants_login(args):
+    if wants_login(args) or wants_nearest(args):
         return None
     import ngrpc
 

@@ -20,6 +20,7 @@ from quorumlog_cli.console.typos import did_you_mean
 from quorumlog_server.environment import ENV_PREFIX, plain_setting
 
 ENDPOINTS_VARIABLE: Final = "QUORUMLOG_ENDPOINTS"
+NEAREST_VARIABLE: Final = "QUORUMLOG_NEAREST"
 TLS_OPTIONS: Final = {
     "cacert": "CA certificate (PEM) for verifying the members, if the system does not trust their CA",
     "cert": "client certificate, if the members require one",
@@ -202,6 +203,14 @@ def add_global_options(
         if asks_endpoints
         else argparse.SUPPRESS,
     )
+    group.add_argument(
+        "--nearest",
+        action="store_true",
+        default=default(False),
+        help=f"begin with the nearest endpoint (environment: {NEAREST_VARIABLE}=true)"
+        if asks_endpoints
+        else argparse.SUPPRESS,
+    )
     for name, text in TLS_OPTIONS.items():
         group.add_argument(
             f"--{name}",
@@ -227,7 +236,11 @@ def add_global_options(
         help="simple: plain text; table: for people; json: for programs, in the form of `etcdctl -w json`; "
         "text-json: the same with keys and values as text, not base64",
     )
-    # The names of these two options in etcdctl.
+    _add_etcdctl_names(group)
+
+
+def _add_etcdctl_names(group: Any) -> None:
+    """Add the names that --output and --timeout have in etcdctl."""
     group.add_argument(
         "-w",
         "--write-out",
@@ -252,6 +265,14 @@ def endpoints_text(args: argparse.Namespace) -> str:
     if text is not None:
         return text
     return plain_setting(os.environ, ENDPOINTS_VARIABLE) or ",".join(args.default_endpoints(os.environ))
+
+
+def wants_nearest(args: argparse.Namespace) -> bool:
+    """Return whether the option or the environment asks for the nearest endpoint. Raises UsageError."""
+    text = "true" if args.nearest else plain_setting(os.environ, NEAREST_VARIABLE) or "false"
+    if text.lower() not in ("true", "t", "1", "false", "f", "0"):
+        raise UsageError(f"{NEAREST_VARIABLE} is {text!r}: give true or false")
+    return text.lower() in ("true", "t", "1")
 
 
 def tls_files(args: argparse.Namespace) -> tuple[str, ...]:

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeAlias
 
-from quorumlog_cli.console.arguments import endpoints_text, tls_files
+from quorumlog_cli.console.arguments import endpoints_text, tls_files, wants_nearest
 from quorumlog_cli.console.exits import Exit, UsageError, complain, drop_output, report_failure
 from quorumlog_cli.console.login import credentials
 from quorumlog_cli.console.output import Output, OutputError
@@ -46,6 +46,7 @@ def run(
             user=login.user,
             password=login.password,
             response_bytes_max=response_bytes_max or MESSAGE_BYTES_MAX,
+            nearest=wants_nearest(args),
         )
     except ValueError as error:
         raise UsageError(str(error)) from None

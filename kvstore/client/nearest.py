@@ -1,0 +1,156 @@
+"""Moves a client's calls to a nearer endpoint: back to the first one, or with `nearest` to any.
+
+The rule: *calls move to an endpoint that is healthy and clearly nearer in several samples in a row*. The
+distance is the time of a status request, which a member answers without its peers. The samples are taken in
+the background, and only a response starts them. So no call waits for them, and an idle client sends nothing.
+
+Calls in flight and open watches stay where they are, and may show the client a revision that the new member
+has yet to apply. A serializable read that would step back for that reason is repeated at the former member.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from kvstore.client.connection import STATUS, Connection, Deadline, NoConnection
+from kvstore.client.errors import ClientError
+from kvstore.client.watchdog import SILENCE_S
+from kvstore.pb.rpc_pb2 import StatusRequest, StatusResponse
+from ngrpc.racing import first_success
+
+CHECK_INTERVAL_S: Final = 10.0
+"""The time between two checks, and from a failover to the first."""
+MOVE_INTERVAL_S: Final = 30.0
+"""The time from a move to the next check. It limits the cost of a member that fails again and again."""
+SAMPLES: Final = 3
+SAMPLE_INTERVAL_S: Final = 1.0
+"""The samples span two election timeouts, after which a member of etcd knows that it is cut off."""
+GAIN_S_MIN: Final = 0.005
+"""A smaller difference between two round trips may be noise."""
+
+
+class _Sample(NamedTuple):
+    status: StatusResponse
+    round_trip_s: float
+
+
+def is_clearly_nearer(round_trip_s: float, current_s: float) -> bool:
+    return round_trip_s <= min(current_s / 2, current_s - GAIN_S_MIN)
+
+
+def is_fit(status: StatusResponse, earlier: StatusResponse) -> bool:
+    """Whether a member's status lets it take over from the one that has sent `earlier`."""
+    own_alarm = f"memberID:{status.header.member_id} "
+    return (
+        status.header.cluster_id == earlier.header.cluster_id
+        and status.header.revision >= earlier.header.revision
+        and bool(status.leader)
+        and not status.isLearner
+        and not any(error.startswith(own_alarm) for error in status.errors)
+    )
+
+
+async def first_to_connect(connections: Sequence[Connection], deadline: Deadline) -> Connection | None:
+    """Dial all at once. The slower ones go on dialling after this returns."""
+
+    async def connect(connection: Connection) -> Connection:
+        await connection.connect(deadline)
+        return connection
+
+    with suppress(NoConnection):
+        return await first_success([partial(connect, each) for each in connections], 0)
+    return None
+
+
+class NearestEndpoint:
+    """Compares the connection in use with the candidates from time to time."""
+
+    def __init__(
+        self, candidates: Sequence[Connection], timeout_s: float, prefer: Callable[[Connection], None]
+    ) -> None:
+        """`timeout_s` is the client's connect timeout. `prefer` sends further calls to a connection."""
+        self._candidates = candidates
+        self._timeout_s = timeout_s
+        self._prefer = prefer
+        self._current: Connection | None = None
+        self._others: list[Connection] = []
+        self._next_check = Deadline(0)
+        self._task: asyncio.Task[None] | None = None
+        self._former: dict[Connection, None] = {}
+        """The connections that calls have left although they served."""
+        self.moves = 0
+
+    def record_response(self, connection: Connection) -> None:
+        """Note which connection is in use, and start a check if one is due."""
+        if connection is not self._current:
+            self._current = connection
+            self._others = [each for each in self._candidates if each is not connection]
+            self._next_check = Deadline(max(self._next_check.left_s, CHECK_INTERVAL_S))
+        elif self._others and not self._next_check.left_s and (self._task is None or self._task.done()):
+            self._next_check = Deadline(CHECK_INTERVAL_S)
+            self._task = asyncio.create_task(self._check(connection))
+
+    def cancel(self) -> list[asyncio.Task[None]]:
+        """Stop for good. Return the tasks to wait for."""
+        self._candidates = self._others = []
+        return [self._task] if self._task is not None and self._task.cancel() else []
+
+    async def _check(self, current: Connection) -> None:
+        earlier, totals_s = await self._sample(current), dict.fromkeys(self._others, 0.0)
+        if earlier is None or not is_clearly_nearer(0, earlier.round_trip_s):
+            return
+        for _ in range(SAMPLES):
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            # The watchdog would suspect a member that takes longer.
+            probe_s = SILENCE_S + earlier.round_trip_s
+            latest, *samples = await asyncio.gather(
+                self._sample(current), *(self._sample_if_serving(each, probe_s) for each in totals_s)
+            )
+            if latest is None or current is not self._current:
+                return
+            totals_s = {
+                each: total_s + sample.round_trip_s
+                for (each, total_s), sample in zip(totals_s.items(), samples, strict=True)
+                if sample is not None
+                and is_clearly_nearer(sample.round_trip_s, latest.round_trip_s)
+                and is_fit(sample.status, earlier.status)
+                and not each.is_slow
+            }
+            if not totals_s:
+                return
+            earlier = latest
+        self.moves += 1
+        self._former[current] = None
+        self._next_check = Deadline(MOVE_INTERVAL_S)
+        self._prefer(min(totals_s, key=totals_s.__getitem__))
+
+    async def _sample_if_serving(self, connection: Connection, probe_s: float) -> _Sample | None:
+        return await self._sample(connection) if await connection.serves(probe_s) else None
+
+    async def _sample(self, connection: Connection) -> _Sample | None:
+        deadline = Deadline(self._timeout_s)
+        try:
+            status = await connection.call(STATUS, StatusRequest(), deadline)
+        except ClientError:
+            return None
+        return _Sample(status, deadline.limit_s - deadline.left_s)
+
+    async def read_monotonically(
+        self, read: Awaitable[Any], ask: Callable[[Connection, Deadline], Awaitable[Any]], deadline: Deadline
+    ) -> Any:
+        """Return the response to a serializable `read` after a move. If a former member has shown a later
+        revision, `ask` that one instead. If it fails, the read steps back, as in any failover."""
+        former = max(self._former, key=lambda each: each.revision)
+        seen = former.revision
+        response = await read
+        if response.header.revision < seen:
+            with suppress(ClientError):
+                other = await ask(former, Deadline(min(self._timeout_s, deadline.left_s)))
+                if other.header.revision >= seen and other.header.cluster_id == response.header.cluster_id:
+                    return other
+            former.revision = 0
+        return response
