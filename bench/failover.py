@@ -2,6 +2,7 @@
 """Measure how long writes stall when the leader is killed, shuts down gracefully, or transfers leadership.
 
     python bench/failover.py --rounds 20 --svg failover.svg
+    python bench/failover.py --rounds 10 --link-delay 35
     python bench/failover.py --rounds 10 --how stop
     python bench/failover.py --rounds 10 --how transfer
 
@@ -38,12 +39,13 @@ if __name__ == "__main__":
 import grpc.aio
 
 from bench import runner
+from bench.distance.cluster import delayed_cluster
 from bench.distribution import as_text, draw
 from bench.reports import columns
 from bench.runner import Result, progress
 from kvstore.pb.rpc_pb2 import MoveLeaderRequest, PutRequest
 from quorumlog_cli.history.rpc import Rpc, raw
-from tests.support.cluster.cluster import Kind, LocalCluster, wait_until
+from tests.support.cluster.cluster import Kind, LocalCluster, etcd_version, wait_until
 
 SCHEMA = "quorumlog-bench-failover/1"
 How = Literal["kill", "stop", "transfer"]
@@ -68,6 +70,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--size", type=int, default=3)
     parser.add_argument("--heartbeat-interval", type=int, default=100, metavar="MS")
     parser.add_argument("--election-timeout", type=int, default=1000, metavar="MS")
+    parser.add_argument(
+        "--link-delay",
+        type=runner.positive_int,
+        default=0,
+        metavar="MS",
+        help="the delay of every link between members in each direction, which is half a round trip",
+    )
     return runner.run(_benchmark, parser.parse_args(argv))
 
 
@@ -84,14 +93,17 @@ def _benchmark(arguments: argparse.Namespace) -> Result:
     return Result(
         f"{_table(report, usual, arguments)}\n\n{as_text(report)}",
         {"schema": SCHEMA, "settings": runner.settings(arguments), "stalls_ms": report, "usual_ms": usual},
+        [],
+        {"servers": {"etcd": etcd_version()}} if "etcd" in kinds else {},
         draw=lambda figure, whole: draw(figure, whole["stalls_ms"], _what(arguments)),
     )
 
 
 def _turn(kind: Kind, rounds: range, arguments: Any) -> tuple[list[float], list[float]]:
-    with runner.temporary_cluster(
+    with delayed_cluster(
+        kind,
         arguments.directory,
-        kind=kind,
+        arguments.link_delay,
         size=arguments.size,
         heartbeat_ms=arguments.heartbeat_interval,
         election_ms=arguments.election_timeout,
@@ -100,8 +112,6 @@ def _turn(kind: Kind, rounds: range, arguments: Any) -> tuple[list[float], list[
 
 
 async def _rounds(cluster: LocalCluster, rounds: range, how: How) -> tuple[list[float], list[float]]:
-    cluster.start()
-    await cluster.wait_healthy(timeout_s=60)
     async with _loaded(cluster):
         await asyncio.sleep(WARMUP_S)
     stalls_ms, usual_ms = [], []
@@ -241,8 +251,9 @@ def _table(report: dict[str, list[float]], usual: dict[str, list[float]], argume
 
 
 def _what(arguments: Any) -> str:
+    distance = f", round trip {2 * arguments.link_delay} ms" if arguments.link_delay else ""
     return (
-        f"{arguments.how}; {arguments.size} members, heartbeat "
+        f"{arguments.how}; {arguments.size} members{distance}, heartbeat "
         f"{arguments.heartbeat_interval} ms, election timeout {arguments.election_timeout} ms"
     )
 

@@ -2,6 +2,7 @@
 
     python -m bench.distance --json distance.json
     python -m bench.distance --link-delay 15 --rate 200 --auth on --rounds 1
+    python -m bench.distance --link-delay 15 --semi-sync
 
 A relay delays every link between three members. A client at each member puts, gets and watches. The table
 shows the leader and the followers separately, and is followed by the cases in which quorumlog does worst.
@@ -27,6 +28,7 @@ from bench.distance.cluster import delayed_cluster
 from bench.distance.relay import run_with_precise_timers
 from bench.distance.summary import SYSTEMS, WORKLOADS, Scenario
 from bench.reports import Report
+from kvstore.client import AckRule, AckSettings, Client, ClientError
 from quorumlog_cli.bench.driver import DriverError, preload
 from quorumlog_cli.bench.figures import Options
 from quorumlog_cli.commands.bench import DELAY_MS_MAX
@@ -55,6 +57,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         help="requests per second, of which half are puts (default 10,200)",
     )
     parser.add_argument("--auth", choices=_AUTH, default="both", help="authentication (default both)")
+    parser.add_argument(
+        "--semi-sync",
+        action="store_true",
+        help="give each member of quorumlog its own zone, and require zone:2. etcd has no such policy",
+    )
     parser.add_argument(
         "--duration",
         type=runner.positive_int,
@@ -86,7 +93,7 @@ def _benchmark(arguments: argparse.Namespace) -> runner.Result:
                 runner.progress(at)
                 try:
                     measured[system] = _measure(system, scenario, arguments, seed=number)
-                except (DriverError, ClusterError) as error:
+                except (DriverError, ClusterError, ClientError) as error:
                     failures.append(f"{at}: {error}")
             for workload in WORKLOADS:
                 figures = {system: one[workload] for system, one in measured.items()}
@@ -97,15 +104,18 @@ def _benchmark(arguments: argparse.Namespace) -> runner.Result:
         **summary.summarize(rows),
         "failures": failures,
     }
-    text = f"Three members of quorumlog and of etcd {version}\n\n{summary.text(report)}"
+    policy = " (ack policy zone:2)" if arguments.semi_sync else ""
+    text = f"Three members of quorumlog{policy} and of etcd {version}\n\n{summary.text(report)}"
     return runner.Result(text, report, failures, {"servers": {"etcd": version}})
 
 
 def _measure(system: Kind, scenario: Scenario, arguments: argparse.Namespace, seed: int) -> dict[str, Report]:
-    """Return the figures of each workload on a new cluster. Raises DriverError, ClusterError."""
+    """Return the figures of each workload on a new cluster. Raises DriverError, ClusterError, ClientError."""
     with delayed_cluster(system, arguments.directory, scenario.link_delay_ms) as cluster:
         endpoints = tuple(cluster.endpoints)
         asyncio.run(preload(Options(endpoints, timeout_s=TIMEOUT_S), "ngrpc"))
+        if arguments.semi_sync and system == "quorumlog":
+            asyncio.run(_require_two_zones(endpoints))
         term, leader = asyncio.run(cluster.term()), asyncio.run(cluster.leader())
         with authenticated(endpoints[leader]) if scenario.auth else nullcontext(()) as metadata:
             clients = Clients(endpoints, metadata)
@@ -114,6 +124,13 @@ def _measure(system: Kind, scenario: Scenario, arguments: argparse.Namespace, se
         if asyncio.run(cluster.term()) != term:
             raise DriverError("an election took place during the measurement")
     return {name: summary.figures(name, clients.latencies, clients.lag, leader) for name in WORKLOADS}
+
+
+async def _require_two_zones(endpoints: Sequence[str]) -> None:
+    async with Client(endpoints, timeout_s=TIMEOUT_S) as client:
+        for member in (await client.member_list()).members:
+            await client.ack_set_labels(member.member_id, [("zone", f"{member.member_id:x}")])
+        await client.ack_set(AckSettings(rules=(AckRule("zone", "", 2),)))
 
 
 if __name__ == "__main__":

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
+from typing import Any
 
 from bench import runner
 from bench.distance import relay
@@ -15,16 +16,29 @@ from tests.support.cluster.cluster import ClusterError, Kind, LocalCluster
 from tests.support.ports import free_ports
 
 
+class _RelayedCluster(LocalCluster):
+    """Its members listen on other peer ports than they advertise, also after a restart."""
+
+    listening_ports: list[int]
+
+    def command(self, index: int, **changed: str) -> list[str]:
+        url = f"http://127.0.0.1:{self.listening_ports[index]}"
+        return super().command(index, listen_peer_urls=url, **changed)
+
+
 @contextmanager
-def delayed_cluster(kind: Kind, parent: Path, delay_ms: float) -> Iterator[LocalCluster]:
-    """Yield three healthy members, with temporary data below `parent`. Raises ClusterError."""
-    with runner.temporary_cluster(parent, kind=kind) as cluster:
+def delayed_cluster(kind: Kind, parent: Path, delay_ms: float, **options: Any) -> Iterator[LocalCluster]:
+    """Yield a healthy LocalCluster with these options, and its data below `parent`. Raises ClusterError."""
+    with (
+        runner.temporary_directory(parent) as directory,
+        closing(_RelayedCluster(directory, kind=kind, **options)) as cluster,
+    ):
         advertised = [member.peer_port for member in cluster.members]
         with (
             _relays(advertised, delay_ms, cluster.directory) if delay_ms else nullcontext(advertised) as ports
         ):
-            for index, port in enumerate(ports):
-                cluster.start(index, listen_peer_urls=f"http://127.0.0.1:{port}")
+            cluster.listening_ports = ports
+            cluster.start()
             asyncio.run(cluster.wait_healthy())
             yield cluster
 

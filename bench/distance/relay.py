@@ -2,6 +2,9 @@
 
 It runs as a process of its own, so that a busy load generator does not lengthen the delay. It prints one line
 when it listens.
+
+A relay refuses connections while its target does. On a real link a refusal takes a round trip, and here none.
+So the end of a connection arrives a round trip late, and a crash is noticed no sooner than in reality.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ T = TypeVar("T")
 CHUNK_BYTES_MAX: Final = 64 * 1024
 IN_FLIGHT_CHUNKS_MAX: Final = 4096
 """For each direction of a connection: more than the relay can read during a delay. Then the sender waits."""
+POLL_S: Final = 0.05
 
 
 class DelayingRelay(Relay):
@@ -30,6 +34,27 @@ class DelayingRelay(Relay):
         super().__init__(target_port)
         self.port = port
         self._delay_s = delay_s
+        self._has_connection_ended = asyncio.Event()
+
+    async def mirror_refusals(self) -> None:
+        """Refuse connections whenever the target has stopped listening. Runs until it is cancelled."""
+        while True:
+            await self._has_connection_ended.wait()
+            self._has_connection_ended.clear()
+            await asyncio.sleep(self._delay_s)  # a dying process may close its port last
+            if not await self._is_target_listening():
+                await self.stop_listening()
+                while not await self._is_target_listening():  # noqa: ASYNC110 (a port has no event)
+                    await asyncio.sleep(POLL_S)
+                await self.listen()
+
+    async def _is_target_listening(self) -> bool:
+        try:
+            _, writer = await asyncio.open_connection(*self._target)
+        except ConnectionError:
+            return False
+        writer.close()
+        return True
 
     async def carry(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, splice: Splice, *, is_outward: bool
@@ -41,7 +66,8 @@ class DelayingRelay(Relay):
             with suppress(ConnectionError):
                 while data := await reader.read(CHUNK_BYTES_MAX):
                     await in_flight.put((now_s() + self._delay_s, data))
-            await in_flight.put((now_s() + self._delay_s, b""))
+            self._has_connection_ended.set()
+            await in_flight.put((now_s() + 3 * self._delay_s, b""))
 
         async with asyncio.TaskGroup() as group:
             receiving = group.create_task(receive())
@@ -64,12 +90,13 @@ def run_with_precise_timers(work: Coroutine[Any, Any, T]) -> T:
 
 
 async def _serve(delay_ms: str, *routes: str) -> None:
-    async with AsyncExitStack() as stack:
+    async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
         for route in routes:
             port, target_port = map(int, route.split(":"))
-            await stack.enter_async_context(DelayingRelay(port, target_port, float(delay_ms) / 1000))
+            relay = DelayingRelay(port, target_port, float(delay_ms) / 1000)
+            await stack.enter_async_context(relay)
+            group.create_task(relay.mirror_refusals())
         print("listening", flush=True)
-        await asyncio.Event().wait()
 
 
 if __name__ == "__main__":

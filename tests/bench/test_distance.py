@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import socket
 from collections import Counter
 from unittest.mock import AsyncMock, Mock
 
@@ -15,7 +16,10 @@ from kvstore.pb import rpc_pb2 as pb
 from quorumlog_cli.bench.driver import DriverError
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.workload import PUT
+from raft.transport.peer_sender import Verdict, probe
 from tests.support.bench_fields import undocumented
+from tests.support.cluster.cluster import wait_until
+from tests.support.ports import free_port
 from tests.support.virtual_loop import run_virtually
 
 
@@ -36,7 +40,28 @@ def test_data_in_flight_does_not_lengthen_the_delay_of_later_data() -> None:
         await DelayingRelay(0, 0, delay_s=10).carry(reader, writer, Mock(), is_outward=True)
 
     run_virtually(scenario())
-    assert seen == [(10, b"a"), (11, b"b"), (12, None)]
+    assert seen == [(10, b"a"), (11, b"b"), (32, None)]  # the end includes the round trip of a refusal
+
+
+async def test_a_relay_refuses_connections_while_its_target_does() -> None:
+    async def until_verdict(verdict: Verdict) -> None:
+        async def is_reached() -> bool:
+            return await probe([f"127.0.0.1:{relay.port}"], timeout_s=60) is verdict
+
+        await wait_until(is_reached, f"a connection is {verdict.value}")
+
+    port, accepted = free_port(), asyncio.Queue()
+    target = await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", port)
+    async with DelayingRelay(free_port(), port, delay_s=0.001) as relay, asyncio.TaskGroup() as group:
+        mirroring = group.create_task(relay.mirror_refusals())
+        _, client = await asyncio.open_connection("127.0.0.1", relay.port)
+        for each in await accepted.get(), target, client:
+            each.close()
+        await until_verdict(Verdict.REFUSED)
+        with socket.create_server(("127.0.0.1", port)):
+            await until_verdict(Verdict.CONNECTED)
+            await relay.stop_listening()
+            mirroring.cancel()
 
 
 @pytest.mark.parametrize(("rate", "each"), [(1, 1), (60, 20)])
