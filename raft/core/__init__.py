@@ -5,6 +5,7 @@ leader.py           the rules for leaders; progress.py has what a leader knows o
 ready.py            the contract with the code that drives the core
 log.py              the entries, and the commit index
 
+rivals.py           which of two pre-candidates withdraws, to avoid a split vote
 reads.py            linearizable reads
 follower_commit.py  a follower commits what it and the leader have on disk
 reconfiguration.py  membership changes, with changes.py and configurations.py

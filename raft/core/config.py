@@ -30,8 +30,8 @@ class Config:
     """The leader's heartbeat interval: 100 ms, etcd's default."""
 
     suspicion_ticks_max: int = 3
-    """A member that finds its leader's port closed asks for pre-votes after one to this many ticks, drawn at
-    random: 50 to 150 ms. With fast disks an election takes 10 ms."""
+    """A member that finds its leader's port closed asks for pre-votes at the next tick. It asks again after
+    one to this many ticks, drawn at random: 50 to 150 ms."""
 
     append_bytes_max: int = 1 * MIB
     """Entries in one AppendEntries (etcd: 1 MiB). A larger entry is sent alone."""

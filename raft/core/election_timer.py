@@ -1,7 +1,8 @@
 """The election timer: how long a member waits for a leader before it starts an election.
 
     reset           a leader is heard, or a vote is granted: wait a new election timeout (paper 5.2)
-    suspect_leader  the leader's port refuses connections: campaign within a few ticks, and again if refused
+    suspect_leader  the leader's port refuses connections: campaign at the next tick, and then every few ticks
+    postpone        a pre-vote is granted: do not campaign for half an election timeout (rivals.py)
 
 A refused connection does not prove that the leader has failed: a middlebox may refuse on its behalf. So the
 only consequence is that this member campaigns earlier. It starts with a pre-vote, which the members that
@@ -22,7 +23,15 @@ from raft.core.ready import Role
 
 
 class ElectionTimer:
-    __slots__ = ("_config", "_deadline_ticks", "_random", "_suspicion_left_ticks", "elapsed_ticks", "yields")
+    __slots__ = (
+        "_config",
+        "_deadline_ticks",
+        "_postponed_ticks",
+        "_random",
+        "_suspicion_left_ticks",
+        "elapsed_ticks",
+        "yields",
+    )
 
     def __init__(self, config: Config, random: Random) -> None:
         self._config = config
@@ -31,6 +40,8 @@ class ElectionTimer:
         """Since the last `restart` or `reset`. A leader sets it to 0 at each check of its quorum."""
         self._suspicion_left_ticks = 0
         """For how long this member goes on asking whether its leader lives; 0: it does not suspect it."""
+        self._postponed_ticks: int | None = None
+        """What is left of the postponement; None if there was none since the last election or leader."""
         self.yields = False
         """Whether to let the other members campaign first."""
         self._draw()
@@ -43,15 +54,19 @@ class ElectionTimer:
     def is_over(self) -> bool:
         timeout = self._config.election_timeout_ticks
         later_ticks = (timeout // 2 if self.suspects_leader else timeout) if self.yields else 0
-        return self.elapsed_ticks >= self._deadline_ticks + later_ticks
+        return self.elapsed_ticks >= self._deadline_ticks + later_ticks and not self._postponed_ticks
 
     def tick(self) -> None:
         self.elapsed_ticks += 1
         self._suspicion_left_ticks = max(0, self._suspicion_left_ticks - 1)
+        if self._postponed_ticks:
+            self._postponed_ticks -= 1
 
     def restart(self, role: Role) -> None:
         """Start the timer anew, because this member enters `role`."""
         self.elapsed_ticks = 0
+        if role is Role.CANDIDATE:
+            self._postponed_ticks = None
         if role is Role.LEADER:
             self._suspicion_left_ticks = 0
         # A candidate waits for disks, which may be slow: asking again before they answer costs a term.
@@ -62,6 +77,7 @@ class ElectionTimer:
 
     def reset(self) -> None:
         """Wait a whole election timeout from now on, because a member leads or is about to."""
+        self._postponed_ticks = None
         self.elapsed_ticks = 0
         if self._suspicion_left_ticks:
             self._suspicion_left_ticks = 0
@@ -72,7 +88,16 @@ class ElectionTimer:
         has a longer log."""
         self.elapsed_ticks = 0
         self._suspicion_left_ticks = self._config.election_timeout_ticks
-        self._draw_short()
+        self._deadline_ticks = 1
+
+    def postpone(self) -> bool:
+        """Do not expire for half an election timeout from the first call. Return whether that still lasts.
+
+        Further calls add nothing, or members that cannot win could hold back the only one that can.
+        """
+        if self._postponed_ticks is None:
+            self._postponed_ticks = self._config.election_timeout_ticks // 2
+        return self._postponed_ticks > 0
 
     def vote_refused(self) -> None:
         """Campaign again soon after a split vote, if this member suspects the former leader."""
@@ -85,6 +110,5 @@ class ElectionTimer:
         self._deadline_ticks = self._random.randrange(timeout, 2 * timeout)
 
     def _draw_short(self) -> None:
-        """Draw a timeout of a few ticks. All members suspect the leader at the same moment, and the first
-        should have won before the next one campaigns."""
+        """Draw a timeout of a few ticks, so that members whose attempts have collided retry apart."""
         self._deadline_ticks = self._random.randrange(1, 1 + self._config.suspicion_ticks_max)

@@ -96,6 +96,7 @@ from raft.core.ready import (
 )
 from raft.core.reconfiguration import Reconfiguration
 from raft.core.recovery import Recovery
+from raft.core.rivals import yield_to_rival
 from raft.core.status import Status
 from raft.core.transfers import Transfers
 from raft.core.types import (
@@ -771,6 +772,8 @@ class Raft:
         # A refusal carries our own term, so that a candidate that is behind learns of it.
         term = request.term if granted else self.term
         self.send(PreVoteReply(self.node_id, request.sender, term, granted=granted))
+        if granted:
+            yield_to_rival(self, request)
 
     def _is_disruptive(self, message: Message) -> bool:
         """Whether `message` asks for a vote against a leader that we hear, and that is not handing over. The

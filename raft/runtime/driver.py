@@ -146,11 +146,15 @@ class Driver:
         """Give the core the messages that fit into the turn's budget, and then the passage of time. In the
         other order, a leader whose heartbeat is still in the inbox would seem dead."""
         if self._messages:
+            was_leader = self._core.leadership is not None
             end_s = self._loop.time() + self._config.turn_budget_s
             while self._messages:
                 self._step(self._messages.popleft())
                 if self._loop.time() >= end_s:
                     break
+            if not was_leader and self._core.leadership is not None:
+                # What misses a new leader's first append waits a round trip for the reply to it.
+                self.proposals.retry_backlog()
         if self._refused and not self._messages:
             # Only after that peer's last messages, which would make it seem alive again.
             for node_id in self._refused:
