@@ -17,6 +17,8 @@ import ngrpc
 from tests.cluster_simulator.planted_bugs import PLANTED_BUGS
 from tests.cluster_simulator.simulation import run_seed
 
+SEEDS_PER_REPORT = 20
+
 
 def seeds(text):
     first, _, end = text.partition(":")
@@ -37,6 +39,14 @@ def parse_arguments():
     return parser.parse_args()
 
 
+def summary(counts):
+    faults = sum(count for name, count in counts.items() if name.startswith("faults: "))
+    return (
+        f"{counts['seeds']} seeds, {counts['simulated seconds']} simulated seconds, {faults} faults, "
+        f"{counts['violations']} violations; {time.process_time():.0f} s of CPU time"
+    )
+
+
 def main():
     arguments, counts = parse_arguments(), Counter()
     if ngrpc.WHY_GRPCIO:
@@ -51,13 +61,11 @@ def main():
             print(f"seed {seed}: {result.violation}\n{result.detail}\n", flush=True)
         if time.monotonic() > end_s:
             break
+        if counts["seeds"] % SEEDS_PER_REPORT == 0:
+            print(f"so far: {summary(counts)}", file=sys.stderr)
     for name in sorted(counts) if arguments.counts else ():
         print(f"{name:<44} {counts[name]}")
-    faults = sum(count for name, count in counts.items() if name.startswith("faults: "))
-    print(
-        f"{counts['seeds']} seeds, {counts['simulated seconds']} simulated seconds, {faults} faults, "
-        f"{counts['violations']} violations; {time.process_time():.0f} s of CPU time"
-    )
+    print(summary(counts))
     return 1 if counts["violations"] else 0
 
 
