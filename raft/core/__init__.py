@@ -9,7 +9,7 @@ rivals.py           which of two pre-candidates withdraws, to avoid a split vote
 reads.py            linearizable reads
 follower_commit.py  a follower commits what it and the leader have on disk
 reconfiguration.py  membership changes, with changes.py and configurations.py
-transfers.py        leadership transfer; placement.py decides who should lead
+transfers.py        leadership transfer; placement.py decides who should lead, and links.py who could
 recovery.py         members that lost durable data
 acks/               the settings of an ack policy, as part of a configuration. raft.semisync enforces them
 """

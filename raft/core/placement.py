@@ -2,7 +2,8 @@
 
 Each member has a *priority*, a label in the configuration. A member that is much slower than a majority
 counts as priority 0 (`Speed`). The leader transfers leadership to a voter with a higher priority than its
-own, once that voter has been *fit* for a hold time: it answers, keeps up with the log, and has applied it.
+own, once that voter has been *fit* for a hold time: it answers, keeps up with the log, has applied it, and
+reaches a majority (links.py).
 
 The ack policy comes before priorities. If some voter could meet it as the leader, those that could not are
 unfit, and a leader that cannot hands over whatever the priorities. The driver finds out who could.

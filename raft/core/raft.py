@@ -57,6 +57,7 @@ from raft.core.errors import (
 from raft.core.follower_commit import FollowerCommit
 from raft.core.invariants import check_invariants, check_progress
 from raft.core.leader import Leadership
+from raft.core.links import Links
 from raft.core.log import RaftLog
 from raft.core.membership_codec import decode_membership
 from raft.core.messages import (
@@ -67,6 +68,8 @@ from raft.core.messages import (
     CommitOffer,
     Heartbeat,
     HeartbeatReply,
+    LinkProbe,
+    LinkReport,
     Message,
     PreVote,
     PreVoteReply,
@@ -193,6 +196,7 @@ class Raft:
         self.placement = Placement(config, self._membership)
         self.reconfiguration = Reconfiguration(self)
         self.follower_commit = FollowerCommit(self)
+        self.links = Links(self)
         self.transfers = Transfers(self)
         self.recovery = Recovery(self, is_recovering=is_recovering)
         # Output
@@ -208,6 +212,7 @@ class Raft:
         """Let one tick pass."""
         self.election_timer.tick()
         self.placement.tick()
+        self.links.tick()
         self._heartbeat_elapsed_ticks += 1
         if self.leadership is not None:
             self._tick_leader(self.leadership)
@@ -249,6 +254,8 @@ class Raft:
             self._step_lower_term(message)
         elif isinstance(message, (RequestVote, PreVote)):
             self._step_vote_request(message)
+        elif isinstance(message, (LinkProbe, LinkReport)):
+            self.links.step(message)
         elif self.leadership is not None:
             self._step_leader(message, self.leadership)
         elif self.role is Role.FOLLOWER:

@@ -9,6 +9,7 @@ placement.py. It is given up after an election timeout. It belongs to the Leader
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import TYPE_CHECKING
 
 from raft.core.errors import TransferFailed
@@ -20,6 +21,15 @@ from raft.core.types import NO_NODE, LogIndex, NodeId
 
 if TYPE_CHECKING:
     from raft.core.raft import Raft
+
+
+class Connectivity(IntEnum):
+    """Whom a possible successor reaches. Higher is better."""
+
+    MINORITY = 0
+    MAJORITY_WITH_LEADER = 1
+    """It can be elected, but loses its majority if this leader stops."""
+    MAJORITY = 2
 
 
 class Transfers:
@@ -103,8 +113,20 @@ class Transfers:
 
     def best_successor(self, leadership: Leadership) -> NodeId:
         """Return the best of the other voters, even if none is fit to lead; NO_NODE if there is none."""
-        candidates = self._candidates(leadership)
-        return max(candidates, key=lambda member: self._rank(leadership, member), default=NO_NODE)
+        return max(
+            self._candidates(leadership),
+            key=lambda member: (self.connectivity(leadership, member), self._rank(leadership, member)),
+            default=NO_NODE,
+        )
+
+    def connectivity(self, leadership: Leadership, member: NodeId) -> Connectivity:
+        """Return whether `member` reaches a majority. One that replies but reports no links is assumed to."""
+        if member not in leadership.progress or not self._is_responsive(leadership, member):
+            return Connectivity.MINORITY
+        reached, membership = self._core.links.reached_by(member, leadership), leadership.membership
+        if reached is None or membership.has_quorum(reached - {self._core.node_id}):
+            return Connectivity.MAJORITY
+        return Connectivity.MAJORITY_WITH_LEADER if membership.has_quorum(reached) else Connectivity.MINORITY
 
     def _candidates(self, leadership: Leadership) -> list[NodeId]:
         """Return the voters that could take over. A recovering one would refuse."""
@@ -123,11 +145,11 @@ class Transfers:
         return heard_ticks is not None and leadership.age_ticks - heard_ticks <= silence_ticks
 
     def _is_fit(self, leadership: Leadership, member: NodeId) -> bool:
-        """Whether `member` replies, is not slow, and is at most an election timeout behind in applying."""
+        """Whether `member` reaches a majority, is not slow, and applies at most an election timeout late."""
         progress = leadership.progress[member]
         applied_index = progress.reported_index if progress.delay_ms else progress.match_index
         return (
-            self._is_responsive(leadership, member)
+            self.connectivity(leadership, member) is not Connectivity.MINORITY
             and progress.flow is Flow.REPLICATE
             and applied_index >= leadership.recent_commits[0]
             and not self._core.placement.speed.is_too_long(progress.delay_ms)

@@ -31,6 +31,7 @@ from functools import partial
 from typing import Any, Final
 
 from raft.core.errors import StateDiverged, Stopping, TransferFailed, UpgradeRequired
+from raft.core.leader import Leadership
 from raft.core.messages import Message, StateReport, StateRequest
 from raft.core.placement import LeaderReason
 from raft.core.types import LogIndex, NodeId
@@ -164,7 +165,7 @@ class Comparison(StateCheck):
                 self._record_mismatch(node_id, f"the command at index {index} had another outcome there")
             self._is_sync_due = self._synced != replica.vote.outcomes
             if self._core.leadership is not None and (is_lost or (self.refusal and replica.suspect_index)):
-                self._hand_over()
+                self._hand_over(self._core.leadership)
         if self._is_new:
             self._fetch_first_state()
         elif not is_lost and not self._snapshots.installer.is_busy:
@@ -605,18 +606,18 @@ class Comparison(StateCheck):
             return None
         return partial(StateDiverged, f"this member's state has diverged: {self._suspicion}, and {reason}")
 
-    def _hand_over(self) -> None:
+    def _hand_over(self, leadership: Leadership) -> None:
         """Transfer leadership to a sound voter. Followers that are behind the log get a snapshot only from
         the leader."""
         successors = [
-            (peer.report.applied_index, node_id)
+            (self._core.transfers.connectivity(leadership, node_id), peer.report.applied_index, node_id)
             for node_id, peer in self._sound_voters().items()
             if peer.report.applied_index + 1 >= self._core.log.first_index
         ]
         if not successors or self._ticks < self._next_handover_ticks:
             return
         self._next_handover_ticks = self._ticks + HANDOVER_PERIODS * self._period_ticks
-        _, successor = max(successors)
+        *_, successor = max(successors)
         try:
             self._core.transfer_leadership(successor, LeaderReason.STATE_LOST)
         except TransferFailed as error:

@@ -56,8 +56,6 @@ from raft.core.messages import (
     AppendEntriesReply,
     Applied,
     Heartbeat,
-    LinkProbe,
-    LinkReport,
     MemberAcks,
     Message,
     ReadIndexReply,
@@ -66,9 +64,9 @@ from raft.core.raft import Raft
 from raft.core.ready import Ready
 from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
 from raft.semisync.policy import AckView, judge, policy_index
-from raft.semisync.reachability import Reachability
+from raft.semisync.reachability import survey_successors
 
-ACK_MESSAGES = (Acks, AckInterest, Applied, LinkProbe, LinkReport)
+ACK_MESSAGES = (Acks, AckInterest, Applied)
 """The messages that trackers send each other. The core looks only at their term."""
 
 
@@ -135,7 +133,6 @@ class AckTracker:
         self._report_left_ticks = 0
         """How much longer the leader wants reports of this node's applied index."""
         self._reported_applied: LogIndex = 0
-        self._reachability = Reachability(core)
         # The core, as it was last seen
         self._leader = (core.term, core.leader)
         self._newest: Configuration | None = None
@@ -214,7 +211,6 @@ class AckTracker:
             self._newest = None  # a new leader must look at the policy
             self.watch = None
             self._heard = {}
-            self._reachability = Reachability(self._core)
             self._asked = None
             self._report_left_ticks = self._reported_applied = 0
 
@@ -265,7 +261,7 @@ class AckTracker:
         watch = self.watch
         if watch is not None:
             watch.tick(membership)
-        self._reachability.tick(None if watch is None else watch.view(membership))
+        survey_successors(self._core, None if watch is None else watch.view(membership))
         self._is_active = (
             membership.ack.policy.is_on
             or self._interest_left_ticks > 0
@@ -282,9 +278,7 @@ class AckTracker:
         self._follow()
         if message.term != core.term or message.to != core.node_id or message.sender == core.node_id:
             return
-        if isinstance(message, (LinkProbe, LinkReport)):
-            self._reachability.step(message)
-        elif core.leadership is not None:
+        if core.leadership is not None:
             self._step_leader(message, core.leadership)
         elif isinstance(message, Acks) and message.sender == core.leader:
             self._step_acks(message)

@@ -76,6 +76,11 @@ def test_a_successor_must_reach_a_majority_too():
     assert Sites(*[1] * 7).wait(MOVES, *cut) == (1, 1)
 
 
+def test_a_preferred_voter_must_reach_a_majority_even_if_nobody_can_meet_the_policy():
+    cut = [(2, 3), (2, 4), *((i, 5) for i in range(1, 5))]
+    assert Sites(1, 2, 1, 1, 0).wait(HOLD + 4, *cut) == (1, 1)
+
+
 def test_the_successor_with_the_highest_priority_is_chosen():
     assert Sites(3, 0, 2, 1, 0).wait(MOVES, (1, 5)) == (3, 2)
 

@@ -1,0 +1,87 @@
+"""Finds out which members each voter reaches, so that a leader can choose its successor (ADR 0053).
+
+    leader --LinkProbe--> voter --LinkProbe--> every other member
+    leader <-LinkReport-- voter <-LinkReport--
+
+A voter reports the members that have answered it within an election timeout, so each link is tested in both
+directions. Among more than three voters the leader always probes, since it may have to hand over at any
+moment. Among fewer, it forms a majority with any voter that it hears, and probes only for the ack policy.
+
+This affects only who leads, never what is committed or acknowledged. Nothing is durable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from raft.core.messages import LinkProbe, LinkReport
+from raft.core.types import NodeId
+
+if TYPE_CHECKING:
+    from raft.core.leader import Leadership
+    from raft.core.raft import Raft
+
+PROBES_PER_TIMEOUT: Final = 4
+"""Probes in each election timeout while a transfer is likely. One loss must not make a link look cut."""
+IDLE_PROBES_PER_TIMEOUT: Final = 2
+"""The same at other times: the fewest with which a report never runs empty."""
+
+
+class Links:
+    __slots__ = ("_answer_left_ticks", "_core", "_reports", "are_wanted")
+
+    def __init__(self, core: Raft) -> None:
+        self._core = core
+        self._answer_left_ticks: dict[NodeId, int] = {}
+        """At a follower: how much longer each member's last answer counts."""
+        self._reports: dict[NodeId, frozenset[NodeId]] = {}
+        """At the leader: whom each member reaches, according to its latest report."""
+        self.are_wanted = False
+        """Whether the ack policy needs reports, however many voters there are."""
+
+    def step(self, message: LinkProbe | LinkReport) -> None:
+        """Handle a message of the current term."""
+        core, sender = self._core, message.sender
+        membership = core.configurations.newest.membership
+        if sender not in membership.members or core.is_recovering:  # a recovering member counts for nothing
+            return
+        if isinstance(message, LinkProbe):
+            core.send(LinkReport(core.node_id, sender, core.term, sorted(self._answer_left_ticks)))
+            if sender == core.leader and core.node_id in membership.voters:
+                self._probe(membership.members - {sender})
+        elif core.leadership is None:
+            self._answer_left_ticks[sender] = core.config.election_timeout_ticks
+        else:
+            self._reports[sender] = frozenset(message.reached)
+
+    def tick(self) -> None:
+        core, leadership = self._core, self._core.leadership
+        self._answer_left_ticks = {one: left - 1 for one, left in self._answer_left_ticks.items() if left}
+        if leadership is None or not (self.are_wanted or self._has_many_voters(leadership)):
+            self._reports.clear()
+            return
+        heard = leadership.heard()
+        is_likely = self.are_wanted or core.placement.may_yield_to(heard & leadership.membership.voters)
+        probes = PROBES_PER_TIMEOUT if is_likely else IDLE_PROBES_PER_TIMEOUT
+        if leadership.age_ticks % max(1, core.config.election_timeout_ticks // probes) == 0:
+            self._probe(heard)
+
+    def _has_many_voters(self, leadership: Leadership) -> bool:
+        """Whether there are more than three, including those that are being removed."""
+        membership = leadership.membership
+        return len(membership.voters | membership.voters_outgoing | {self._core.node_id}) > 3
+
+    def reached_by(self, voter: NodeId, leadership: Leadership) -> frozenset[NodeId] | None:
+        """Return the members that `voter` reaches, itself included; None if it has not reported."""
+        if voter not in self._reports:
+            return None
+        # These are the leader itself, and members of releases up to 0.5.0, which answer no probe.
+        assumed = leadership.heard() - self._reports.keys()
+        return self._reports[voter] | assumed | {voter}
+
+    def _probe(self, members: Iterable[NodeId]) -> None:
+        core = self._core
+        for member in sorted(members):
+            if member != core.node_id:
+                core.send(LinkProbe(core.node_id, member, core.term))
