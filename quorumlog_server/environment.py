@@ -21,6 +21,7 @@ _OTHER_VARIABLES: Final = frozenset(
     for name in (
         "CONFIG_FILE",
         "ENDPOINTS",
+        "NEAREST",
         "CACERT",
         "CERT",
         "KEY",
