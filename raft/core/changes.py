@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import replace
 
 from raft.core.acks.codec import check_labels
-from raft.core.acks.types import AckPolicy, AckRequirement, AckSettings, AckState
+from raft.core.acks.types import AckPolicy, AckRequirement, AckSettings, AckStage, AckState, WaitPoint
 from raft.core.errors import ChangeRefusal, ChangeRefused
 from raft.core.membership_codec import DETAILS_BYTES_MAX, MEMBERS_MAX, REMOVED_MAX
 from raft.core.types import NO_NODE, Labels, Membership, MembershipChange, NodeId
@@ -118,7 +118,23 @@ def counting(requirement: AckRequirement, membership: Membership) -> frozenset[N
 def unsatisfiable_reasons(requirement: AckRequirement, membership: Membership) -> Sequence[str]:
     """Return, in words, the parts of `requirement` that `membership` could never meet, whoever leads; empty
     if it can meet all."""
-    counts = counting(requirement, membership)
+    return _shortfalls(requirement, membership, counting(requirement, membership))
+
+
+def pair_meets_policy(membership: Membership, leader: NodeId, member: NodeId) -> bool:
+    """Whether the ack policy, if any, holds no commit back, and is met by the disks of these two."""
+    policy = membership.ack.policy
+    if not policy.is_on:
+        return True
+    required = policy.requirement
+    return (
+        policy.wait_point is WaitPoint.AFTER_APPLY
+        and required.stage is AckStage.PERSISTED
+        and not _shortfalls(required, membership, counting(required, membership) & {leader, member})
+    )
+
+
+def _shortfalls(requirement: AckRequirement, membership: Membership, counts: Set[NodeId]) -> Sequence[str]:
     faults = []
     others = max(len(counts) - 1, 0)
     if requirement.replicas > others:

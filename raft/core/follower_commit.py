@@ -14,6 +14,9 @@ It saves a forwarded write its second round trip. Its safety needs no clock, and
 So the leader is not always the first to know of a commit. Two things relied on that, and use its highest
 offer instead: reads (reads.py) and the quiet period (raft/runtime/quiet_time.py).
 
+An offer also tells the follower what the leader's disk has, which may be all that an ack policy still needs
+(raft/semisync/tracker.py).
+
 An offer cannot be withdrawn, and reads wait until it is committed. Withholding one is always safe. So the
 leader offers only what every voter can acknowledge soon.
 """
@@ -22,6 +25,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from raft.core.changes import pair_meets_policy
 from raft.core.messages import CommitOffer
 from raft.core.progress import Flow
 from raft.core.types import LogIndex, LogPosition, NodeId
@@ -61,14 +65,18 @@ class FollowerCommit:
 
     def on_forwarded(self, sender: NodeId, leadership: Leadership) -> None:
         """Commands from `sender` were appended. Offer them after the sync, if that member can use it."""
-        if self._core.config.follower_commit and self._may_commit(sender, leadership):
+        if (
+            self._core.config.follower_commit
+            and self._may_commit(sender, leadership)
+            and self._meets_policy_with(sender, leadership)
+        ):
             leadership.forwarded_index = leadership.command_index
 
     def send_offers(self, leadership: Leadership) -> None:
         """Offer the durable forwarded commands to each member that was sent entries which it could commit."""
         core = self._core
         index = self._durable_part(leadership.forwarded_index)
-        if index <= core.commit_index or self._is_reconfiguring() or self._has_ack_policy():
+        if index <= core.commit_index or self._is_reconfiguring():
             return
         if leadership.pending_bytes() > BACKLOG_BYTES_MAX or not self._voters_keep_up(leadership):
             return
@@ -116,9 +124,10 @@ class FollowerCommit:
         """A follower must not report a change as complete while this leader would refuse the next one."""
         return self._core.configurations.newest.index > self._core.commit_index
 
-    def _has_ack_policy(self) -> bool:
-        """A policy holds commits back, or needs the leader's report of acknowledgements before each."""
-        return self._core.configurations.newest.membership.ack.policy.is_on
+    def _meets_policy_with(self, member: NodeId, leadership: Leadership) -> bool:
+        """Otherwise an offer would bypass `before_apply`, or save nothing. A later policy needs no check:
+        offers pause until it is committed, and with it the commands before it."""
+        return pair_meets_policy(leadership.membership, self._core.node_id, member)
 
     def _durable_part(self, index: LogIndex) -> LogIndex:
         return min(index, self._core.log.stable_index)
@@ -131,10 +140,15 @@ class FollowerCommit:
             self._received = max(self._received, LogPosition(offer.term, offer.index))
             self._commit()
 
+    @property
+    def received_index(self) -> LogIndex:
+        """The highest offer of this term's leader, whose log is durable that far; 0 if there is none."""
+        return self._received.index if self._is_offer_current() else 0
+
     def _commit(self) -> None:
         log = self._core.log
-        index = self._durable_part(self._received.index)
-        if index > log.commit_index and self._is_offer_current() and self._counts_for(index):
+        index = self._durable_part(self.received_index)
+        if index > log.commit_index and self._counts_for(index):
             log.commit_to(index)
 
     def _is_offer_current(self) -> bool:

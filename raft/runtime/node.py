@@ -805,8 +805,10 @@ class Node:
     @property
     def acks(self) -> AckView:
         """Each member's replication progress, as this node knows it. A follower has it from the leader's last
-        report, and the leader reports only while somebody asks."""
-        return self._components.semisync.tracker.view
+        report, and the leader reports only while somebody asks. Under an ack policy, this includes all copies
+        by which a write was acknowledged here."""
+        tracker = self._components.semisync.tracker
+        return tracker.known if self.is_ack_policy_on else tracker.view
 
     def request_acks(self) -> None:
         """Ask the leader to report for the next two election timeouts, so that `acks` is current at a

@@ -16,6 +16,7 @@ Everything else is reporting. The leader sends each member's progress in Acks me
 evaluates its own waiting writes against that (waits.py). What a follower knows comes from the leader of this
 very term: an Acks of an older term may refer to entries that no log has any more. While
 the state is SYNC, only members with callers get reports between heartbeats (`AckWatch._useful_reports`).
+A follower need not wait for a report on its own disk, nor after a commit offer on the leader's (ADR 0051).
 
 The leader changes the policy's state by a MEMBERSHIP entry. The state applies to the entries after it, and
 also to earlier ones once a majority has it. It changes no quorum, so it need not wait for a change of the
@@ -41,11 +42,11 @@ have. The next leader keeps the state and restarts the timers.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from raft.core.acks.types import AckSettings, AckStage, AckState, OnTimeout
-from raft.core.changes import is_bookkeeping, with_state
+from raft.core.changes import is_bookkeeping, pair_meets_policy, with_state
 from raft.core.configurations import Configuration
 from raft.core.errors import InvariantViolation
 from raft.core.leader import Leadership
@@ -55,6 +56,7 @@ from raft.core.messages import (
     AppendEntries,
     AppendEntriesReply,
     Applied,
+    CommitOffer,
     Heartbeat,
     MemberAcks,
     Message,
@@ -154,6 +156,27 @@ class AckTracker:
         if core.leadership is not None:
             members = {one.node_id: one for one in member_acks(core, core.leadership)}
         return AckView(core.term, core.leader, core.configurations.committed.membership, members)
+
+    @property
+    def known(self) -> AckView:
+        """`view`, and what a follower knows before it is reported. Writes are judged by this."""
+        view = self.view
+        if self._core.leadership is not None or not (self._config.follower_commit and view.members):
+            return view
+        newer = {
+            node_id: view.members[node_id]._replace(persisted_index=index)
+            for node_id, index in self._unreported().items()
+            if node_id in view.members and view.members[node_id].persisted_index < index
+        }
+        return view._replace(members={**view.members, **newer}) if newer else view
+
+    def _unreported(self) -> dict[NodeId, LogIndex]:
+        """Return how much of the committed log this follower and its leader are known to have on disk."""
+        core = self._core
+        if core.is_recovering or core.log.is_restoring:
+            return {}
+        index = min(core.commit_index, core.stable_index)
+        return {core.node_id: index, core.leader: min(index, core.follower_commit.received_index)}
 
     @property
     def policy_begin_index(self) -> LogIndex:
@@ -321,7 +344,7 @@ class AckTracker:
         self._follow()
         if not self._is_active:
             return None
-        core, view = self._core, self.view
+        core, view = self._core, self.known
         if core.leadership is not None:
             self._check(core.leadership)
             if self.watch is not None and self.watch.wants_applied:
@@ -374,7 +397,7 @@ class AckWatch:
         """By member and by whether it wants applied indexes too: the tick until which it wants Acks."""
         self._sent: tuple[tuple[MemberAcks, ...], bool] = ((), False)
         self._told: dict[NodeId, LogIndex] = {}
-        """The highest commit index that each member was sent."""
+        """The highest commit index or offer that each member was sent."""
         self._reported: dict[NodeId, LogIndex] = {}
         """Up to where the policy is met, according to the last report to each member."""
         self._begin(core.configurations.newest.index)
@@ -469,16 +492,11 @@ class AckWatch:
     def due_reports(self, view: AckView, outgoing: Sequence[Message]) -> list[Acks]:
         """Return the messages to be sent now, before `outgoing`, which may carry a new commit index."""
         membership, wants_applied = self._configurations.newest.membership, self.wants_applied
-        ack, told = membership.ack, self._told
+        ack, newly_told = membership.ack, self._record_commits(outgoing)
         is_on = ack.policy.is_on
-        for message in outgoing:
-            if isinstance(message, (AppendEntries, Heartbeat)):
-                told[message.to] = max(told.get(message.to, 0), message.commit_index)
-            elif isinstance(message, ReadIndexReply):
-                told[message.to] = max(told.get(message.to, 0), message.index)
         is_steady = is_on and ack.state is AckState.SYNC and membership is view.membership
         if is_steady and ack.policy.wait_no_replica and not (self.is_due or self._interest or wants_applied):
-            return self._useful_reports(view)
+            return self._useful_reports(view, newly_told)
         self._reported.clear()
         # Only a member itself can say what it has applied, so all of them are asked.
         targets = membership.members if is_on or wants_applied else self._interest.keys()
@@ -489,17 +507,43 @@ class AckWatch:
         self._sent = (members, wants_applied)
         return self._reports(targets, members, wants_applied=wants_applied)
 
-    def _useful_reports(self, view: AckView) -> list[Acks]:
+    def _record_commits(self, outgoing: Sequence[Message]) -> set[NodeId]:
+        """Record how far each member may commit. With follower commit, return those that learn of a commit
+        without an offer, and so know nothing new of this disk."""
+        newly_told = set()
+        for message in outgoing:
+            if isinstance(message, (AppendEntries, Heartbeat)):
+                index = message.commit_index
+            elif isinstance(message, (CommitOffer, ReadIndexReply)):
+                index = message.index
+            else:
+                continue
+            if index > self._told.get(message.to, 0):
+                self._told[message.to] = index
+                if self._config.follower_commit and not isinstance(message, CommitOffer):
+                    newly_told.add(message.to)
+        return newly_told
+
+    def _useful_reports(self, view: AckView, newly_told: Set[NodeId]) -> list[Acks]:
         """Report only to members at which that can end a wait: they know of a commit for which their last
-        report does not meet the policy. Such a report usually shares a frame with the commit index.
-        Members without callers get one in each heartbeat interval."""
+        report does not meet the policy, and this one does, perhaps together with their own disk. Such a
+        report usually shares a frame with the commit index. Members without callers get one in each heartbeat
+        interval."""
         reported, told = self._reported, self._told
         callers = self._leadership.members_with_callers()
         waiting = [member for member in callers if told.get(member, 0) > reported.get(member, 0)]
         if not waiting:
             return []
         met_index = policy_index(self._policy.requirement, view)
-        targets = [one for one in waiting if met_index > reported.get(one, 0) and one in view.members]
+        targets = [
+            one
+            for one in waiting
+            if one in view.members
+            and (
+                met_index > reported.get(one, 0)
+                or (one in newly_told and pair_meets_policy(view.membership, view.leader, one))
+            )
+        ]
         reported.update(dict.fromkeys(targets, met_index))
         return self._reports(targets, tuple(view.members.values()), wants_applied=False)
 

@@ -5,8 +5,8 @@ request.
 
 They are evaluated once per turn of the driver, after its entries were applied, and only if something changed:
 a member's progress, the policy or its state, the term, or what this member has applied. The leader reports
-each member's progress before it reports that an entry is committed, so under a policy a write is never
-evaluated against a stale report. Without one, a follower may commit first, and then waits for the report.
+each member's progress before it reports that an entry is committed, so a write is not evaluated against a
+stale report. A follower that commits by an offer knows of two copies, and needs a report only for more.
 
 A write waits from its application until the timeout of the policy, or of its caller. It never waits beyond
 the deadline of the proposal, when the caller is gone. Under `degrade`, a write without a request of its own
@@ -261,7 +261,10 @@ class AckWaits:
         """Handle the leader's report of each member's progress."""
         if view.leader == NO_NODE:
             # No leader is known. What the last one said is still true, but without its id its own copy would
-            # count as an acknowledgement.
+            # count as an acknowledgement. Other members or labels may have been committed since.
+            if self.view is not None:
+                self.view = self.view._replace(membership=view.membership)
+                self._invalidate_rulings()
             return
         now_s = self._clock()
         self.is_needed = True

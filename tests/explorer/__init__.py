@@ -8,6 +8,7 @@ finds only what its bounds allow, so the explorer also takes deep random walks i
     member.py        one core with its disk, and the events that can happen to it
     states.py        the states of a cluster, and the steps between them, including what the network can do
     properties.py    what must hold in every state
+    policies.py      the ack policies that may be set
     search.py        breadth-first search, and the replay of a trace
     walks/           the random walks, and the stricter checks of each of their steps
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from raft.core.acks.types import AckPolicy, AckRequirement, OnTimeout, WaitPoint
+from raft.core.acks.types import AckRequirement, AckSettings, WaitPoint
 from raft.core.errors import ChangeRefused, NotLeader, ProposalDropped, TransferFailed
 from raft.core.leader import REPEATED_PROBE_BYTES_MAX, Leadership
 from raft.core.messages import Message, ReadIndex, ReadIndexReply
@@ -21,6 +21,7 @@ from raft.core.types import NO_NODE, Entry, LogIndex, Membership, MembershipChan
 from raft.testing.checkers.invariants import Violation
 from raft.testing.core_bug import CoreBug
 from tests.explorer.objects import clone
+from tests.explorer.policies import POLICIES, degrading, in_zone
 from tests.explorer.properties import Log, Observation, Proposal
 from tests.raft.core.helpers.node import Node
 from tests.raft.core.helpers.notation import show_message
@@ -46,6 +47,10 @@ class Setup:
     """Whether follower commit is on."""
     without_offers: Sequence[NodeId] = ()
     """Members that know nothing of follower commit, like release 0.7.0."""
+    zones: Sequence[int] = ()
+    """Those of members 1, 2 and so on."""
+    policy: int = 0
+    """The first ack policy (policies.py)."""
     pre_vote: bool = False
     """Whether pre-vote and check-quorum are on. They only prevent elections, at the cost of more states."""
     defers: bool = False
@@ -119,7 +124,12 @@ class Member(Node):
             "follower_commit": setup.offers and node_id not in setup.without_offers,
             **setup.options,
         }
-        membership = Membership(frozenset(setup.voters), frozenset(setup.learners))
+        membership = Membership(
+            frozenset(setup.voters),
+            frozenset(setup.learners),
+            labels=tuple(enumerate(map(in_zone, setup.zones), 1)),
+            ack=AckSettings(POLICIES[setup.policy]),
+        )
         super().__init__(node_id, membership, options=options, random=_ShortestTimeout(), core_class=bug.raft)
 
     def _boot(self) -> None:
@@ -195,7 +205,12 @@ class Member(Node):
             last_read=self.last_read,
             reads=tuple(self.reads),
             proposals=self.proposals,
+            copies=self._copies() if self.tracker.is_needed else (),
         )
+
+    def _copies(self) -> tuple[tuple[NodeId, LogIndex], ...]:
+        known = self.tracker.known.members.values()
+        return tuple((one.node_id, min(one.persisted_index, self.core.commit_index)) for one in known)
 
     def _core_log(self) -> Log:
         log = self.core.log
@@ -297,14 +312,17 @@ class Member(Node):
 
     def on_require_acks(self, replicas: int) -> None:
         """Hold commits back until `replicas` others have them, or until `on_timeout` degrades the policy."""
-        policy = AckPolicy(
-            AckRequirement(replicas=replicas),
-            wait_point=WaitPoint.BEFORE_APPLY,
-            on_timeout=OnTimeout.DEGRADE,
-            wait_timeout_ms=1,
-            recover_hold_ms=1,
-        )
-        self._change(ack=policy)
+        self._change(ack=degrading(AckRequirement(replicas), wait_point=WaitPoint.BEFORE_APPLY))
+
+    def on_set_policy(self, position: int) -> None:
+        self._change(ack=POLICIES[position % len(POLICIES)])
+
+    def on_label(self, node_id: NodeId, zone: int) -> None:
+        self._change(labels=((node_id, in_zone(zone)),))
+
+    def on_want_acks(self) -> None:
+        """A caller has ack options of its own."""
+        self.tracker.want(applied=False)
 
     def _change(self, **fields: object) -> None:
         _require(self.leads or self.forwards)

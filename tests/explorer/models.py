@@ -50,6 +50,7 @@ class Model(Setup):
             "defers": "on" if self.defers else "",
             "forwards": "on" if self.forwards else "",
             "offers": "on" if self.offers else "",
+            "policy": f"{self.policy}, in the zones {list(self.zones)}" if self.policy else "",
             "prefix": "; ".join(self.prefix),
             "events": "; ".join(f"{count} x ({events})" for events, count in self.budgets.items()),
             "delays": f"{self.delays} x ({' | '.join(self.delayable) or 'any message'})"
@@ -358,12 +359,29 @@ _MODELS = (
         finds=["offers-under-a-policy"],
     ),
     _with_offers(
+        name="offers-and-zones",
+        about="a follower writes under zone:2, while the leader's disk is slow",
+        zones=(0, 1, 0),
+        policy=1,
+        prefix=(*_OFFERING, "1 slow-disk"),
+        budgets={"2 write": 1},
+        finds=["commit-proves-leaders-copy", "offer-proves-all-copies"],
+    ),
+    _with_offers(
         name="offers-and-reads",
         about="members read while an offer is open, and the leader changes",
         prefix=(*_OFFERING, "2 write without 3 delayed for 2"),
         budgets={"1,3 read": 1, "3 campaign": 1},
         cuts=[(2, 1)],
         finds=["round-ignores-offer", "read-ignores-offer", "read-commits-offer", "read-confirmed-at-offer"],
+    ),
+    _with_offers(
+        name="offers-and-held-reads",
+        about="a follower holds reads for two offers, and the other one commits first",
+        prefix=(*_OFFERING, "2 slow-disk", "3 slow-disk", "2 write", "2 read", "2 write"),
+        budgets={"2 read": 1},
+        cuts=[(3, 1)],
+        finds=["first-commit-releases-all-reads", "read-joins-oldest-offer"],
     ),
     _with_offers(
         name="offers-and-older-members",

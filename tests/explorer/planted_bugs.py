@@ -25,7 +25,8 @@ from raft.testing.core_bug import CoreBug
 from raft.testing.nodes.core_node import CoreNode
 from raft.testing.planted_bugs.catalog import CORE_BUGS
 from tests.explorer.mutants import mutant
-from tests.explorer.planted_offer_bugs import OFFER_BUGS
+from tests.explorer.planted_ack_bugs import ACK_BUGS
+from tests.explorer.planted_offer_bugs import OFFER_BUGS, OPEN_OFFER_BUGS
 from tests.explorer.planted_recovery_bugs import RECOVERY_BUGS
 
 
@@ -182,6 +183,8 @@ BUGS = {
         CoreBug("takes-over-while-recovering", TakesOverWhileRecovering),
         CoreBug("appends-every-copy", AppendsEveryCopy),
         *OFFER_BUGS.values(),
+        *OPEN_OFFER_BUGS.values(),
+        *ACK_BUGS.values(),
         *RECOVERY_BUGS.values(),
         *(bug for bug in CORE_BUGS.values() if bug.node is CoreNode),
     )

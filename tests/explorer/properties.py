@@ -9,11 +9,12 @@ from collections.abc import Collection, Sequence
 from itertools import zip_longest
 from typing import NamedTuple
 
-from raft.core.acks.types import AckState
+from raft.core.acks.types import AckState, WaitPoint
 from raft.core.ready import ReadState
 from raft.core.types import Entry, EntryKind, LogIndex, Membership, NodeId, Term
 from raft.testing.checkers.configurations import quorum_value
 from raft.testing.checkers.invariants import Violation
+from tests.explorer.policies import is_met
 from tests.raft.core.helpers.node import decode_membership
 from tests.raft.core.helpers.notation import show_entry
 
@@ -60,6 +61,11 @@ class Observation(NamedTuple):
     reads: tuple[ReadState, ...]
     proposals: frozenset[Proposal]
     """What its callers have proposed in all its runs, unless they were told that it was refused."""
+    copies: tuple[tuple[NodeId, LogIndex], ...]
+    """How much of its committed log it believes each member to have, when it judges writes."""
+
+    def has_stored(self, entry: Entry) -> bool:
+        return holds(self.durable, entry) or entry in self.before_loss
 
     def has_promised(self, entry: Entry) -> bool:
         """Whether it may count for a commit of `entry`. While it recovers, only its former promises count."""
@@ -118,6 +124,8 @@ def check_step(
     state_machine_safety(history, after)
     commands_were_proposed(before, after, members)
     refused_commands_are_in_no_log(before, after, members)
+    if after.copies != before.copies:
+        copies_exist(after, members)
     if after.log != before.log:
         for member in members:
             log_matching(after, member)
@@ -231,13 +239,24 @@ def commit_has_a_quorum(
 
 
 def ack_policy_is_met(history: History, leader: Observation, holders: list[NodeId]) -> None:
-    """A commit ends at a command only if enough members have stored it, or the policy has degraded."""
+    """Under `before_apply`, a commit ends at a command only if the policy is met or has degraded."""
     entry = history.committed[-1]
-    ack = history.configuration(history.committed).ack
+    membership = history.configuration(history.committed)
+    ack = membership.ack
     if entry.kind != EntryKind.COMMAND or not ack.policy.is_on or ack.state is AckState.DEGRADED:
         return
-    if len(set(holders) - {leader.node_id}) < ack.policy.requirement.replicas:
+    if ack.policy.wait_point is WaitPoint.BEFORE_APPLY and not is_met(
+        ack.policy.requirement, membership, leader.node_id, set(holders)
+    ):
         raise Violation("ack_policy_is_met", f"{show_entry(entry)} is committed, and only {holders} have it")
+
+
+def copies_exist(judge: Observation, members: Sequence[Observation]) -> None:
+    """Whoever counts a member's copy of a committed entry towards an ack policy is right about it."""
+    copies = dict(judge.copies)
+    for member in members:
+        if (index := copies.get(member.node_id)) and not member.has_stored(judge.log[index - 1]):
+            raise Violation("copies_exist", f"{judge.node_id} counts on {member.node_id} for index {index}")
 
 
 def leader_commits_changes_first(follower: Observation, entries: Log) -> None:

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import islice
+from random import Random
 
 import pytest
 
 from raft.core.raft import Raft
+from raft.testing.checkers.invariants import Violation
 from raft.testing.core_bug import CoreBug
 from tests.explorer.__main__ import main
 from tests.explorer.member import EVENTS
-from tests.explorer.planted_bugs import BUGS
-from tests.explorer.planted_offer_bugs import OFFERS_WHILE_VOTERS_LAG
+from tests.explorer.planted_ack_bugs import ACK_BUGS
+from tests.explorer.planted_bugs import BUGS, NO_BUG
+from tests.explorer.planted_offer_bugs import OFFERS_WHILE_VOTERS_LAG, OPEN_OFFER_BUGS
 from tests.explorer.planted_recovery_bugs import RECOVERY_BUGS
-from tests.explorer.walks.swarm import ALWAYS, FEATURES
+from tests.explorer.walks.swarm import ACK_CHANGES, ALWAYS, FEATURES, draw_swarm
 from tests.explorer.walks.trace import minimise
-from tests.explorer.walks.walk import HEAL, walk
+from tests.explorer.walks.walk import HEAL, STEPS, Walker, walk
 
 SHORT_RUN_SEEDS = 200
 LONG_RUN_SEEDS = 1000
@@ -53,6 +57,29 @@ def test_the_short_run_finds_the_bug_several_times(bug):
     assert len(list(islice(failures, 3))) == 3
 
 
+def seeds_that_seek_offers():
+    return [seed for seed in range(SHORT_RUN_SEEDS) if draw_swarm(Random(seed)).seeks_offers]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", [*OPEN_OFFER_BUGS, *ACK_BUGS, "believes-an-old-leader"])
+def test_the_short_run_finds_the_bug_in_offers_or_reports(bug):
+    failures = filter(None, (walk(seed, BUGS[bug]) for seed in seeds_that_seek_offers()))
+    assert any(isinstance(failure.violation, Violation) for failure in failures)
+
+
+@pytest.mark.slow
+def test_many_walks_of_the_short_run_hold_several_reads():
+    walks = Counter()
+    for seed in seeds_that_seek_offers():
+        walker, most = Walker(seed, NO_BUG), 0
+        while len(walker.cluster.steps) < STEPS and not walker.is_stuck:
+            walker.advance()
+            most = max(most, *(len(one.core._reads.held) for one in walker.cluster.members.values()))
+        walks.update(range(most + 1))
+    assert walks[1] >= 20 and walks[2] >= 10
+
+
 @pytest.mark.slow
 def test_safety_does_not_depend_on_withholding_offers_while_voters_lag():
     assert not [seed for seed in range(SHORT_RUN_SEEDS) if walk(seed, OFFERS_WHILE_VOTERS_LAG)]
@@ -70,7 +97,7 @@ def test_a_cluster_that_never_serves_fails():
 
 def test_every_kind_of_event_may_occur():
     """Ticks cause heartbeats. A walk ends its own batches, and sends what is deferred if its setup defers."""
-    assert EVENTS.keys() - set(ALWAYS).union(*FEATURES, ["overlook-loss"]) == {
+    assert EVENTS.keys() - set(ALWAYS).union(*FEATURES, ACK_CHANGES, ["overlook-loss"]) == {
         "heartbeat",
         "end-batch",
         "send-deferred",

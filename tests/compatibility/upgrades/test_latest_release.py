@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import Counter
 from contextlib import suppress
 from itertools import permutations, product
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.client import Client, ClientError
+from kvstore.client import AckRule, AckSettings, AckWish, Client, ClientError
 from quorumlog._protocol.entries import CALL_KINDS
 from tests.compatibility.upgrades.shop import KINDS, Shop
 from tests.compatibility.upgrades.two_releases import TwoReleases
@@ -108,4 +109,70 @@ async def test_a_rolling_upgrade_and_downgrade_are_linearizable(tmp_path: Path) 
                 for leader in (0, 2):
                     await lead(cluster, leader)
                     await wait_writes_everywhere(cluster, load)
+        await verify(cluster, load.history)
+
+
+class TwoZones(TwoReleases):
+    ZONES = ("main", "main", "dr")
+
+    def command(self, index: int, **changed: str) -> list[str]:
+        return super().command(index, labels=f"zone={self.ZONES[index]}", **changed)
+
+    def zones_with(self, data: bytes) -> set[str]:
+        return {
+            zone
+            for zone, member in zip(self.ZONES, self.members, strict=True)
+            if any(data in path.read_bytes() for path in member.data_dir.glob("log/*"))
+        }
+
+
+async def check_met(cluster: TwoZones, index: int) -> None:
+    """A write that this member reports as met is in a log of each zone. It changes no key, since the
+    workload's history must explain every revision."""
+
+    async def is_met() -> bool:
+        key = b"absent/" + os.urandom(48)  # so it is not compressed
+        with suppress(ClientError):
+            assert (await client.delete(key)).ack.met == "yes"
+            assert cluster.zones_with(key[24:40]) == {"main", "dr"}
+            return True
+        return False
+
+    async with Client([cluster.endpoints[index]]) as client:
+        await wait_until(is_met, f"member {index} meets the policy")
+
+
+async def check_unmet_without_dr(cluster: TwoZones) -> None:
+    """Nothing reaches dr, but its writes still reach the leader, which may offer them to the third member."""
+    for index in (0, 1):
+        await links.change(cluster, (index, 2), cut=True)
+    for endpoint in cluster.endpoints[1::-1]:
+        async with Client([endpoint]) as client:
+            with pytest.raises(ClientError):
+                await client.delete("absent", ack=AckWish(timeout_s=0.1))
+    await links.heal(cluster)
+
+
+async def test_a_rolling_upgrade_and_downgrade_keep_the_ack_policy(tmp_path: Path) -> None:
+    """In each mixture, both releases and both zones lead in turn."""
+    RELEASES[-1].unpack(tmp_path / "old")
+    old = python_arguments(tmp_path / "old", "quorumlog")
+    with TwoZones(tmp_path / "cluster", old, extra_args=links.FAULT_INJECTION) as cluster:
+        cluster.start()
+        await cluster.wait_ready(0, 1, 2)
+        async with Client(cluster.endpoints) as client:
+            await client.ack_set(AckSettings(rules=(AckRule("zone", "", 2),)))
+        load = Workload(cluster)
+        load.moves_on = False
+        async with load:
+            for is_new, index in product((True, False), range(3)):
+                await cluster.roll(index, is_new=is_new)
+                for link in (0, 2), (1, 2), (2, 0), (2, 1):
+                    await links.change(cluster, link, delay_ms=30)
+                for leader in (2, 0):
+                    await lead(cluster, leader)
+                    await wait_writes_everywhere(cluster, load)
+                    for member in range(3):
+                        await check_met(cluster, member)
+                await check_unmet_without_dr(cluster)
         await verify(cluster, load.history)

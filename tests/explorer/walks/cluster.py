@@ -8,9 +8,10 @@ from raft.testing.core_bug import CoreBug
 from tests.explorer.member import Member, NotEnabled, Packet, Setup, show_packet
 from tests.explorer.properties import History, check_step
 from tests.explorer.states import Event
-from tests.explorer.walks.contract import CheckedMember, check_driver_is_told
+from tests.explorer.walks.contract import check_driver_is_told
 from tests.explorer.walks.evidence import Evidence, Stance, Transition
 from tests.explorer.walks.rules import check_rules
+from tests.explorer.walks.verdicts import MemberWithCallers, check_verdicts
 
 
 class Envelope(NamedTuple):
@@ -32,7 +33,7 @@ Step = Event | Envelope
 
 class Cluster:
     def __init__(self, setup: Setup, bug: CoreBug) -> None:
-        self.members = {node_id: CheckedMember(node_id, setup, bug) for node_id in setup.members}
+        self.members = {node_id: MemberWithCallers(node_id, setup, bug) for node_id in setup.members}
         self.seen = {node_id: member.observe() for node_id, member in self.members.items()}
         self.history = History(self.members[1].membership)
         self.steps: list[Step] = []
@@ -66,12 +67,15 @@ class Cluster:
     def _runs(self, packet: Packet) -> tuple[int, int]:
         return self.members[packet.sender].run, self.members[packet.to].run
 
-    def _check(self, member: CheckedMember, stance: Stance, cause: Packet | None, sent: list[Packet]) -> None:
+    def _check(
+        self, member: MemberWithCallers, stance: Stance, cause: Packet | None, sent: list[Packet]
+    ) -> None:
         past, before, after = self.history, self.seen[member.node_id], member.observe()
         if after != before:
             self.seen[member.node_id] = after
             self.history = check_step(self.history, before, after, list(self.seen.values()))
         check_driver_is_told(member, after, self.history)
+        check_verdicts(member, self.members, self.seen, self.history)
         transition = Transition(member, cause, sent, stance, before, after, past, self.history)
         self._evidence.note_step(transition, len(self.steps))
         check_rules(transition, self._evidence)

@@ -62,6 +62,12 @@ class Heard:
     commit_index: LogIndex = 0
     offered_index: LogIndex = 0
     """The highest that the leader has sent. The same for `commit_index`."""
+    taken_offers: dict[int, LogIndex] = field(default_factory=dict)
+    """By run id, the highest offer that came while it was a follower with all its data."""
+    reported: dict[NodeId, LogIndex] = field(default_factory=dict)
+    """The highest index that the leader has reported for each member's disk."""
+    applied: dict[NodeId, LogIndex] = field(default_factory=dict)
+    """The highest index that each member has said that it has applied."""
     goals: dict[int, LogIndex] = field(default_factory=dict)
     """The lowest recovery goal for each run id."""
     losses: dict[tuple[NodeId, int], LogIndex] = field(default_factory=dict)
@@ -82,6 +88,7 @@ class Tenure:
 class BegunRead(NamedTuple):
     step: int
     committed_index: LogIndex
+    offers: dict[Term, LogIndex]
 
 
 class Evidence:
@@ -90,6 +97,12 @@ class Evidence:
         self.tenures: dict[tuple[NodeId, Term], Tenure] = {}
         self.reads: dict[tuple[NodeId, int], BegunRead] = {}
         """By member and position, in the member's present run."""
+        self.offers: dict[Term, LogIndex] = {}
+        """The highest that was sent in each term."""
+        self.read_answers: dict[int, list[m.ReadIndexReply]] = defaultdict(list)
+        """By the run id that they name."""
+        self.held_answers: dict[NodeId, list[m.ReadIndexReply]] = defaultdict(list)
+        """Those with an offer that each follower has from its present leader."""
         self.created_before_loss: dict[NodeId, dict[Term, LogIndex]] = {}
         """Where each leader's log ended when a member last started with lost data."""
 
@@ -104,8 +117,10 @@ class Evidence:
         match packet:
             case m.AppendEntries() | m.Heartbeat():
                 heard.commit_index = max(heard.commit_index, packet.commit_index)
-            case m.CommitOffer():
-                heard.offered_index = max(heard.offered_index, packet.index)
+            case m.CommitOffer() | m.ReadIndexReply() | m.Acks():
+                self._note_at_follower(member, packet, heard)
+            case m.Applied():
+                heard.applied[sender] = max(heard.applied.get(sender, 0), packet.index)
             case m.RecoveryGoal():
                 heard.goals[packet.run_id] = min(heard.goals.get(packet.run_id, packet.index), packet.index)
             case m.AppendEntriesReply(rejected=False):
@@ -124,13 +139,36 @@ class Evidence:
             case m.TimeoutNow():
                 heard.is_successor = True
 
+    def _note_at_follower(self, member: Member, packet: m.Message, heard: Heard) -> None:
+        core = member.core
+        is_taken = (core.term, core.leader) == (packet.term, packet.sender) and not core.is_recovering
+        match packet:
+            case m.CommitOffer():
+                heard.offered_index = max(heard.offered_index, packet.index)
+                if is_taken:
+                    heard.taken_offers[core.run_id] = max(
+                        heard.taken_offers.get(core.run_id, 0), packet.index
+                    )
+            case m.ReadIndexReply():
+                self.read_answers[packet.run_id].append(packet)
+                if is_taken and packet.offered_index and packet.run_id == core.run_id:
+                    self.held_answers[packet.to].append(packet)
+            case m.Acks():
+                for node_id, index, _, _ in packet.members:
+                    heard.reported[node_id] = max(heard.reported.get(node_id, 0), index)
+
     def note_step(self, transition: Transition, step: int) -> None:
-        member, _, _, _, before, after, past, history = transition
+        member, _, sent, stance, before, after, past, history = transition
+        if (member.core.term, member.core.leader) != (stance.term, stance.leader):
+            self.held_answers[after.node_id].clear()
         if after.run != before.run and after.is_recovering:
             ends = {term: len(tenure.log) for (_, term), tenure in self.tenures.items()}
             self.created_before_loss[after.node_id] = ends
         if after.last_read > before.last_read:
-            self.reads[after.node_id, after.last_read] = BegunRead(step, len(past.committed))
+            self.reads[after.node_id, after.last_read] = BegunRead(step, len(past.committed), {**self.offers})
+        for packet in sent:
+            if type(packet) is m.CommitOffer:
+                self.offers[packet.term] = max(self.offers.get(packet.term, 0), packet.index)
         if after.leader_term and after.log != before.log:
             tenure = self.tenures.setdefault((after.node_id, after.leader_term), Tenure((), member.ticks))
             tenure.log = after.log

@@ -7,11 +7,14 @@ member acts without the evidence. Each rule is a function that returns what is w
 from __future__ import annotations
 
 from raft.core import messages as m
+from raft.core.acks.types import AckStage, WaitPoint
 from raft.core.ready import Role
 from raft.core.types import NO_NODE, EntryKind, Membership, NodeId
 from raft.testing.checkers.invariants import Violation
 from tests.explorer.member import Snapshot, show_packet
+from tests.explorer.policies import is_met
 from tests.explorer.properties import is_quorum, last_position
+from tests.explorer.walks import offer_rules
 from tests.explorer.walks.evidence import Evidence, Transition
 from tests.raft.core.helpers.notation import show_entry
 
@@ -144,9 +147,8 @@ def commit_is_acknowledged(step: Transition, evidence: Evidence) -> str | None:
 
 def _usable_offer(step: Transition, evidence: Evidence) -> int:
     """Return how far offers let a follower commit (ADR 0051)."""
-    follower, term = step.after, step.member.core.term
-    last_term, index = last_position(follower.durable[: evidence.heard[follower.node_id, term].offered_index])
-    return index if last_term == term and not follower.is_recovering else 0
+    heard = evidence.heard[step.after.node_id, step.member.core.term]
+    return offer_rules.usable_part(step, heard.offered_index)
 
 
 def only_conflicts_remove_entries(step: Transition, evidence: Evidence) -> str | None:
@@ -196,6 +198,10 @@ def _is_true(packet: object, step: Transition, evidence: Evidence) -> bool:
             return _is_true_offer(packet, step, evidence)
         case m.ReadIndexReply():
             return packet.index <= len(committed)
+        case m.Acks() if step.after.leader_term == packet.term:
+            return _is_true_report(packet, step, evidence)
+        case m.Applied():
+            return packet.index <= len(step.after.applied)
         case Snapshot(meta=meta, state=state):
             is_at_end = (meta.term, meta.index) == last_position(state)
             return is_at_end and meta.membership == step.history.configuration(state)
@@ -203,7 +209,7 @@ def _is_true(packet: object, step: Transition, evidence: Evidence) -> bool:
 
 
 def _is_true_offer(offer: m.CommitOffer, step: Transition, evidence: Evidence) -> bool:
-    """The leader has the entries on disk, they change no members and wait for no policy, and it is a quorum
+    """The leader has the entries on disk, they change no members, the policy allows it, and it is a quorum
     with a receiver that it counts in this term."""
     log = evidence.tenures[offer.sender, offer.term].log[: offer.index]
     membership, *changes = step.history.configurations(log, step.after.commit_index)
@@ -211,10 +217,27 @@ def _is_true_offer(offer: m.CommitOffer, step: Transition, evidence: Evidence) -
     return (
         step.after.durable[: offer.index] == log
         and not changes
-        and not (membership.ack.policy.is_on and offer.index > step.after.commit_index)
+        and (offer.index <= step.after.commit_index or _policy_allows_offers(membership, offer.sender))
         and is_quorum(membership, (offer.sender, offer.to))
         and last_position(log[:promised])[0] == offer.term
         and offer.to not in _unrecovered(offer.sender, offer.term, evidence)
+    )
+
+
+def _policy_allows_offers(membership: Membership, leader: NodeId) -> bool:
+    policy = membership.ack.policy
+    return not policy.is_on or (
+        (policy.wait_point, policy.requirement.stage) == (WaitPoint.AFTER_APPLY, AckStage.PERSISTED)
+        and any(is_met(policy.requirement, membership, leader, {leader, one}) for one in membership.voters)
+    )
+
+
+def _is_true_report(report: m.Acks, step: Transition, evidence: Evidence) -> bool:
+    stored = _matches(step, evidence) | dict.fromkeys(_unrecovered(report.sender, report.term, evidence), 0)
+    applied = evidence.heard[report.sender, report.term].applied | {report.sender: len(step.after.applied)}
+    return all(
+        one.persisted_index <= stored.get(one.node_id, 0) and one.applied_index <= applied.get(one.node_id, 0)
+        for one in report.members
     )
 
 
@@ -226,15 +249,18 @@ def _acknowledged(message: m.Message, evidence: Evidence) -> int:
 
 
 def read_is_confirmed(step: Transition, evidence: Evidence) -> str | None:
-    """After a read began, a quorum has confirmed a leader that knew its index (dissertation 6.4)."""
+    """After a read began, a quorum has confirmed a leader that knew its index (dissertation 6.4). That index
+    covers the earlier offers of that leader."""
     for position, index in step.after.reads[len(step.before.reads) :]:
         read = evidence.reads[step.after.node_id, position]
         for (leader, term), tenure in reversed(evidence.tenures.items()):
             confirmations = evidence.heard[leader, term].confirmations
             witnesses = {leader, *(node_id for node_id, at in confirmations.items() if at >= read.step)}
             possible = step.history.configurations(tenure.log, read.committed_index)
-            if last_position(tenure.log[:index])[0] == term and any(
-                is_quorum(one, witnesses) for one in possible
+            if (
+                last_position(tenure.log[:index])[0] == term
+                and index >= read.offers.get(term, 0)
+                and any(is_quorum(one, witnesses) for one in possible)
             ):
                 break
         else:
@@ -322,6 +348,7 @@ _RULES_OF_ALL = (
     commit_is_acknowledged,
     messages_are_true,
     read_is_confirmed,
+    offer_rules.waits_follow_the_configuration,
 )
 _RULES_OF_LEADERS = (
     *_RULES_OF_ALL,
@@ -331,6 +358,7 @@ _RULES_OF_LEADERS = (
     one_change_at_a_time,
     successor_has_the_log,
     only_recovered_members_count,
+    offer_rules.offers_are_remembered,
 )
 _RULES_OF_OTHERS = (
     *_RULES_OF_ALL,
@@ -341,4 +369,10 @@ _RULES_OF_OTHERS = (
     recovery_reaches_a_new_entry,
     recovery_reaches_a_committed_goal,
     recovery_ends_on_disk,
+    offer_rules.offers_were_made,
+    offer_rules.offers_are_taken,
+    offer_rules.held_reads_were_answered,
+    offer_rules.follower_reads_as_answered,
+    offer_rules.held_reads_are_released,
+    offer_rules.copies_are_known,
 )

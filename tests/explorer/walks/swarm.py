@@ -10,6 +10,7 @@ from random import Random
 from typing import NamedTuple
 
 from tests.explorer.member import Setup
+from tests.explorer.policies import POLICIES
 
 ALWAYS = {"tick": 5, "campaign": 1, "write": 4, "cut": 0.7, "reconnect": 1.5, "catch-up": 1}
 """Events that every walk has, with their weights."""
@@ -37,11 +38,34 @@ FEATURES = (
 )
 """Events that a walk has together or not at all: those of member.py, and the network's in walk.py."""
 
+OFFERS = {
+    "write": 6,
+    "read": 5,
+    "tick": 1.5,
+    "hold": 3,
+    "release": 3,
+    "reconnect": 1,
+    "catch-up": 0.3,
+    "late": 1,
+}
+"""Offers need a cluster that is healthy most of the time, so this theme replaces ALWAYS and FEATURES."""
+
+OFFER_FEATURES = (
+    {"slow-disk": 1, "sync": 6},
+    {"write-many": 3},
+    {"restart": 0.4},
+    {"campaign": 0.4},
+    {"suspect": 0.4, "disconnect": 0.3},
+    {"lose": 0.2},
+)
+
+ACK_CHANGES = {"label": 0.7, "set-policy": 0.3, "want-acks": 0.2}
+
 THEMES = (
     {},
     {"write-many": 3, "disconnect": 4, "cut": 2},
     {"lose": 2, "copy-disk": 0.5, "roll-back": 0.5, "late": 6, "tick": 8, "cut": 1, "campaign": 1},
-    {"write": 8, "read": 8, "tick": 6},
+    OFFERS,
 )
 """Each walk adds one of these, because some rules need several kinds of events together: probes of a log with
 an unacknowledged tail, the end of a recovery, and follower commit."""
@@ -70,17 +94,14 @@ class Swarm(NamedTuple):
     loss: float
     duplication: float
     reordering: float
+    seeks_offers: bool = False
+    """Whether callers prefer followers, and faults the members that wait for an offer's commit."""
 
 
 def draw_swarm(random: Random) -> Swarm:
-    weights: dict[str, float] = {}
-    for feature in (
-        ALWAYS,
-        random.choice(THEMES),
-        *(feature for feature in FEATURES if random.random() < 0.5),
-    ):
-        for event, weight in feature.items():
-            weights[event] = weights.get(event, 0) + weight * random.choice((0.4, 1, 2.5))
+    if (theme := random.choice(THEMES)) is OFFERS:
+        return _draw_for_offers(random)
+    weights = _draw_weights(random, ALWAYS, theme, *(one for one in FEATURES if random.random() < 0.5))
     setup = _draw_setup(random, has_spares="add" in weights)
     if setup.defers:
         weights["send-deferred"] = 1
@@ -94,6 +115,43 @@ def draw_swarm(random: Random) -> Swarm:
         duplication=random.choice((0, 0.2, 1)),
         reordering=random.choice((0, 0.1, 0.7)),
     )
+
+
+def _draw_for_offers(random: Random) -> Swarm:
+    has_policies = random.random() < 0.5
+    rare = {event: weight / 4 for one in random.sample(FEATURES, 3) for event, weight in one.items()}
+    features = [one for one in OFFER_FEATURES if random.random() < 0.6] + [ACK_CHANGES] * has_policies
+    learners = random.choice(((), (), (), (4,)))
+    setup = Setup(
+        learners=learners,
+        zones=(*random.sample((0, 1, random.randrange(3)), 3), *[1] * len(learners)),
+        policy=random.choice((1, 2, *range(1, len(POLICIES)))) if has_policies else 0,
+        pre_vote=random.random() < 0.35,
+        defers=random.random() < 0.5,
+        forwards=True,
+        offers=True,
+        without_offers=(3,) if random.random() < 0.15 else (),
+        options={"election_timeout_ticks": 5, "append_bytes_max": random.choice((1, 10_000, 10_000))},
+    )
+    return Swarm(
+        setup,
+        _draw_weights(random, OFFERS, rare, *features, {"send-deferred": setup.defers}),
+        haste=random.choice((0.1, 0.2)),
+        ambush=random.choice((0.05, 0.15)),
+        focus=random.choice((0, 0.7)),
+        loss=random.choice((0, 0, 0.02)),
+        duplication=random.choice((0.2, 1)),
+        reordering=random.choice((0, 0, 0.1)),
+        seeks_offers=True,
+    )
+
+
+def _draw_weights(random: Random, *features: dict[str, float]) -> dict[str, float]:
+    weights: dict[str, float] = {}
+    for feature in features:
+        for event, weight in feature.items():
+            weights[event] = weights.get(event, 0) + weight * random.choice((0.4, 1, 2.5))
+    return weights
 
 
 def _draw_setup(random: Random, *, has_spares: bool) -> Setup:

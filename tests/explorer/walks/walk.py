@@ -10,10 +10,18 @@ from itertools import accumulate, product
 from random import Random
 from typing import NamedTuple
 
-from raft.core.messages import AppendEntriesReply, HeartbeatReply
+from raft.core.messages import (
+    Acks,
+    AppendEntries,
+    AppendEntriesReply,
+    CommitOffer,
+    HeartbeatReply,
+    ReadIndexReply,
+)
 from raft.core.types import NodeId
 from raft.testing.core_bug import CoreBug
 from tests.explorer.member import Member, Setup
+from tests.explorer.policies import POLICIES
 from tests.explorer.states import Event
 from tests.explorer.walks.cluster import Cluster, Envelope, Step
 from tests.explorer.walks.liveness import check_liveness, has_enough_data
@@ -27,6 +35,15 @@ PATIENCE_STEPS = 30
 
 AT_LEADERS = frozenset({"transfer", "timeout", "send-deferred", "disconnect", "busy"})
 FAULTS = frozenset({"restart", "power-cut", "restart-holding-votes", "lose", "slow-disk", "begin-batch"})
+
+HELD_TYPES = (
+    (AppendEntriesReply,),
+    (AppendEntries,),
+    (AppendEntriesReply, CommitOffer),
+    (AppendEntriesReply, AppendEntries),
+    (ReadIndexReply, Acks),
+)
+"""What the network may hold back for a while, in order. That keeps offers open, and starts no probe."""
 
 HEAL = "heal"
 """The last line of a trace that needs the check of liveness."""
@@ -68,6 +85,9 @@ class Walker:
         """By link and type: the last reply of a member that was not recovering."""
         self._faults = [event for event in self._events if event in FAULTS or event in ("cut", "roll-back")]
         self._cuts: set[tuple[NodeId, NodeId]] = set()
+        self._holds: set[tuple[NodeId, type]] = set()
+        """The receivers and types of the messages that go to `_held`."""
+        self._held: list[Envelope] = []
         self._favourite = self.cluster.members[self._random.choice(self.swarm.setup.voters)]
         self._last = self._members[0]
         """The member that took the last step."""
@@ -78,7 +98,10 @@ class Walker:
         """So many members have lost data that no quorum is left."""
 
     def advance(self) -> None:
-        if self._has_changed and self._faults and self._chance(self.swarm.ambush):
+        if self.swarm.seeks_offers and self._has_changed:
+            self._has_changed = False
+            self._pursue_offers(self._last)
+        elif self._has_changed and self._faults and self._chance(self.swarm.ambush):
             self._has_changed = False
             self._happen(self._random.choice(self._faults))
         elif self._has_changed and self._last.leads and "disconnect" in self._events and self._chance(0.15):
@@ -93,6 +116,34 @@ class Walker:
             self._happen("sync" if self._candidates("sync") and self._chance(0.7) else "campaign")
         else:
             self._happen(self._random.choices(self._events, cum_weights=self._weights)[0])
+
+    def _pursue_offers(self, member: Member) -> None:
+        """Let a new leader learn who takes offers. Disturb a member that awaits a commit or begins a term."""
+        core = member.core
+        if member.leads and not core.leadership.age_ticks:
+            self._take(Event(member.node_id, "tick"))
+        elif core.follower_commit.received_index > core.last_index + 2 and self._chance(0.3):
+            self._depose_leader()
+        elif self._chance(self.swarm.ambush * len(core._reads.held)):
+            self._interrupt_reads(member)
+        elif core.log.term(max(core.commit_index - 1, core.log.first_index - 1)) < core.log.last_term:
+            self._deliver_late()  # what the previous leader has sent
+
+    def _depose_leader(self) -> None:
+        """Lose all messages, and start an election. The next leader may lack what was offered."""
+        self._release()
+        self._in_flight.clear()
+        for member in self._members:
+            self._take(Event(member.node_id, "suspect"))
+        self._happen("campaign")
+
+    def _interrupt_reads(self, member: Member) -> None:
+        """Let `member` restart or lose its leader, read again, and get some earlier answers."""
+        self._take(Event(member.node_id, self._random.choice(("restart", "campaign", "suspect"))))
+        self._take(Event(member.node_id, "read"))
+        answers = self._delayed[member.node_id].get(ReadIndexReply, [])
+        for envelope in answers[:2] + answers[-2:]:
+            self._take(envelope)
 
     def _chance(self, probability: float) -> bool:
         return self._random.random() < probability
@@ -112,13 +163,15 @@ class Walker:
         self._last = self.cluster.members[step.node_id if type(step) is Event else step.packet.to]
         core = self._last.core
         before = (core.role, core.term, core.commit_index)
-        past = self.cluster.history
+        past, awaited = self.cluster.history, _awaited(self._last)
         self._in_flight += self.cluster.take(step)
         if (past.leaders, past.committed) != (self.cluster.history.leaders, self.cluster.history.committed):
             self._progress_step = len(self.cluster.steps)
         self._has_changed = before != (core.role, core.term, core.commit_index)
+        self._has_changed |= self.swarm.seeks_offers and awaited != _awaited(self._last)
 
     def _repair(self) -> None:
+        self._release()
         self._reconnect()
         self._progress_step = len(self.cluster.steps)
         self.is_stuck = not has_enough_data(self.cluster)
@@ -136,13 +189,27 @@ class Walker:
         position = self._random.randrange(len(self._in_flight)) if self._chance(self.swarm.reordering) else 0
         envelope = self._in_flight.pop(position)
         packet, self._has_changed = envelope.packet, False
+        if (packet.to, type(packet)) in self._holds:
+            self._held.append(envelope)
+            return
         is_lost = (packet.sender, packet.to) in self._cuts or self._chance(self.swarm.loss)
         if is_lost or self._chance(self.swarm.duplication):
             self._delayed[packet.to].setdefault(type(packet), []).append(envelope)
         if not is_lost:
-            self._take(envelope)
+            self._deliver(envelope)
         if isinstance(packet, AppendEntriesReply | HeartbeatReply):
             self._repeat_promises(envelope)
+
+    def _deliver(self, envelope: Envelope) -> None:
+        """During a change of the configuration, the receiver may lose its leader before its next Ready."""
+        node_id = envelope.packet.to
+        is_changing = len(self.cluster.members[node_id].core.configurations.possible) > 1
+        if self.swarm.seeks_offers and is_changing and self._chance(self.swarm.ambush):
+            for step in Event(node_id, "begin-batch"), envelope, Event(node_id, "suspect"):
+                self._take(step)
+            self._take(Event(node_id, "end-batch"))
+        else:
+            self._take(envelope)
 
     def _repeat_promises(self, reply: Envelope) -> None:
         """When a member reports a loss, let its last replies from before that arrive late."""
@@ -161,6 +228,17 @@ class Walker:
         for envelopes in self._random.sample(by_type, min(len(by_type), self._random.choice((1, 3, 10)))):
             age = int(len(envelopes) * self._random.random() ** 2)
             self._take(envelopes[-1 - age])
+
+    def _hold(self) -> None:
+        """Hold messages back, while one member writes and reads in turn."""
+        receivers = [one.node_id for one in self._members if one.leads or self._chance(0.85)]
+        self._holds.update(product(receivers, self._random.choice(HELD_TYPES)))
+        caller = self._pick(self._candidates("write"))
+        for event in (self._random.choice(("write", "write-many 2")), "read") * self._random.randrange(4):
+            self._take(Event(caller.node_id, event))
+
+    def _release(self) -> None:
+        self._in_flight[:0], self._held, self._holds = self._held, [], set()
 
     def _cut(self) -> None:
         """Cut a leader or the last member off, perhaps with others, perhaps in one direction only."""
@@ -196,6 +274,10 @@ class Walker:
                 self._deliver_late()
             case "cut":
                 self._cut()
+            case "hold":
+                self._hold()
+            case "release":
+                self._release()
             case "reconnect":
                 self._reconnect()
             case _ if candidates := self._candidates(event):
@@ -222,6 +304,8 @@ class Walker:
                 return members if self._chance(0.1) else [one for one in members if _may_campaign(one)]
             case "copy-disk":
                 return members
+            case "write" | "write-many" | "read" if self.swarm.seeks_offers:
+                return members + [one for one in members if not one.leads] * 2
             case _ if event in AT_LEADERS:
                 return self.cluster.leaders()
             case _ if event in FAULTS:
@@ -246,9 +330,19 @@ class Walker:
                 return (choice((2, 3)),)
             case "require-acks":
                 return (self._random.randrange(len(membership.voters)),)
+            case "set-policy":
+                return (self._random.randrange(len(POLICIES)),)
+            case "label":
+                return voter, self._random.randrange(3)
             case "lose":
                 return (min(choice((1, 1, 2, 5)), len(member.disk.list)),)
         return ()
+
+
+def _awaited(member: Member) -> tuple[int, int]:
+    """Return how many offered entries a follower has yet to commit, and how many answers it holds."""
+    core = member.core
+    return max(core.follower_commit.received_index - core.commit_index, 0), len(core._reads.held)
 
 
 def _may_campaign(member: Member) -> bool:

@@ -24,7 +24,7 @@ from raft.core.acks.types import (
     OnTimeout,
 )
 from raft.core.messages import MemberAcks
-from raft.core.types import Membership, NodeId
+from raft.core.types import NO_NODE, Membership, NodeId
 from raft.runtime.state_machine import Command
 from raft.semisync.policy import AckView, judge
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
@@ -648,3 +648,14 @@ def _explained(*facts: object) -> Iterator[None]:
         yield
     except AssertionError as error:
         raise AssertionError(facts) from error
+
+
+async def test_labels_that_are_committed_while_no_leader_is_known_count() -> None:
+    def in_dr(node_id: NodeId) -> Membership:
+        return replace(MEMBERS, labels=((node_id, (("zone", "dr"),)),))
+
+    table = Table(policy(AckRequirement(rules=(LabelRule("zone", "dr", 1),))))
+    table.waits.progress_reported(view(3, {LEADER: 9, OWN: 9, OTHER: 7})._replace(membership=in_dr(OWN)))
+    table.waits.progress_reported(AckView(3, NO_NODE, in_dr(OTHER), {}))
+    assert met(table.apply(7)).is_met
+    assert not table.apply(8).done()
