@@ -29,6 +29,10 @@ class CheckedMember(Member):
         self.told_role = ready.soft_state or self.told_role
         self.told_membership = ready.membership or self.told_membership
         self._promises_are_durable(ready.messages)
+        if self.recovering and not self.core.is_recovering:
+            raise Violation(
+                "recovery_ends_on_disk", f"{self.node_id} takes part before its recovery is durable"
+            )
         if ready.apply is not None:
             entries = ready.apply.entries
             if (

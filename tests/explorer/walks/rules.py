@@ -323,11 +323,6 @@ def recovery_reaches_a_committed_goal(step: Transition, evidence: Evidence) -> s
     return "recovers without a committed goal"
 
 
-def recovery_ends_on_disk(step: Transition, evidence: Evidence) -> str | None:
-    is_early = step.after.is_recovering and not step.member.core.is_recovering
-    return "takes part before its recovery is durable" if is_early else None
-
-
 def only_recovered_members_count(step: Transition, evidence: Evidence) -> str | None:
     """After a loss, a member counts again once it has recovered and acknowledged a newer entry."""
     for peer in _unrecovered(step.after.node_id, step.after.leader_term, evidence):
@@ -368,7 +363,6 @@ _RULES_OF_OTHERS = (
     follower_commits_what_it_is_told,
     recovery_reaches_a_new_entry,
     recovery_reaches_a_committed_goal,
-    recovery_ends_on_disk,
     offer_rules.offers_were_made,
     offer_rules.offers_are_taken,
     offer_rules.held_reads_were_answered,

@@ -106,6 +106,9 @@ class Walker:
             self._happen(self._random.choice(self._faults))
         elif self._has_changed and self._last.leads and "disconnect" in self._events and self._chance(0.15):
             self._break_connection(self._last)
+        elif self._has_changed and "compact" in self._events and _leads_a_recovery(self._last):
+            self._take(Event(self._last.node_id, "compact"))  # so that a snapshot may bring the goal
+            self._take(Event(self._last.node_id, "tick"))
         elif self._in_flight and not self._chance(self.swarm.haste):
             self._transmit()
         elif self._last.is_batching and self._chance(0.4):
@@ -201,10 +204,11 @@ class Walker:
             self._repeat_promises(envelope)
 
     def _deliver(self, envelope: Envelope) -> None:
-        """During a change of the configuration, the receiver may lose its leader before its next Ready."""
+        """A member that learns that a change is committed may lose its leader before its next Ready."""
         node_id = envelope.packet.to
-        is_changing = len(self.cluster.members[node_id].core.configurations.possible) > 1
-        if self.swarm.seeks_offers and is_changing and self._chance(self.swarm.ambush):
+        core, told_index = self.cluster.members[node_id].core, getattr(envelope.packet, "commit_index", 0)
+        ends_change = core.commit_index < core.configurations.newest.index <= told_index
+        if self.swarm.seeks_offers and ends_change and self._chance(0.4):
             for step in Event(node_id, "begin-batch"), envelope, Event(node_id, "suspect"):
                 self._take(step)
             self._take(Event(node_id, "end-batch"))
@@ -343,6 +347,10 @@ def _awaited(member: Member) -> tuple[int, int]:
     """Return how many offered entries a follower has yet to commit, and how many answers it holds."""
     core = member.core
     return max(core.follower_commit.received_index - core.commit_index, 0), len(core._reads.held)
+
+
+def _leads_a_recovery(member: Member) -> bool:
+    return member.leads and any(one.recovering_run for one in member.core.leadership.progress.values())
 
 
 def _may_campaign(member: Member) -> bool:
