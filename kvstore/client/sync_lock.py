@@ -47,7 +47,10 @@ class SyncLock:
         return self._lock.is_held and self._blocking is not None and not self._blocking.is_ending.is_set()
 
     def check(self) -> None:
-        """Raise LeaseLost unless the lock is held. Call this before each step that needs mutual exclusion."""
+        """Raise LeaseLost unless the lock is held. Call this before each step that needs mutual exclusion.
+
+        It checks only the lease, and does not notice if another client deletes the lock's key.
+        """
         if not self.is_held:
             raise LeaseLost(self._lock.lease_id)
 
