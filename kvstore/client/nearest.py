@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvstore.client.connection import STATUS, Connection, Deadline, NoConnection
-from kvstore.client.errors import ClientError
+from kvstore.client.errors import FUTURE_REVISION_TEXT, ClientError, RequestRefused
 from kvstore.client.watchdog import SILENCE_S
 from kvstore.pb.rpc_pb2 import StatusRequest, StatusResponse
 from ngrpc.racing import first_success
@@ -146,10 +146,20 @@ class NearestEndpoint:
         revision, `ask` that one instead. If it fails, the read steps back, as in any failover."""
         former = max(self._former, key=lambda each: each.revision)
         seen = former.revision
-        response = await read
+
+        def ask_former() -> Awaitable[Any]:
+            return ask(former, Deadline(min(self._timeout_s, deadline.left_s)))
+
+        try:
+            response = await read
+        except RequestRefused as refusal:
+            if refusal.message == FUTURE_REVISION_TEXT:  # etcd does not wait for a revision that a read names
+                with suppress(ClientError):
+                    return await ask_former()
+            raise
         if response.header.revision < seen:
             with suppress(ClientError):
-                other = await ask(former, Deadline(min(self._timeout_s, deadline.left_s)))
+                other = await ask_former()
                 if other.header.revision >= seen and other.header.cluster_id == response.header.cluster_id:
                     return other
             former.revision = 0

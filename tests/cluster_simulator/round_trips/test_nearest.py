@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 import pytest
 
-from kvstore.client import Unavailable, nearest
+from kvstore.client import RequestRefused, Unavailable, nearest
 from kvstore.server import context
 from tests.cluster_simulator.round_trips.distant import DistantCluster
 from tests.cluster_simulator.scripted import simulated
@@ -147,7 +147,7 @@ async def test_a_member_that_fails_again_is_left_alone_for_longer(cluster):
 
 @pytest.mark.slow
 @simulated(DistantCluster)
-async def test_a_serializable_read_does_not_step_back_behind_a_watch(cluster):
+async def test_a_serializable_read_does_not_step_back_behind_a_watch(cluster, monkeypatch):
     near, leader, _ = machines = await beside_a_follower(cluster)
     async with client_of(cluster, machines) as client, client_of(cluster, [leader]) as writer:
         await fail_over(client, near)
@@ -159,8 +159,13 @@ async def test_a_serializable_read_does_not_step_back_behind_a_watch(cluster):
             assert await cluster.round_trips(client.get("watched", serializable=True)) == 0
             cluster.world.network.cut(peer_routes(cluster, near))
             await writer.put("watched", "new")
-            await anext(events)
-            assert (await client.get("watched", serializable=True)).value == b"new"
+            seen = (await anext(events)).revision
+            # Like etcd, refuse a revision that the member has yet to apply.
+            monkeypatch.setattr(context.ApiContext, "wait_for_revision", lambda *_: asyncio.sleep(0))
+            with pytest.raises(RequestRefused, match="future revision"):
+                await client.get("watched", revision=seen + 1, serializable=True)
+            for revision in 0, seen:
+                assert (await client.get("watched", revision=revision, serializable=True)).value == b"new"
         leader.process.pause()
         assert (await client.get("watched", serializable=True)).value == b"old", "as in any failover"
         assert await cluster.round_trips(client.get("watched", serializable=True)) == 0
