@@ -563,6 +563,14 @@ class Leadership:
         answered = {member for member, p in self.progress.items() if p.was_heard_recently}
         return frozenset(answered | {self._config.node_id})
 
+    def is_responsive(self, member: NodeId) -> bool:
+        """Whether `member` has replied within half an election timeout, or two heartbeats."""
+        config, progress = self._config, self.progress.get(member)
+        if progress is None or progress.heard_ticks is None:
+            return False
+        silence_ticks = max(config.election_timeout_ticks // 2, 2 * config.heartbeat_ticks)
+        return self.age_ticks - progress.heard_ticks <= silence_ticks
+
     def heard_quorum(self) -> bool:
         """Whether a quorum, this member included, answered within an election timeout."""
         oldest = self.age_ticks - self._config.election_timeout_ticks

@@ -35,8 +35,9 @@ class Links:
         self._core = core
         self._answer_left_ticks: dict[NodeId, int] = {}
         """At a follower: how much longer each member's last answer counts."""
-        self._reports: dict[NodeId, frozenset[NodeId]] = {}
-        """At the leader: whom each member reaches, according to its latest report."""
+        self._reports: dict[NodeId, frozenset[NodeId] | None] = {}
+        """At the leader: whom each responsive member reaches, according to its latest report. None after its
+        first report, which it sends before it has probed anyone."""
         self.are_wanted = False
         """Whether the ack policy needs reports, however many voters there are."""
 
@@ -53,7 +54,7 @@ class Links:
         elif core.leadership is None:
             self._answer_left_ticks[sender] = core.config.election_timeout_ticks
         else:
-            self._reports[sender] = frozenset(message.reached)
+            self._reports[sender] = frozenset(message.reached) if sender in self._reports else None
 
     def tick(self) -> None:
         core, leadership = self._core, self._core.leadership
@@ -61,6 +62,7 @@ class Links:
         if leadership is None or not (self.are_wanted or self._has_many_voters(leadership)):
             self._reports.clear()
             return
+        self._reports = {one: said for one, said in self._reports.items() if leadership.is_responsive(one)}
         heard = leadership.heard()
         is_likely = self.are_wanted or core.placement.may_yield_to(heard & leadership.membership.voters)
         probes = PROBES_PER_TIMEOUT if is_likely else IDLE_PROBES_PER_TIMEOUT
@@ -73,12 +75,13 @@ class Links:
         return len(membership.voters | membership.voters_outgoing | {self._core.node_id}) > 3
 
     def reached_by(self, voter: NodeId, leadership: Leadership) -> frozenset[NodeId] | None:
-        """Return the members that `voter` reaches, itself included; None if it has not reported."""
-        if voter not in self._reports:
+        """Return the members that `voter` reaches, itself included; None if that is not known yet."""
+        reported = self._reports.get(voter)
+        if reported is None:
             return None
-        # These are the leader itself, and members of releases up to 0.5.0, which answer no probe.
-        assumed = leadership.heard() - self._reports.keys()
-        return self._reports[voter] | assumed | {voter}
+        # These have only just returned, or run a release up to 0.5.0, which answers no probe.
+        unknown = (member for member in leadership.heard() if self._reports.get(member) is None)
+        return reported | {voter, self._core.node_id, *filter(leadership.is_responsive, unknown)}
 
     def _probe(self, members: Iterable[NodeId]) -> None:
         core = self._core

@@ -71,7 +71,7 @@ class Transfers:
     def place_leader(self, leadership: Leadership) -> None:
         """Begin a transfer if another voter should lead (placement.py). Called once per tick."""
         placement, voters = self._core.placement, self._candidates(leadership)
-        responsive = [member for member in voters if self._is_responsive(leadership, member)]
+        responsive = [member for member in voters if leadership.is_responsive(member)]
         delays_ms = {member: ms for member in responsive if (ms := leadership.progress[member].delay_ms)}
         placement.speed.compare(leadership.membership, delays_ms)
         successors, reason = placement.successors([one for one in voters if self._is_fit(leadership, one)])
@@ -115,13 +115,17 @@ class Transfers:
         """Return the best of the other voters, even if none is fit to lead; NO_NODE if there is none."""
         return max(
             self._candidates(leadership),
-            key=lambda member: (self.connectivity(leadership, member), self._rank(leadership, member)),
+            key=lambda member: (
+                self._is_fit(leadership, member),
+                self.connectivity(leadership, member),
+                self._rank(leadership, member),
+            ),
             default=NO_NODE,
         )
 
     def connectivity(self, leadership: Leadership, member: NodeId) -> Connectivity:
         """Return whether `member` reaches a majority. One that replies but reports no links is assumed to."""
-        if member not in leadership.progress or not self._is_responsive(leadership, member):
+        if not leadership.is_responsive(member):
             return Connectivity.MINORITY
         reached, membership = self._core.links.reached_by(member, leadership), leadership.membership
         if reached is None or membership.has_quorum(reached - {self._core.node_id}):
@@ -137,12 +141,6 @@ class Transfers:
         progress = leadership.progress[member]
         priority = self._core.placement.priority(member) if self._is_fit(leadership, member) else -1
         return progress.was_heard_recently, priority, progress.match_index
-
-    def _is_responsive(self, leadership: Leadership, member: NodeId) -> bool:
-        """Whether `member` has replied within half an election timeout, or two heartbeats."""
-        config, heard_ticks = self._core.config, leadership.progress[member].heard_ticks
-        silence_ticks = max(config.election_timeout_ticks // 2, 2 * config.heartbeat_ticks)
-        return heard_ticks is not None and leadership.age_ticks - heard_ticks <= silence_ticks
 
     def _is_fit(self, leadership: Leadership, member: NodeId) -> bool:
         """Whether `member` reaches a majority, is not slow, and applies at most an election timeout late."""
