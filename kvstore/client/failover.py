@@ -273,8 +273,9 @@ class Failover:
         def ask(connection: Connection, deadline: Deadline) -> Awaitable[Response]:
             return connection.call(method, request, deadline, metadata)
 
+        deadline = self.deadline(timeout_s)
         self._check_open()
-        deadline, read = self.deadline(timeout_s), self.first_answer(ask, timeout_s, silence_s)
+        read = self.first_answer(ask, timeout_s, silence_s)
         if self._nearest.moves and REQUIRE_LEADER[0] not in metadata and method in (RANGE, TXN_READ):
             read = self._nearest.read_monotonically(read, ask, deadline)
         return await read
