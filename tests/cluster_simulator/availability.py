@@ -23,12 +23,30 @@ async def check_available(cluster, healthy, sagas):
             each for each in await cluster.voters([each.endpoint for each in healthy]) if each in healthy
         ]
         may_write = meets(cluster.settings.policy, [cluster.zones[each] for each in voters])
-        rounds = (_call_repeatedly(cluster, each, sagas, may_write) for each in voters)
+        linked = await _linked_to_the_leader(cluster, voters)
+        rounds = (_call_repeatedly(cluster, each, sagas, may_write) for each in linked)
         for error in filter(None, await asyncio.gather(*rounds, return_exceptions=True)):
             raise error
 
     names = ", ".join(each.name for each in healthy)
     await eventually(attempt, f"{names} serve every call", (ClientError, TransactionError, AssertionError))
+
+
+async def _linked_to_the_leader(cluster, voters):
+    """Return the voters that must serve. A leader of the minority stays while it reaches any majority, and
+    nobody relays for a voter that is cut from it (docs/raft/consistency.md)."""
+    endpoints = [each.endpoint for each in voters]
+    async with cluster.client(endpoints) as client:
+        followed = {(await client.status(endpoint)).leader for endpoint in endpoints}
+    members, is_cut = await cluster.members(endpoints), cluster.world.network.is_cut
+    leaders = [machine.address for machine, member in members.items() if member.member_id in followed]
+    linked = [
+        voter
+        for voter in voters
+        if any(not is_cut((voter.address, each)) and not is_cut((each, voter.address)) for each in leaders)
+    ]
+    assert linked, "none of them is connected to a leader"
+    return linked
 
 
 async def _call_repeatedly(cluster, machine, sagas, may_write):

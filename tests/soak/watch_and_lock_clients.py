@@ -258,8 +258,9 @@ class Holder(Tenant):
         keys = [LEASED + b"%d/%x" % (number, lease) for number in range(self.random.randrange(1, 5))]
         try:
             await client.txn(Txn().then(*(Put(key, lease=lease) for key in keys)), timeout_s=CALL_S_MAX)
-        except RequestRefused:
-            self.is_gone(lease)
+        except RequestRefused as error:
+            if "lease not found" in str(error):
+                self.is_gone(lease)
             raise
         for _ in range(self.random.randrange(5)):
             await asyncio.sleep(self.pause_s(ttl_s))
