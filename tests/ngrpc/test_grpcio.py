@@ -34,6 +34,7 @@ async def grpcio_server(*options: tuple[str, int]) -> AsyncIterator[int]:
     await server.stop(None)
 
 
+@pytest.mark.slow
 async def test_grpcio_answers_every_call_of_a_burst() -> None:
     async with grpcio_server() as port, ngrpc.insecure_channel(f"127.0.0.1:{port}") as channel:
         calls = [channel.unary_unary("/a/b")(b"x") for _ in range(1500)]

@@ -13,7 +13,7 @@ from tests.sites.features import FEATURES, Trial
 from tests.sites.planted_bugs import PLANTED_BUGS
 from tests.sites.policies import POLICIES
 
-QUICK = {("fail", "lost_site", True), ("fail", "replacement", False)}
+QUICK = {("fail", "lost_site", True)}
 
 
 def run_trial(policy, condition, **options):

@@ -131,6 +131,7 @@ def packs_itself_plainly(run: SyncRun) -> str:
     return name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "workflow",
     [packs_in_a_step, packs_itself, packs_in_a_plain_step, packs_itself_plainly],

@@ -82,7 +82,7 @@ class PlainShop(Shop):
 @pytest.mark.parametrize(
     ("second", "result", "effects"),
     [
-        ("send", ["take!", "send!", ""], ["take", "send"]),
+        pytest.param("send", ["take!", "send!", ""], ["take", "send"], marks=pytest.mark.slow),
         ("no money", "rolled back: no money", ["take", "undo take"]),
     ],
 )

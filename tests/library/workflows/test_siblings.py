@@ -293,7 +293,7 @@ FROM_THE_PROCESS = {
 
 @pytest.mark.parametrize("combine", [in_tasks, in_branches, as_second_steps])
 @pytest.mark.parametrize("supplied", FROM_THE_PROCESS)
-@pytest.mark.parametrize("seconds", [1, 40])
+@pytest.mark.parametrize("seconds", [1, pytest.param(40, marks=pytest.mark.slow)])
 @virtually
 async def test_credentials_clients_and_clocks_move_no_result(
     world, caplog, combine, supplied, seconds

@@ -5,11 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
+import pytest
+
 from raft.testing.runtime.simulation import run_runtime_seed
 from raft.testing.simulator import Simulation, run_seed
 from tests.support.seeds import safe_runs
 
 
+@pytest.mark.slow
 def test_refusals_replace_leaders_that_are_gone_and_some_that_are_not() -> None:
     assert any(
         run.counts["refusals_told"] > run.counts["refusals_wrong"] > 0
