@@ -7,6 +7,7 @@ python -m tests.cluster_simulator --seed 7 --trace | less -S
 from __future__ import annotations
 
 import argparse
+import gc
 import math
 import sys
 import time
@@ -56,6 +57,7 @@ def main():
     for seed in arguments.seeds:
         with PLANTED_BUGS[arguments.plant].planted() if arguments.plant else nullcontext():
             result = run_seed(seed, print if arguments.trace else None)
+        gc.collect()  # it is disabled during a run
         counts.update(result.counts, seeds=1, violations=int(bool(result.violation)))
         if result.violation:
             print(f"seed {seed}: {result.violation}\n{result.detail}\n", flush=True)

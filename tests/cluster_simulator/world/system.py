@@ -24,6 +24,7 @@ from unittest import mock
 import bcrypt
 
 from kvstore.storage import plyvel
+from ngrpc import forks
 from raft.storage import last_append
 from tests.cluster_simulator.world import sockets
 from tests.cluster_simulator.world.disk import FREE_BYTES
@@ -172,6 +173,7 @@ def simulated_system(seed):
         kinds = Task, asyncio.Event, asyncio.Timeout, *map(pkgutil.resolve_name, KEPT_IN_SETS)
         for owner, name, replacement in (*REPLACEMENTS, *((kind, "__hash__", number_of) for kind in kinds)):
             stack.enter_context(mock.patch.object(owner, name, _either(getattr(owner, name), replacement)))
+        stack.enter_context(mock.patch.dict(forks._sockets))  # or a socket keeps the whole run in memory
         stack.callback(random.setstate, random.getstate())
         random.seed(seed)
         gc.disable()  # finalizers cancel calls and close generators
