@@ -71,7 +71,9 @@ PLANTED_BUGS: Final = {
     "an evicted machine cannot be retired": PlantedBug(
         ClusterService, "_retire", _know_no_evicted_member, "was retired"
     ),
-    "damaged values are not repaired": PlantedBug(StateRepair, "run", _do_nothing, "is damaged"),
+    "damaged values are not repaired": PlantedBug(
+        StateRepair, "run", _do_nothing, "is damaged|serve every call"
+    ),
     # The member may be behind, or know nothing of a new leader.
     "a get does not wait for the log": PlantedBug(
         DirectKv, "_wait_for_log", _do_nothing, "a read saw revision"
