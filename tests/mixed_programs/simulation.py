@@ -8,6 +8,7 @@ a program that accepts every command, and must serve equal states. Where they as
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -28,6 +29,7 @@ CALL_TIMEOUT_S = 3.0
 RECOVERY_S = 120.0
 FAULTY = (programs.lenient, programs.crashing, programs.upgraded)
 LEARNER_ID = 9
+HAS_NO_STATE = "waiting for another member's|fetches a voter's state"
 
 
 class Killed(raft.RaftError):
@@ -243,7 +245,7 @@ class Simulation(Cluster):
         remove that voter. Return whether there was such a tie."""
         problems = {node_id: self.nodes[node_id].status().state_problem for node_id in self._voters()}
         tied = [node_id for node_id, text in problems.items() if "neither has a majority" in text]
-        empty = [node_id for node_id, text in problems.items() if "waiting for another member's" in text]
+        empty = [node_id for node_id, text in problems.items() if re.search(HAS_NO_STATE, text)]
         if not (tied and empty):
             return False
         self.counts["operator_choices"] += 1
