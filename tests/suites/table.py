@@ -25,6 +25,11 @@ SUITES: Final = {
         tests="raft/ raft_simulator/ mixed_programs/ ngrpc/",
         sources="raft/ ngrpc/",
     ),
+    "mutations": Suite(
+        tests="raft/testing/test_planted_bugs raft/testing/test_join_simulator",
+        sources="raft/",
+        workers=2,
+    ),
     "explorer": Suite(tests="explorer/", sources="raft/core/", workers=2),
     "store": Suite(
         tests="kvstore/ powercut/ fuzz/",
@@ -63,9 +68,10 @@ SUITES: Final = {
         needs="browser sql",
     ),
     "workflows": Suite(
-        tests="library/workflows/ library/testing/ workflow_simulator/",
+        tests="library/workflows/ library/testing/",
         sources="coordinator/ packages/",
     ),
+    "workflow-seeds": Suite(tests="workflow_simulator/", sources="coordinator/ packages/", workers=2),
     "databases": Suite(
         tests="""library/databases/ library/outbox/databases/ library/testing/databases/
             process/test_patroni""",

@@ -46,7 +46,7 @@ def test_a_suite_names_only_what_exists(name):
 
 def test_the_guide_for_contributors_shows_the_table():
     section = (ROOT / "CONTRIBUTING.md").read_text("utf-8").partition("### The slow tests")[2]
-    rows = re.findall(r"(?m)^\| `(\w+)` \|[^|]*\|([^|]*)\|", section.partition("\n## ")[0])
+    rows = re.findall(r"(?m)^\| `([\w-]+)` \|[^|]*\|([^|]*)\|", section.partition("\n## ")[0])
     shown = {name: re.findall("`(.*?)`", sources) for name, sources in rows}
     assert shown == {name: suite.sources.split() for name, suite in SUITES.items()}
 
@@ -56,8 +56,8 @@ def test_the_guide_for_contributors_shows_the_table():
     [
         ("docs/tour.md", "docs"),
         ("README.md", "docs"),
-        ("raft/core/raft.py", "raft explorer store clusters members faults"),
-        ("coordinator/coordinator.py", "clusters transactions workflows"),
+        ("raft/core/raft.py", "raft mutations explorer store clusters members faults"),
+        ("coordinator/coordinator.py", "clusters transactions workflows workflow-seeds"),
         ("tests/cli/test_typos.py", "cli"),
         ("tests/library/databases/test_xa.py", "databases"),
         ("tests/library/conftest.py", "transactions workflows databases"),
