@@ -20,7 +20,11 @@ def run(seeds: range, path: Path, simulation: type[Simulation] = Simulation) -> 
     return sum((simulation(seed, path / str(seed)).run() for seed in seeds), Counter())
 
 
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 80), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize(
+    "seeds",
+    [range(8), *(pytest.param(range(first, first + 24), marks=pytest.mark.slow) for first in (8, 32, 56))],
+    ids=str,
+)
 def test_what_callers_were_told_stands(tmp_path: Path, seeds: range) -> None:
     counts = run(seeds, tmp_path)
     assert all(counts[name] for name in ("acknowledged", "Refused", "StateDiverged", "states_set_aside"))
