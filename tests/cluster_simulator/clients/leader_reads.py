@@ -31,14 +31,14 @@ async def _read_during_term(cluster, leader, client):
     first = await client.status(leader.endpoint)
     members = await cluster.members([leader.endpoint])  # waits until the leader has committed in its term
     while first.is_leader:
-        began_s = now_s()
+        began_s, ready = now_s(), [each for each in members if each.is_ready]
         await client.get("setting")
         took_s = now_s() - began_s
         status = await client.status(leader.endpoint)
         if not status.is_leader or status.raft_term != first.raft_term:
             return
         troubles = [each for each in cluster.troubles if each.ended_s > began_s - AFTERMATH_S]
-        if _must_be_prompt(leader, members, troubles, began_s + limit_s):
+        if _must_be_prompt(leader, members, ready, troubles, began_s + limit_s):
             cluster.counts["timed reads at the leader"] += 1
             if took_s > limit_s:
                 beside = ", ".join(map(str, troubles)) or "no fault"
@@ -50,7 +50,7 @@ async def _read_during_term(cluster, leader, client):
         await asyncio.sleep(cluster.random.uniform(0, 1.2))
 
 
-def _must_be_prompt(leader, members, troubles, due_s):
+def _must_be_prompt(leader, members, ready, troubles, due_s):
     """A read may wait for a follower's disk only if all voters answered when that became slow
     (docs/reference/replication.md)."""
     voters = [machine for machine, member in members.items() if not member.is_learner]
@@ -64,4 +64,5 @@ def _must_be_prompt(leader, members, troubles, due_s):
         or each.kind != "slow_disk"
         or not any(other.began_s + 1 < each.began_s for other in silent)
     ]
-    return leader not in excuses and 2 * sum(each not in excuses for each in voters) > len(voters)
+    healthy = [each for each in voters if each in ready and each not in excuses]
+    return leader not in excuses and 2 * len(healthy) > len(voters)
