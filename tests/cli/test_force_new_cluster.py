@@ -190,6 +190,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.slow
 def test_each_crash_leaves_the_old_member_or_none_or_the_new_one(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

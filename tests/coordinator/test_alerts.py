@@ -37,6 +37,7 @@ async def scan_for(alerts, seconds):
         await asyncio.sleep(60)
 
 
+@pytest.mark.slow
 @virtually
 async def test_operators_are_notified_once_for_each_cause_and_engineers_later() -> None:
     async with World() as world:

@@ -54,6 +54,7 @@ def now_s(world: World) -> int:
     return world.living.coordinator._tools.unix_ms() // 1000
 
 
+@pytest.mark.slow
 @virtually
 async def test_each_due_time_starts_one_workflow_however_many_workers_run() -> None:
     async with World(3) as world:
@@ -79,6 +80,7 @@ async def test_what_was_missed_begins_as_the_schedule_says(missed: str, numbers:
         assert begun(world) == names(world, began, *numbers)
 
 
+@pytest.mark.slow
 @virtually
 async def test_a_node_may_die_at_any_moment() -> None:
     at = 0

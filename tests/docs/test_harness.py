@@ -12,6 +12,7 @@ from tests.docs.reader import reading
 from tests.docs.shell import Result
 
 
+@pytest.mark.slow
 def test_a_package_is_missing_until_the_page_installs_it(tmp_path: Path) -> None:
     shop = Command("python examples/outbox/shop.py &")
     with reading(tmp_path) as reader:

@@ -227,6 +227,7 @@ def test_a_key_that_is_not_unique(connect: Callable[[], Any]) -> None:
     assert (shelf.free(), shelf.reserved()) == (10, 0)
 
 
+@pytest.mark.slow
 def test_a_service_is_killed_between_any_two_statements(tmp_path: Path) -> None:
     program = "tests.library.killed_reservations"
     command = [sys.executable, "-m", program, str(tmp_path / "shelf.db")]

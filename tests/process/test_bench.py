@@ -143,6 +143,7 @@ async def test_the_command_fails_if_a_node_dies(tmp_path: Path) -> None:
 # load.py
 
 
+@pytest.mark.slow
 async def test_a_load_of_every_operation(shared: LocalCluster) -> None:
     """The load has a fixed number of operations, so the test can compare it with the writes in the store."""
     endpoints = ("--endpoints", ",".join(shared.endpoints), "--warmup", "0", "--keys", "100")

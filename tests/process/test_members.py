@@ -276,6 +276,7 @@ async def test_a_wiped_member_is_replaced_in_one_change(make_cluster: MakeCluste
     assert await ctl(cluster, "get", "kept", at=2) == "kept\nby two\n"
 
 
+@pytest.mark.slow
 @pytest.mark.ours
 async def test_a_cluster_of_one_grows(make_cluster: MakeCluster) -> None:
     """The second voter counts before it runs, but the answer to the addition still comes."""

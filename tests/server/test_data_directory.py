@@ -95,6 +95,7 @@ def test_at_the_first_start_the_list_must_fit(tmp_path: Path) -> None:
         config(tmp_path, "n4", URL["n3"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_outdated", [False, True])
 async def test_a_list_that_was_corrected_after_the_first_start(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, is_outdated: bool

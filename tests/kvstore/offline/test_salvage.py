@@ -98,6 +98,7 @@ class Member:
         return {path: path.read_bytes() for path in Path(self.data).rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["active", "marked", "not named", "set aside by 0.7.0"])
 async def test_a_damaged_value_costs_its_key_and_an_old_version_nothing(tmp_path, place):
     later = PutRequest(key=b"later")

@@ -77,6 +77,7 @@ async def assert_works_as_the_tenant(way: Way, source: Any, coordinator: FakeCoo
 # --- settings -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @ways("postgres")
 @SETTINGS
 @pytest.mark.usefixtures("tenant")

@@ -146,6 +146,7 @@ async def test_the_relay_survives_its_database(
     assert "no such table: quorumlog_outbox" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_relay_that_dies_at_any_step(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.library.outbox.killed", tmp_path]
     printed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)

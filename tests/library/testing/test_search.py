@@ -300,6 +300,7 @@ async def waits_for_another_service(run: Run) -> None:
     await asyncio.gather(run.step(holds.run, "hold"), give_up(run))
 
 
+@pytest.mark.slow
 def test_a_rollback_cancels_a_child() -> None:
     def check(outcome: testing.Outcome) -> None:
         assert outcome.rolled_back

@@ -91,6 +91,7 @@ def uploading(start, hosts, ledger: list[str], limit: int = 0):
     return upload
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", POOLED)
 @pytest.mark.parametrize("hosts", ["bca", "bac", "cde"])
 @virtually

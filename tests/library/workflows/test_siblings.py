@@ -148,6 +148,7 @@ SUPPLIED = {
 """What the process gives each of four steps: in the first run, and in the replay."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("combine", [in_tasks, in_branches, two_at_a_time])
 @pytest.mark.parametrize("kind", ["string", "grid"])
 @pytest.mark.parametrize("supplied", SUPPLIED)
@@ -557,6 +558,7 @@ def uploading(combine, task: str, files, hosts):
     return upload
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("combine", [in_tasks, in_branches])
 @pytest.mark.parametrize(("task", "recorded"), [("name", ""), ("URL", ""), ("name", "XYZ"), ("key", "XYZ")])
 @pytest.mark.parametrize(("seconds", "last"), [(1, "Zaa"), (40, "Zcc")])

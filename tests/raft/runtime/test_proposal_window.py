@@ -65,6 +65,7 @@ class Link:
         return self.now_s - began_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("megabits", [10, 40, 100])
 async def test_under_overload_the_link_carries_only_proposals_that_succeed(megabits: int) -> None:
     link = Link(megabits * 1e6 / 8, round_trip_s=0.06)

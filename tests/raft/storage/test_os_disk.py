@@ -168,6 +168,7 @@ def test_compaction_while_others_read_and_write(tmp_path: Path):
     again.close()
 
 
+@pytest.mark.slow
 def test_killed_in_the_middle_of_compaction(tmp_path: Path):
     """A real process gets SIGKILL. Everything that it reported is in the file, without gaps."""
     script = (

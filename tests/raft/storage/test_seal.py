@@ -39,6 +39,7 @@ def write_history(log: LogStore, rng: random.Random) -> None:
             log.prepare_segment()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_a_power_cut_at_any_step_of_seal_and_compact_loses_nothing(seed):
     for step in itertools.count():

@@ -97,6 +97,7 @@ def test_the_counter_in_memory() -> None:
     assert not counts["compactions"] and not counts["snapshots_begun"]
 
 
+@pytest.mark.slow
 def test_the_ledger_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Small chunks let a snapshot of six accounts break off in its middle."""
     monkeypatch.setattr(ledger, "ACCOUNTS_PER_CHUNK", 2)

@@ -45,6 +45,7 @@ class Machine:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "function",
     [

@@ -171,6 +171,7 @@ async def test_frames_that_arrived_before_a_pipe_broke_are_received(ends: Ends) 
             await pipe.send(b"x")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, MIB])
 async def test_an_end_that_raises_breaks_the_pipe(
     ends: Ends, caplog: pytest.LogCaptureFixture, size: int
