@@ -163,12 +163,11 @@ class AckTracker:
         view = self.view
         if self._core.leadership is not None or not (self._config.follower_commit and view.members):
             return view
-        newer = {
-            node_id: view.members[node_id]._replace(persisted_index=index)
-            for node_id, index in self._unreported().items()
-            if node_id in view.members and view.members[node_id].persisted_index < index
-        }
-        return view._replace(members={**view.members, **newer}) if newer else view
+        members = dict(view.members)
+        for node_id, index in self._unreported().items():
+            if (reported := members.get(node_id)) and reported.persisted_index < index:
+                members[node_id] = MemberAcks(node_id, index, reported.applied_index, reported.is_heard)
+        return AckView(view.term, view.leader, view.membership, members)
 
     def _unreported(self) -> dict[NodeId, LogIndex]:
         """Return how much of the committed log this follower and its leader are known to have on disk."""
