@@ -152,18 +152,27 @@ class Calls:
         except MissingResult as error:
             slot.release()
             return Answer(Result.REFUSED, None, str(error), 0, "")
-        answer, is_from_elsewhere = None, False
-        if request.attempt > 1 and (check_back := _check_back_url(transaction, key)) is not None:
-            answer = await self._check_back(request, check_back)
-            is_from_elsewhere = address_of(check_back) != address_of(request.url)
-            if (answer.status, answer.detail) == (404, NEVER_CAME):
-                request = replace(request, timeout_s=timeout_s - answer.duration_ms / 1000)
-                answer, is_from_elsewhere = None, False
-        answer = answer or await self._tools.participants.call(request)
+        check_back, now_s = _check_back_url(transaction, key), asyncio.get_running_loop().time
+        deadline_s = now_s() + timeout_s
+        answer, is_from_elsewhere = await self._send(request, check_back if request.attempt > 1 else None)
+        if answer.was_stale and check_back is not None and (left_s := deadline_s - now_s()) > 0:
+            # The participant has probably not failed, so do not wait for the retry interval.
+            request = replace(request, timeout_s=left_s, needs_new_connection=True)
+            answer, is_from_elsewhere = await self._send(request, check_back)
         answer.digest = request.digest
         self._tools.counts.calls[answer.result] += 1
         slot.release(None if is_from_elsewhere else answer, timeout_s)
         return answer
+
+    async def _send(self, request: Request, check_back: str | None) -> tuple[Answer, bool]:
+        """Send the request, unless `check_back` knows of an earlier one or fails. Return the answer, and
+        whether it came from another address than the request's."""
+        if check_back is not None:
+            answer = await self._check_back(request, check_back)
+            if (answer.status, answer.detail) != (404, NEVER_CAME):
+                return answer, address_of(check_back) != address_of(request.url)
+            request = replace(request, timeout_s=request.timeout_s - answer.duration_ms / 1000)
+        return await self._tools.participants.call(request), False
 
     async def _check_back(self, request: Request, check_back: str) -> Answer:
         """Ask the participant for the result of earlier attempts, within half of the call's timeout."""

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from coordinator.participants.allowed import AllowList
-from coordinator.participants.connections import Connections, NoConnection, NotHttp, Reply
+from coordinator.participants.connections import Connections, NoConnection, NotHttp, Reply, Stale
 from coordinator.participants.protocol import Answer, Request, compose, is_json_rpc, judge, reason, redirect
 from coordinator.participants.retry_after import parse_retry_after
 from coordinator.participants.services import Find, Services, find_none
@@ -59,7 +59,7 @@ class Participants:
     async def call(self, request: Request) -> Answer:
         """Make one attempt. Every failure is returned as an answer; only CancelledError is raised."""
         began = self._now()
-        was_sent = False
+        was_sent = was_stale = False
 
         def note_sending() -> None:
             nonlocal was_sent
@@ -78,6 +78,7 @@ class Participants:
             result, detail = Result.BAD_ANSWER, str(error)
         except OSError as error:
             result, detail = Result.UNREACHABLE, error.strerror or str(error)
+            was_stale = isinstance(error, Stale)
         except ValueError as error:
             result, detail = Result.FORBIDDEN, str(error)
         else:
@@ -87,7 +88,7 @@ class Participants:
             # A response may quote the request. Redact before truncating, which could split a credential.
             detail = _one_line(redact(detail, secrets_of(request.headers, [request.url])))
         duration_ms = round((self._now() - began) * 1000)
-        return Answer(result, status, detail, duration_ms, body, was_sent, retry_after_s)
+        return Answer(result, status, detail, duration_ms, body, was_sent, retry_after_s, was_stale=was_stale)
 
     async def _exchange_with_service(
         self, request: Request, target: Target, note_sending: Callable[[], None]
@@ -122,7 +123,12 @@ class Participants:
             except OSError as error:
                 raise NoConnection(f"no connection: {error.strerror or error}") from error
             reply = await self._connections.exchange(
-                target.origin, addresses, message, note_sending, request.is_idempotent
+                target.origin,
+                addresses,
+                message,
+                note_sending,
+                request.is_idempotent,
+                request.needs_new_connection,
             )
             if b"location" not in reply.headers:
                 break

@@ -59,7 +59,7 @@ class Broken(OSError):
     """The connection broke before the answer was complete. The request may have been handled."""
 
 
-class _Stale(Broken):
+class Stale(Broken):
     """The server had probably closed the connection before it got the request."""
 
 
@@ -113,11 +113,12 @@ class Connections:
         request: bytes,
         before_sending: Callable[[], None] = _nothing,
         is_idempotent: bool = True,
+        needs_new_connection: bool = False,
     ) -> Reply:
         """Send a request to one of the addresses of `origin`, and return its answer. `before_sending` is
         called once a connection is established. Only an idempotent request may be sent twice.
 
-        Raises NoConnection, Broken, NotHttp.
+        Raises NoConnection, Broken, NotHttp, and Stale unless the request is idempotent.
         """
         if self._in_use >= self._connections_max:
             text = f"this node has {self._in_use} calls in flight, and its limit of open files allows no more"
@@ -125,11 +126,12 @@ class Connections:
         self._in_use += 1
         connection = None
         try:
-            connection = self._take_idle(origin, addresses) or await self._dial(origin, addresses)
+            idle = None if needs_new_connection else self._take_idle(origin, addresses)
+            connection = idle or await self._dial(origin, addresses)
             before_sending()
             try:
                 reply = await connection.send(request)
-            except _Stale:  # the request probably did not arrive
+            except Stale:  # the request probably did not arrive
                 if not is_idempotent:
                     raise
                 connection = await self._dial(origin, addresses)
@@ -355,7 +357,7 @@ class _Connection(asyncio.Protocol):
         if self._is_in_body:
             self._fail(Broken("the connection broke: the answer was not completed"))
         else:
-            kind = _Stale if self._is_silent and self._may_be_stale else Broken
+            kind = Stale if self._is_silent and self._may_be_stale else Broken
             self._fail(kind(f"the connection broke: {error or 'it was closed before an answer'}"))
 
     # What the parser calls ------------------------------------------------------------------------------
@@ -383,7 +385,7 @@ class _Connection(asyncio.Protocol):
             self._begin()  # "100 Continue" and the like: the answer is yet to come
             return
         if status == 408 and self._may_be_stale:
-            self._fail(_Stale("the connection broke: no request came in time"))
+            self._fail(Stale("the connection broke: no request came in time"))
             return
         reply = Reply(status, self._headers, bytes(self._body))
         if not self._parser.should_keep_alive():

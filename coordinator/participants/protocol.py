@@ -67,6 +67,7 @@ class Request:
     """What else the barrier needs to recognize an earlier attempt."""
     is_idempotent: bool = True
     """False for a step with a check-back, which must be asked before the call is sent again."""
+    needs_new_connection: bool = False
 
     def is_post(self) -> bool:
         """DTM's participants expect a POST for XA, although it has no payload."""
@@ -91,6 +92,8 @@ class Answer:
     """The backoff that the participant asks for (`Retry-After`); 0 if it asks for none."""
     digest: str = ""
     """That of the request, which tells a look-up from an ordinary call."""
+    was_stale: bool = False
+    """A reused connection broke at once, so the request probably did not arrive. It was not sent again."""
 
 
 def is_json_rpc(protocol: str, url: str) -> bool:

@@ -121,17 +121,20 @@ async def test_the_check_back_of_a_service_moves_with_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("check_back", "then"), [pytest.param("/ask", "/ask", marks=pytest.mark.slow), ("", "/02")]
+    ("check_back", "then"), [("/done", ["/done"]), ("/never", ["/never", "/02"]), ("", ["/02"])]
 )
-async def test_a_reused_connection_breaks_after_the_call_has_arrived(monkeypatch, check_back, then) -> None:
-    """That looks like a stale connection. Only a call without a check-back may simply be sent again."""
+async def test_a_reused_connection_breaks_at_once(monkeypatch, check_back, then) -> None:
+    """It may have been stale, or the call may have arrived. Neither costs a retry interval."""
     monkeypatch.setattr(connections, "STALE_FAILS_WITHIN_S", 600)
-    paths = []
+    paths, used = [], set()
 
     async def handle(request):
         paths.append(request.path)
-        if len(paths) == 2:
+        if request.transport in used:
             request.transport.abort()
+        used.add(request.transport)
+        if request.path == "/never":
+            return web.json_response({"message": "never came"}, status=404)
         return web.Response()
 
     participants = Participants(AllowList(["127.0.0.1"]))
@@ -143,6 +146,7 @@ async def test_a_reused_connection_breaks_after_the_call_has_arrived(monkeypatch
         for branch in transaction.branches:
             branch.urls["action"] = f"{url}/{branch.branch_id}"
         await world.client.submit(asking(transaction, check_back and url + check_back))
-        assert (await world.finished("g")).status is Status.SUCCEED
+        finished = await world.finished("g")
         await participants.close()
-    assert paths == ["/01", "/02", then]
+    assert finished.status is Status.SUCCEED and finished.call(CallKey("02", "action")).attempts == 1
+    assert paths == ["/01", "/02", *then]
