@@ -207,6 +207,8 @@ class Calls:
             transaction.fingerprint_hash,
         )
         request.is_idempotent = not (branch and branch.check_back)
+        # If a retry met a stale connection, the check-back might report an earlier attempt's refusal.
+        request.needs_new_connection = request.attempt > 1 and not request.is_idempotent
         redeliveries.add_parameters(request, transaction)
         return request
 

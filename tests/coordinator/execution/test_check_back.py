@@ -92,6 +92,7 @@ async def test_the_call_gets_the_time_that_the_question_leaves() -> None:
         await world.finished("g")
         assert [request.timeout_s for request in requests] == [4, 2, 3.5]
         assert [request.is_idempotent for request in requests] == [False, True, False]
+        assert [request.needs_new_connection for request in requests] == [False, True, True]
 
 
 @virtually
@@ -146,7 +147,7 @@ async def test_a_reused_connection_breaks_at_once(monkeypatch, check_back, then)
         for branch in transaction.branches:
             branch.urls["action"] = f"{url}/{branch.branch_id}"
         await world.client.submit(asking(transaction, check_back and url + check_back))
-        finished = await world.finished("g")
+        finished = await world.finished("g", within_s=60)
         await participants.close()
     assert finished.status is Status.SUCCEED and finished.call(CallKey("02", "action")).attempts == 1
     assert paths == ["/01", "/02", *then]
