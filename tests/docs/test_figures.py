@@ -28,23 +28,22 @@ def ratios_of_workloads() -> list[float]:
 @pytest.mark.parametrize(("page", "heading"), [("README.md", "Speed"), ("README.zh.md", "性能")])
 def test_the_headlines(page: str, heading: str) -> None:
     section = (ROOT / page).read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    _, table, prose = section.strip().split("\n\n")
-    measures = "write p50", "write p99", "longest stall"
-    pauses = [cells(f"writes to {system}, leader killed") for system in ("quorumlog", "etcd")]
+    _, *tables, prose = section.strip().split("\n\n")
+    distances = "0 ms, put", "0 ms, get", "30 ms, put", "30 ms, get", "30 ms, semi-sync put"
     measured = [
-        *([ms for each in measures for ms in cells(f"{each}, ms")[at].split(" / ")] for at in (0, 2)),
-        [ms for each in measures for ms in cells(f"{each} at 1,000/s, ms")[:2]],
-        [pause[column].removesuffix(" ms") for column in (0, 2) for pause in pauses],
-        *([ms for cell in cells(f"{trip} ms, put")[2:] for ms in cell.split(" / ")] for trip in (0, 2, 30)),
+        *([cells(row)[0], cells(row)[-1]] for row in ("put", "get", "semi-sync put", "saga")),
+        *(cells(row)[2].split(" / ") for row in distances),
+        *(cells(row)[0].split(" / ") for row in ("one machine", "round trip of 70 ms")),
         [
-            *(str(of(ratios_of_workloads())) for of in (median, min)),
-            str(truediv(*map(float, cells("a backup under load, MiB/s")[1::-1]))),
+            str(median(ratios_of_workloads())),
+            cells("put-alone")[2],
+            str(min(ratios_of_workloads())),
+            str(truediv(*map(float, cells("the first 15 s of a backup, MiB/s")[1::-1]))),
             str(truediv(*map(float, cells("a new member catches up, s")[:2]))),
-            cells("workflow | 32")[2],
         ],
     ]
-    assert is_rounded("1.0", cells("workflow | 32")[4]), "workflows are not as fast as on Restate"
-    rows = [re.findall(r"[\d.,]+", row.split(" | ", 1)[1]) for row in table.splitlines()[2:]]
+    lines = [line for table in tables for line in table.splitlines()[2:]]
+    rows = [re.findall(r"[\d.,]+", line.split(" | ", 1)[1]) for line in lines]
     for texts, figures in zip([*rows, re.findall(r"\d+\.\d+", prose)], measured, strict=True):
         for text, figure in zip(texts, figures, strict=True):
             assert is_rounded(text, figure), f"{text}, but docs/benchmarks.md has {figure}"

@@ -1,4 +1,4 @@
-// The objects, requests and watches of the scenario "steady". docs/benchmarks.md describes them.
+// The objects, requests and watches of the scenario "steady". bench/README.md describes them.
 
 package main
 
