@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.compatibility.nodes import Nodes
 from tests.compatibility.replays.effects import effects
+from tests.compatibility.replays.runs import Member
+from tests.support import ROOT
 from tests.support.releases import since
 
 pytestmark = pytest.mark.slow
@@ -125,14 +126,14 @@ DIFFERENCES = {
 
 
 @pytest.mark.parametrize("release", since("0.4.0"), ids=str)
-async def test_each_difference_from_a_release_has_a_reason(release, tmp_path: Path, fixed_ports) -> None:
+async def test_each_difference_from_a_release_has_a_reason(release, tmp_path: Path) -> None:
     release.unpack(library := tmp_path / "library")
-    with Nodes(tmp_path, has_coordinator=True) as nodes:
-        await nodes.serve()
-        old = await effects(nodes.url, tmp_path / "old", begin=library, finish=library)
+    with Member(tmp_path, ROOT) as member:
+        await member.serve()
+        old = await effects(member.url, tmp_path / "old", begin=library, finish=library)
         runs = {
-            "new": await effects(nodes.url, tmp_path / "new"),
-            "upgraded": await effects(nodes.url, tmp_path / "upgraded", begin=library),
+            "new": await effects(member.url, tmp_path / "new"),
+            "upgraded": await effects(member.url, tmp_path / "upgraded", begin=library),
         }
     assert old["restart.plain_steps.cancel"] == "RolledBack, do 9.90, do row, undo 9.90, undo row"
     listed, used, wrong = DIFFERENCES.get(release.version, ()), set(), []
