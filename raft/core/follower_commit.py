@@ -76,7 +76,7 @@ class FollowerCommit:
         """Offer the durable forwarded commands to each member that was sent entries which it could commit."""
         core = self._core
         index = self._durable_part(leadership.forwarded_index)
-        if index <= core.commit_index or self._is_reconfiguring():
+        if index <= core.commit_index or index < leadership.noop_index or self._is_reconfiguring():
             return
         if leadership.pending_bytes() > BACKLOG_BYTES_MAX or not self._voters_keep_up(leadership):
             return
