@@ -246,13 +246,17 @@ class AckTracker:
             self.counts.state_changes += 1
             self.counts.degrades += state is AckState.DEGRADED
         membership = self._newest.membership
-        if membership.ack.policy.is_on:
+        if self._has_policy():
             self._activate()
-            if core.leadership is not None:
-                self._watching(core.leadership)
+        if membership.ack.policy.is_on and core.leadership is not None:
+            self._watching(core.leadership)
         if self.watch is not None:
             self.watch.configured(membership)
         self.has_work = self._is_active
+
+    def _has_policy(self) -> bool:
+        """Writes are judged by a policy until the entry that turns it off is committed."""
+        return any(one.membership.ack.policy.is_on for one in self._core.configurations.possible)
 
     def append_done(self) -> None:
         """Handle an append that became durable. The policy may have waited for this disk."""
@@ -285,7 +289,7 @@ class AckTracker:
             watch.tick(membership)
         survey_successors(self._core, None if watch is None else watch.view(membership))
         self._is_active = (
-            membership.ack.policy.is_on
+            self._has_policy()
             or self._interest_left_ticks > 0
             or self._report_left_ticks > 0
             or (watch is not None and watch.is_wanted)
