@@ -161,6 +161,12 @@ async def test_a_rolling_upgrade_and_downgrade_keep_the_ack_policy(tmp_path: Pat
         cluster.start()
         await cluster.wait_ready(0, 1, 2)
         async with Client(cluster.endpoints) as client:
+
+            async def all_have_labels() -> bool:
+                status = await client.ack_status(client.endpoints[0])
+                return sum(bool(member.labels) for member in status.members) == 3
+
+            await wait_until(all_have_labels, "the members have published their labels")
             await client.ack_set(AckSettings(rules=(AckRule("zone", "", 2),)))
         load = Workload(cluster)
         load.moves_on = False
