@@ -123,6 +123,7 @@ def test_the_doctor_examines_the_other_nodes(etcd: str, monkeypatch: pytest.Monk
 def test_only_a_listener_takes_a_port() -> None:
     port = free_port()
     with socket.socket() as own:
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a free port may be in TIME_WAIT
         own.bind(("127.0.0.1", port))
         assert not is_listening(port)
         own.listen()
