@@ -68,6 +68,7 @@ class Request:
     is_idempotent: bool = True
     """False for a step with a check-back, which must be asked before the call is sent again."""
     needs_new_connection: bool = False
+    """Do not reuse an idle connection, which may be stale."""
 
     def is_post(self) -> bool:
         """DTM's participants expect a POST for XA, although it has no payload."""

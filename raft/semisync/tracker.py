@@ -255,7 +255,7 @@ class AckTracker:
         self.has_work = self._is_active
 
     def _has_policy(self) -> bool:
-        """Writes are judged by a policy until the entry that turns it off is committed."""
+        """Whether a policy is on in the committed configuration, which judges writes, or in a later one."""
         return any(one.membership.ack.policy.is_on for one in self._core.configurations.possible)
 
     def append_done(self) -> None:

@@ -32,6 +32,7 @@ def test_the_headlines(page: str, heading: str) -> None:
     distances = "0 ms, put", "0 ms, get", "30 ms, put", "30 ms, get", "30 ms, semi-sync put"
     measured = [
         *([cells(row)[0], cells(row)[-1]] for row in ("put", "get", "semi-sync put", "saga")),
+        cells("50 requests per second")[:2],
         *(cells(row)[2].split(" / ") for row in distances),
         *(cells(row)[0].split(" / ") for row in ("one machine", "round trip of 70 ms")),
         [
