@@ -20,6 +20,7 @@ from tests.compatibility.scenarios import (
     FINGERPRINTS,
     LENDING,
     PACKED,
+    REDELIVERIES,
     SCENARIOS,
     SESSIONS,
     SHOP,
@@ -32,6 +33,7 @@ from tests.compatibility.scenarios import (
     embedded,
     fingerprints,
     packed,
+    redeliveries,
     sessions,
     store,
     transactions,
@@ -230,6 +232,23 @@ async def test_fingerprints_tell_a_retry_from_other_work(release: Release, tmp_p
             await nodes.serve()
             assert await fingerprints.retry(nodes) == expected
         assert not calls
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("release", REDELIVERIES.releases, ids=str)
+async def test_a_saga_that_has_met_another_attempt_only_looks_it_up(release: Release, tmp_path: Path) -> None:
+    async def has_retried() -> bool:
+        return bool(calls)
+
+    look_up = REDELIVERIES.unpack(release, tmp_path)
+    assert look_up == {"path": "/not-done", "digest": redeliveries.EARLIER_DIGEST, "action_done": "1"}
+    with Nodes(tmp_path, has_coordinator=True) as nodes:
+        async with redeliveries.participant() as calls:
+            await nodes.serve()
+            await wait_until(has_retried, "the saga has retried its second step")
+            await redeliveries.wait_for_attention(nodes)
+    assert all(call == look_up for call in calls)
 
 
 @pytest.mark.slow

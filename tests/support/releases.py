@@ -62,6 +62,7 @@ RELEASES = (
     Release("0.6.0", "d219709d", Formats(log=3, store=5, transactions=6)),  # it reports 0.6.0.dev0
     Release("0.7.0", "0575f5af", Formats(log=3, store=5, transactions=6)),  # it reports 0.7.0.dev0
     Release("0.8.0", "057c347d", Formats(log=3, store=5, transactions=6)),  # it reports 0.8.0.dev0
+    Release("0.9.0", "22936005", Formats(log=3, store=5, transactions=6)),  # it reports 0.9.0.dev0
 )
 
 

@@ -13,6 +13,7 @@ from tests.compatibility.scenarios import (
     embedded,
     fingerprints,
     packed,
+    redeliveries,
     services,
     sessions,
     store,
@@ -49,6 +50,7 @@ LENDING = Scenario("lending", embedded.create, since("0.6.0"))
 PACKED = Scenario("packed", packed.create, since("0.7.0"))
 FINGERPRINTS = Scenario("fingerprints", fingerprints.create, since("0.8.0"))
 CHECKED = Scenario("checked", checked.create, since("0.8.0"))
+REDELIVERIES = Scenario("redeliveries", redeliveries.create, since("0.9.0"))
 
 SCENARIOS = (
     STORE,
@@ -63,4 +65,5 @@ SCENARIOS = (
     PACKED,
     FINGERPRINTS,
     CHECKED,
+    REDELIVERIES,
 )
