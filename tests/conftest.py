@@ -7,7 +7,7 @@ import os
 import random
 import signal
 import sys
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -61,6 +61,22 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         if wanted is not None and classify(collection_path.relative_to(config.rootpath).as_posix()) != wanted:
             return True
     return None
+
+
+class ModuleOfTests(pytest.Module):
+    """A test file that is skipped if it imports the compiled part of ngrpc, and that was not built."""
+
+    def collect(self) -> Iterable[pytest.Item | pytest.Collector]:
+        try:
+            return super().collect()
+        except self.CollectError as error:
+            if isinstance(error.__cause__, ImportError) and "_http2" in str(error.__cause__):
+                pytest.importorskip("ngrpc._http2", reason=f"{self.nodeid} needs the compiled modules")
+            raise
+
+
+def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> pytest.Module:
+    return ModuleOfTests.from_parent(parent, path=module_path)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

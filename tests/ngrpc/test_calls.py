@@ -165,7 +165,7 @@ async def test_errors(stub: Any, echo: Any, pair: tuple[Any, Any], caplog: pytes
     with caplog.at_level(logging.CRITICAL), pytest.raises(error_type) as caught:
         await stub.Once(echo.Text(text="fail"))
     assert name_of(caught.value.code()) == "UNKNOWN"
-    assert "secret" not in caught.value.details() or pair[0] is not ngrpc
+    assert "secret" not in caught.value.details() or pair[0] is not ngrpc or ngrpc.WHY_GRPCIO
 
 
 async def test_metadata(stub: Any, echo: Any) -> None:

@@ -14,8 +14,10 @@ from kvstore.mvcc import exact_ranges, known_keys
 from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from raft import Command
-from tests.support.kvstore.helpers import fill
+from tests.support.kvstore.helpers import fill, needs_key_index
 from tests.support.kvstore.replicas import command_of
+
+pytestmark = needs_key_index
 
 LEASES = range(1, 6)
 

@@ -16,7 +16,9 @@ from kvstore.mvcc.view import Overlay, SnapshotView
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest
 from kvstore.slices import run_at_once
 from kvstore.store import Store
-from tests.support.kvstore.helpers import ask, begin, everything, fill, sweep_all
+from tests.support.kvstore.helpers import ask, begin, everything, fill, needs_key_index, sweep_all
+
+pytestmark = needs_key_index
 
 
 def records(prefix, count):

@@ -16,7 +16,7 @@ from kvstore.mvcc.view import SnapshotView
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest
 from kvstore.slices import run_at_once
 from tests.kvstore.model import Model
-from tests.support.kvstore.helpers import fill, filled, sweep_all
+from tests.support.kvstore.helpers import fill, filled, needs_key_index, sweep_all
 
 KEYS, PAGE_KEYS = 2000, 40
 
@@ -126,10 +126,9 @@ def list_beside_writes(store, earlier_writes, hidden=None) -> None:
         fill(store, PutRequest(key=one), PutRequest(key=two + b"+"), DeleteRangeRequest(key=three))
 
 
+@needs_key_index
 @pytest.mark.parametrize("hidden", [None, Span(b"kx", b"ky")])
 def test_a_list_reads_each_key_once_and_each_event_once_per_member(store, reads, hidden) -> None:
-    if store._database.known_keys is None:
-        pytest.skip("the index of keys is not compiled")
     list_beside_writes(store, [PutRequest(key=b"other")] * 100, hidden)
     events = store.revision - KEYS
     assert len(reads) < 1.25 * KEYS + 3 * events

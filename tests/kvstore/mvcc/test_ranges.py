@@ -22,7 +22,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.store import Store
 from tests.kvstore.model import Model
-from tests.support.kvstore.helpers import ask, everything, fill
+from tests.support.kvstore.helpers import ask, everything, fill, needs_key_index
 
 
 async def test_against_the_model_with_many_keys_and_hot_ones(store: Store) -> None:
@@ -228,7 +228,7 @@ def test_headers_hold_what_was_written(store: Store) -> None:
     assert unpack_header(stored) == (2, 3, 2, 0) and stored[HEADER_BYTES:] == b"two"
 
 
-@pytest.mark.parametrize("has_index", [True, False])
+@pytest.mark.parametrize("has_index", [pytest.param(True, marks=needs_key_index), False])
 async def test_pages_are_not_counted_again(store: Store, monkeypatch: pytest.MonkeyPatch, has_index) -> None:
     """Whatever is written meanwhile, each page has the right number of remaining keys as of its revision."""
     if not has_index:

@@ -7,6 +7,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
+from kvstore import accelerated
 from kvstore.errors import ApiError
 from kvstore.mvcc import ranges
 from kvstore.mvcc.keys import (
@@ -26,6 +29,10 @@ from kvstore.slices import run_sliced
 from kvstore.store import Store
 from raft import Command
 from tests.support.kvstore.replicas import command_of
+
+needs_key_index = pytest.mark.skipif(
+    accelerated.key_index is None, reason="the index of keys is not compiled"
+)
 
 
 def fill(store: Store, *requests: Any) -> list[object]:
