@@ -9,13 +9,22 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from quorumlog_server.build_tools import install_advice
+
 MISSING_METRIC: Final = "quorumlog_compiled_modules_missing"
 
 CONSEQUENCE: Final = "compiled modules are missing, so requests can take many times the CPU time"
+_REINSTALL: Final = "Then reinstall quorumlog from its source, and restart."
 REMEDY: Final = (
     "Install a C compiler and the headers of Python and nghttp2 (Debian: gcc python3-dev libnghttp2-dev; "
-    "Homebrew: libnghttp2). Then reinstall quorumlog from its source, and restart."
+    f"Homebrew: libnghttp2). {_REINSTALL}"
 )
+"""For a member on any machine."""
+
+
+def local_remedy() -> str:
+    """Return the remedy for this machine, with the command of its package manager."""
+    return f"{install_advice()} {_REINSTALL} See `quorumlog manual install`."
 
 
 def missing_modules() -> Mapping[str, str]:

@@ -19,7 +19,7 @@ from quorumlog_cli.cluster.ports import check_ports
 from quorumlog_cli.cluster.record import Cluster, check_unused
 from quorumlog_cli.console.exits import UsageError, complain
 from quorumlog_cli.console.output import Output
-from quorumlog_server.compiled import CONSEQUENCE, REMEDY
+from quorumlog_server.compiled import CONSEQUENCE, local_remedy
 
 START_S: Final = 60.0
 """Enough to replay a long log. If a node dies, the wait ends at once."""
@@ -93,8 +93,7 @@ def _warn_if_slow(cluster: Cluster) -> None:
     from quorumlog_cli.cluster.probe import lacks_compiled_modules
 
     if slow := [node.name for node in cluster.nodes if lacks_compiled_modules(node)]:
-        advice = f"{REMEDY} See `quorumlog manual install`."
-        complain(cluster.name, f"warning: on {', '.join(slow)}, {CONSEQUENCE}. {advice}")
+        complain(cluster.name, f"warning: on {', '.join(slow)}, {CONSEQUENCE}. {local_remedy()}")
 
 
 def _client(cluster: Cluster) -> str:

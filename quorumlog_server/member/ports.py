@@ -23,7 +23,7 @@ from kvstore.server import AnyMethod
 from kvstore.server.client_port import ClientPort
 from kvstore.server.http import Handler, StoreHttpServer
 from ngrpc.tls import server_credentials
-from quorumlog_server.compiled import CONSEQUENCE, REMEDY, missing_modules
+from quorumlog_server.compiled import CONSEQUENCE, local_remedy, missing_modules
 from quorumlog_server.descriptors import reserved_descriptors
 from quorumlog_server.files.restored_note import read_recovery, read_source
 from quorumlog_server.member.certificates import monitored_certificates
@@ -143,7 +143,7 @@ def log_addresses(config: ServeConfig, directory: DataDirectory) -> None:
     if missing := missing_modules():
         reasons = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
         fallback = "serving with grpcio instead of ngrpc: " if ngrpc.WHY_GRPCIO else ""
-        logger.warning("%s%s (%s). %s See `quorumlog manual install`", fallback, CONSEQUENCE, reasons, REMEDY)
+        logger.warning("%s%s (%s). %s", fallback, CONSEQUENCE, reasons, local_remedy())
     logger.info(
         "member %x (%s) of cluster %x listens for clients on %s, for members on %s",
         directory.identity.node_id,

@@ -15,7 +15,8 @@ from tests.support import ROOT
 
 pytestmark = pytest.mark.slow
 
-TOOLS = ("bash", "cat", "dirname", "grep", "rm")
+FILES = "setup.sh setup.py pyproject.toml constraints.txt raft/_flat.pyx quorumlog_server/build_tools.py"
+TOOLS = ("bash", "cat", "dirname", "grep", "rm", "xargs")
 PIP = """
 import os, pathlib, re, sys, sysconfig
 packages = pathlib.Path(sysconfig.get_path("purelib"))
@@ -24,7 +25,7 @@ if "-e" in sys.argv:
     names.append("quorumlog")
     with open("builds", "a") as builds:
         builds.write("+")
-    if os.environ.get("CC") != "false":
+    if os.environ["CC"] == "cc" and not os.environ.get("BUILD_FAILS"):
         pathlib.Path("raft/_flat" + sysconfig.get_config_var("EXT_SUFFIX")).touch()
 for name in names:
     (packages / f"{name}-1.dist-info").mkdir(exist_ok=True)
@@ -36,13 +37,15 @@ class Tree:
 
     def __init__(self, top: Path) -> None:
         self.top = top
-        for name in ("setup.sh", "setup.py", "pyproject.toml", "constraints.txt", "raft/_flat.pyx"):
+        shutil.copytree(ROOT / "scripts", top / "scripts")
+        for name in FILES.split():
             (top / name).parent.mkdir(exist_ok=True)
             shutil.copy(ROOT / name, top / name)
         (top / "tools").mkdir()
         for tool in TOOLS:
             (top / "tools" / tool).symlink_to(shutil.which(tool))
         self.add_program("tools/uname", 'if [ "$1" = -s ]; then echo Linux; else echo x86_64; fi')
+        self.add_program("tools/cc", "")
         venv.create(top / ".venv", symlinks=True)
         self.packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(top / ".venv")}))
         (self.packages / "pip.py").write_text(PIP)
@@ -57,7 +60,8 @@ class Tree:
         (self.top / name).write_text((self.top / name).read_text() + text)
 
     def run(self, *arguments: str, status: int = 0, **variables: str) -> str:
-        environment = {"PATH": str(self.top / "tools"), "BASH_COMPAT": "32"} | variables
+        environment = {"PATH": str(self.top / "tools"), "BASH_COMPAT": "32", "CC": "cc", "CXX": "cc"}
+        environment |= {"HOME": str(self.top), **variables}
         options = {"cwd": self.top, "env": environment, "capture_output": True, "text": True}
         done = subprocess.run(["./setup.sh", *arguments], stdin=subprocess.DEVNULL, **options)
         assert done.returncode == status and "not found" not in done.stderr, done.stderr
@@ -80,7 +84,7 @@ def test_it_compiles_only_when_the_build_has_changed(tree: Tree) -> None:
     assert tree.run() == ""
     tree.append("constraints.txt", "new==1\n")
     assert "installing" in tree.run()
-    assert "installing quorumlog (dev)" in tree.run("dev")
+    assert "installing quorumlog (dev)" in tree.run("dev", "--only-python")
     assert tree.run() == "" and tree.builds == 1
 
     tree.append("raft/_flat.pyx", "# changed\n")
@@ -93,9 +97,9 @@ def test_it_compiles_only_when_the_build_has_changed(tree: Tree) -> None:
 
 
 def test_what_uv_sync_removes_comes_back(tree: Tree) -> None:
-    tree.run("dev")
+    tree.run("dev", "--only-python")
     (tree.packages / "pytest-1.dist-info").rmdir()
-    tree.run("dev")
+    tree.run("dev", "--only-python")
     assert (tree.packages / "pytest-1.dist-info").exists() and tree.builds == 1
 
 
@@ -106,18 +110,44 @@ def test_an_environment_without_pip_gets_one(tree: Tree) -> None:
     assert (tree.top / ".venv/bin/pip").exists()
 
 
-def test_it_says_what_was_not_compiled_and_retries_with_another_compiler(tree: Tree) -> None:
-    assert "many times slower" in tree.run(CC="false")
-    assert tree.run(CC="false") == ""
+def test_it_says_at_once_what_it_cannot_compile_and_retries_with_a_compiler(tree: Tree) -> None:
+    tree.add_program("tools/dnf", "")
+    before, _, after = tree.run(CC="missing").partition("installing quorumlog")
+    assert "many times slower" in before and "dnf install gcc" in before
+    assert "compiled quorumlog" not in after and "slower" not in after
+    assert tree.run(CC="missing") == ""
     assert "many times slower" not in tree.run()
-    assert tree.run(CC="false") == "" and tree.builds == 2
+    assert tree.run(CC="missing") == "" and tree.builds == 2
+
+
+def test_it_retries_once_the_headers_are_installed(tree: Tree) -> None:
+    tree.add_program("tools/cc", "exit 1")
+    assert "cannot be built here" in tree.run(BUILD_FAILS="1")
+    assert tree.run() == ""
+    tree.add_program("tools/cc", "")
+    assert "slower" not in tree.run() and tree.builds == 2
+
+
+def test_it_says_that_a_build_has_failed(tree: Tree) -> None:
+    assert "Their build has failed" in tree.run(BUILD_FAILS="1")
+
+
+def test_it_goes_on_if_the_build_tools_cannot_be_downloaded(tree: Tree) -> None:
+    for tool in ("mkdir", "mktemp", "tail", "awk"):
+        (tree.top / "tools" / tool).symlink_to(shutil.which(tool))
+    tree.add_program("tools/dpkg-deb", "")
+    tree.add_program("tools/apt-get", "echo E: no network >&2; exit 100")
+    printed = tree.run(CC="missing")
+    assert "E: no network" in printed and "apt-get install gcc" in printed and tree.builds == 1
+    assert not any((tree.top / ".cache").iterdir())
 
 
 def test_it_prefers_the_users_python(tree: Tree) -> None:
     shutil.rmtree(tree.top / ".venv")
     tree.add_program("tools/python3", f'[ "$2" != venv ] && exec {sys.executable} "$@"')
     assert f"from {tree.top}/tools/python3; PYTHON=" in tree.run(status=1)
-    assert "3.11 to 3.14 is needed, and python2 is not" in tree.run(status=1, PYTHON="python2")
+    printed = tree.run(status=1, PYTHON="python2")
+    assert "3.11 to 3.14 is needed, and python2 is not" in printed and "uv python install 3.14" in printed
 
 
 def test_it_says_that_an_environment_keeps_its_python(tree: Tree) -> None:
@@ -130,4 +160,4 @@ def test_on_a_mac(tree: Tree) -> None:
     if sys.version_info < (3, 12):
         assert "on macOS, Python 3.12 or newer is needed" in tree.run(status=1)
     else:
-        assert "brew install libnghttp2" in tree.run(CC="false")
+        assert "brew install libnghttp2" in tree.run(CC="missing")

@@ -40,7 +40,7 @@ class ProcessRow(NamedTuple):
 
 def library() -> Path:
     found = list(Path("/usr/lib").glob("*/faketime/libfaketime.so.1"))
-    assert found, "the Debian package libfaketime is not installed: see setup.sh"
+    assert found, "the Debian package libfaketime is not installed: see tests/install-servers"
     return found[0]
 
 

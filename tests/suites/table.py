@@ -90,8 +90,8 @@ SUITES: Final = {
     ),
     "install": Suite(
         tests="install/ release/ deploy/ support/ server/monitoring/test_alerts",
-        sources="deploy/ release/ release.sh",
-        needs="fault-tools promtool kubernetes",
+        sources="deploy/ release/ release.sh scripts/",
+        needs="fault-tools promtool kubernetes minimal-debian",
         distribution="loadfile",
     ),
 }

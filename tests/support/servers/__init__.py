@@ -1,6 +1,6 @@
 """Real databases and brokers for tests, which get them from the fixture `servers`.
 
-`./setup.sh dev` installs PostgreSQL and MariaDB. `tests/install-servers` installs the others, so tests that
+`tests/run` installs PostgreSQL and MariaDB. Only the slow suites install the others, so tests that
 need those must be marked `slow`. RabbitMQ and replicating MySQL and MariaDB servers listen on loopback, and
 the others on socket files.
 """
