@@ -11,8 +11,11 @@ from quorumlog_cli.bench.comparison import ROUNDS_MIN, Change, compare
 from quorumlog_cli.bench.conditions import MEMORY_FILE_SYSTEMS
 from quorumlog_cli.bench.plan import Settings, Step
 from quorumlog_cli.bench.results import Result, Row
+from quorumlog_server.compiled import local_remedy
 
 SCHEMA: Final = "quorumlog-bench-suite/1"
+GRPCIO_SLOWDOWN: Final = 20
+"""How much lower the rate of puts is without the compiled modules. docs/benchmarks.md has the figures."""
 
 _ROW: Final = "{:<13}  {:>9}  {:>10}  {:>16}  {:>7}  {:>7}  {:>6}  {:>13}"
 HEADER: Final = _ROW.format(
@@ -108,13 +111,18 @@ def caveats(rows: Sequence[Row], warned: Sequence[str]) -> Iterator[str]:
         yield "Additional nodes compete for these CPUs and for one disk. On separate machines they do not."
     if _star(*rows):
         yield "* The load generator was saturated or busier than any node, and so probably the bottleneck."
-    yield from (f"WARNING: {warning}" for warning in warned)
+    yield from warning_lines(warned)
 
 
-def warnings(
-    settings: Settings, conditions: dict[str, Any], rows: Sequence[Row], why_grpcio: str | None
-) -> Iterator[str]:
-    """Yield the reasons not to trust the figures. `why_grpcio` is `ngrpc.WHY_GRPCIO`."""
+def warning_lines(warned: Sequence[str]) -> list[str]:
+    return [f"WARNING: {warning}" for warning in warned]
+
+
+def setup_warnings(conditions: dict[str, Any], why_grpcio: str | None) -> Iterator[str]:
+    """Yield the reasons not to trust the figures that are known before the run.
+
+    `why_grpcio` is `ngrpc.WHY_GRPCIO`.
+    """
     file_system = conditions["disk"]["file_system"]
     if file_system in MEMORY_FILE_SYSTEMS:
         yield (
@@ -122,7 +130,14 @@ def warnings(
             "Choose a directory on a disk with --directory"
         )
     if why_grpcio:
-        yield f"gRPC runs on grpcio, which is several times slower than the built-in ngrpc: {why_grpcio}"
+        yield (
+            f"gRPC runs on grpcio, not on the compiled ngrpc ({why_grpcio}). Under load, puts are about "
+            f"{GRPCIO_SLOWDOWN} times slower. {local_remedy()}"
+        )
+
+
+def run_warnings(settings: Settings, rows: Sequence[Row]) -> Iterator[str]:
+    """Yield the reasons not to trust the figures that the run has shown."""
     if settings.duration_s < (needed_s := settings.shortest_duration_s):
         yield f"with this delay, such short rounds make throughput inaccurate. Use --duration {needed_s:g}s"
     elif any(row.total.p50_ms / 1000 > settings.round_s / 2 for row in rows):

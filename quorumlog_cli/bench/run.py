@@ -74,17 +74,19 @@ async def _run(settings: Settings, parent: Path, chart_file: Path | None, output
     with scratch_directory(parent) as directory:
         conditions = Conditions(directory)
     introduction = report.introduction(settings, conditions.report())
-    show(*introduction, "")
+    setup_warnings = list(report.setup_warnings(conditions.report(), ngrpc.WHY_GRPCIO))
+    show(*introduction, *report.warning_lines(setup_warnings), "")
     rows = await _measure(settings, parent, on_started=lambda: show(report.HEADER))
     final = conditions.report()
-    warnings = list(report.warnings(settings, final, rows, ngrpc.WHY_GRPCIO))
-    caveats = list(report.caveats(rows, warnings))
+    run_warnings = list(report.run_warnings(settings, rows))
+    warnings = setup_warnings + run_warnings
+    caveats = report.caveats(rows, run_warnings)
     show(*report.table(settings, rows), *report.differences(rows), "", *report.notes(settings), *caveats)
     if output.is_json:
         output.json(report.as_json(settings, final, rows, warnings))
         output.flush()
     if chart_file:  # last, so that a full disk does not cost the figures
-        svg = chart.as_svg(settings, rows, [*introduction, *caveats])
+        svg = chart.as_svg(settings, rows, [*introduction, *report.caveats(rows, warnings)])
         try:
             await asyncio.to_thread(chart_file.write_text, svg, encoding="utf-8")
         except OSError as error:

@@ -22,6 +22,7 @@ from quorumlog_cli.bench.plan import Settings, Step, Topology
 from quorumlog_cli.bench.results import Result, Row
 from quorumlog_cli.commands.cluster import subcommands as cluster
 from quorumlog_cli.main import main
+from quorumlog_server.build_tools import install_advice
 from tests.support.bench_fields import undocumented
 
 ON_DISK = {"disk": {"file_system": "ext4"}}
@@ -227,19 +228,31 @@ def test_the_report_says_if_the_load_generator_was_the_bottleneck(
 
 
 def test_each_reason_to_distrust_the_figures_is_a_warning() -> None:
-    assert not list(report.warnings(settings(), ON_DISK, [row(result())], None))
-    (memory,) = report.warnings(settings(), {"disk": {"file_system": "tmpfs"}}, [row(result())], None)
+    assert not [*report.setup_warnings(ON_DISK, None), *report.run_warnings(settings(), [row(result())])]
+    (memory,) = report.setup_warnings({"disk": {"file_system": "tmpfs"}}, None)
     assert "not on a disk" in memory
-    (slow,) = report.warnings(settings(), ON_DISK, [row(result())], "it was not compiled")
-    assert "it was not compiled" in slow
-    (short,) = report.warnings(settings(delay_ms=100), ON_DISK, [row(result())], None)
+    (slow,) = report.setup_warnings(ON_DISK, "it was not compiled")
+    assert "it was not compiled" in slow and "20 times slower" in slow and install_advice() in slow
+    (short,) = report.run_warnings(settings(delay_ms=100), [row(result())])
     assert "--duration 16s" in short
-    (short,) = report.warnings(settings(duration_s=0.2), ON_DISK, [row(result())], None)
+    (short,) = report.run_warnings(settings(duration_s=0.2), [row(result())])
     assert "over half a round" in short
-    assert list(report.warnings(settings(), ON_DISK, [row(result(ok=0, errors=3))], None)) == [
+    assert list(report.run_warnings(settings(), [row(result(ok=0, errors=3))])) == [
         "3 nodes, put, 32 in flight: 3 failed: UNAVAILABLE: x",
         "3 nodes, put, 32 in flight: no request succeeded within the measured time of 1 round",
     ]
+
+
+def test_a_slow_build_is_reported_before_the_table(tmp_path: Path, monkeypatch, capsys) -> None:
+    async def measure(settings, parent, on_started):
+        on_started()
+        return [row(result())]
+
+    monkeypatch.setattr(run, "_measure", measure)
+    monkeypatch.setattr(run.ngrpc, "WHY_GRPCIO", "it was not compiled")
+    assert main(["bench", "--directory", str(tmp_path)]) == 0
+    before, after = capsys.readouterr().out.split(report.HEADER)
+    assert "WARNING: gRPC runs on grpcio" in before and "grpcio" not in after
 
 
 def test_the_data_goes_to_a_disk_if_there_is_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
