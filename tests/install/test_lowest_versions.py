@@ -16,7 +16,9 @@ from tests.support import ROOT
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 """tests/library/test_package.py checks that the library has the same bounds."""
 EXTRAS = PROJECT["optional-dependencies"]
-REQUIREMENTS = [Requirement(text) for text in PROJECT["dependencies"] + EXTRAS["kafka"] + EXTRAS["rabbitmq"]]
+DECLARED = [Requirement(text) for text in PROJECT["dependencies"] + EXTRAS["kafka"] + EXTRAS["rabbitmq"]]
+REQUIREMENTS = [each for each in DECLARED if "darwin" not in str(each.marker)]
+"""test_other_systems.py checks the upper bounds for Intel Macs."""
 
 TESTS = {
     "aio-pika": "tests/library/outbox/databases/test_rabbitmq.py::test_the_trace_context_is_in_the_headers",

@@ -72,7 +72,7 @@ def test_it_is_released_with_the_server():
     server, library = (tomllib.loads((path / "pyproject.toml").read_text()) for path in (ROOT, PROJECT))
     server, library = server["project"], library["project"]
     assert library["version"] == server["version"]
-    assert library["requires-python"] == server["requires-python"]
+    assert library["requires-python"] == server["requires-python"].partition(",<")[0]
     assert set(library["dependencies"]) <= set(server["dependencies"])
     assert library["optional-dependencies"].items() <= server["optional-dependencies"].items()
     assert (PROJECT / "LICENSE").read_text() == (ROOT / "LICENSE").read_text()

@@ -348,8 +348,10 @@ def _requirements(source: Source) -> list[str]:
 
 
 def is_pin(line: str) -> bool:
-    """True for `name==version` and nothing else: no host, no hash, no marker, no range."""
-    return re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]*==[0-9][A-Za-z0-9.+!]*", line) is not None
+    """True for `name==version`, with at most a marker for the platform: no host, no hash, no range."""
+    platform = r"(sys_platform|platform_machine) [=!]= '\w+'"
+    marker = rf"; {platform}( (and|or) {platform})*"
+    return re.fullmatch(rf"[A-Za-z0-9][A-Za-z0-9._-]*==[0-9][A-Za-z0-9.+!]*({marker})?", line) is not None
 
 
 def canonical_name(name: str) -> str:
