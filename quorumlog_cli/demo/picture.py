@@ -32,7 +32,11 @@ CHAR: Final = 7.0
 """The approximate width of a character in a label."""
 MARKS_APART: Final = 9.0
 DONE: Final = ("acknowledged", "degraded")
-TRACK_NAMES: Final[dict[Kind, str]] = {"write": "writes", "read": "reads", "stale read": "stale reads"}
+TRACK_NAMES: Final[dict[Kind, str]] = {
+    "write": "writes",
+    "read": "reads",
+    "stale read": "local reads (opt-in)",
+}
 
 
 class Scale(NamedTuple):

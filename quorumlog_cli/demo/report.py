@@ -118,9 +118,9 @@ def _picture(recording: Recording) -> str:
         f'<figure><ul class="legend">{legend}</ul>'
         f'<div class="scroll">{as_svg(recording)}</div>'
         "<figcaption>One lane for each node, with the answers that the clients at that node got. Higher "
-        "columns are more acknowledged writes. A line shows how long a client waited for an error. Stale "
-        "reads are serializable: they use only that node's state. The other reads are "
-        "linearizable.</figcaption></figure>"
+        "columns are more acknowledged writes. A line shows how long a client waited for an error. Local "
+        "reads are serializable: on request, they use only that node's state, which may be stale. The other "
+        "reads are linearizable.</figcaption></figure>"
     )
 
 

@@ -28,11 +28,12 @@ def ratios_of_workloads() -> list[float]:
 @pytest.mark.parametrize(("page", "heading"), [("README.md", "Speed"), ("README.zh.md", "性能")])
 def test_the_headlines(page: str, heading: str) -> None:
     section = (ROOT / page).read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    _, *tables, prose = section.strip().split("\n\n")
+    _, *tables, _, prose = section.strip().split("\n\n")
     distances = "0 ms, put", "0 ms, get", "30 ms, put", "30 ms, get", "30 ms, semi-sync put"
+    steady_loads = "50 requests per second", "500 requests per second", "median lease renewal, ms"
     measured = [
         *([cells(row)[0], cells(row)[-1]] for row in ("put", "get", "semi-sync put", "saga")),
-        cells("50 requests per second")[:2],
+        *(cells(row)[:2] for row in steady_loads),
         *(cells(row)[2].split(" / ") for row in distances),
         *(cells(row)[0].split(" / ") for row in ("one machine", "round trip of 70 ms")),
         [
@@ -41,6 +42,7 @@ def test_the_headlines(page: str, heading: str) -> None:
             str(min(ratios_of_workloads())),
             str(truediv(*map(float, cells("the first 15 s of a backup, MiB/s")[1::-1]))),
             str(truediv(*map(float, cells("a new member catches up, s")[:2]))),
+            cells("workflow | 1")[-1],
         ],
     ]
     lines = [line for table in tables for line in table.splitlines()[2:]]
