@@ -7,6 +7,7 @@ reports a mistyped name. None of that may lead to another data directory or anot
 
 from __future__ import annotations
 
+import os
 import re
 import unicodedata
 from collections.abc import Collection, Iterator, Mapping
@@ -84,6 +85,21 @@ def stray_part(text: str) -> str | None:
     if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'":
         return "quotes around it"
     return None
+
+
+def unexpanded_directory(setting: str, path: str) -> Iterator[str]:
+    """Yield a warning if the path of a directory with data begins with `~` or `$`.
+
+    Expanding it would hide the data that is already there, and refusing it would break scripts that always
+    start in the same working directory.
+    """
+    if path.startswith(("~", "$")):
+        yield (
+            f"{setting} {path!r} begins with {path[0]}, which is not expanded: it means "
+            f"{os.path.abspath(path)!r}, and a start in another working directory will not find the data. "
+            "What to do: write the full path. To keep existing data elsewhere, move it there while nothing "
+            "runs on it"
+        )
 
 
 def unknown_variables(environ: Mapping[str, str], settings: Collection[str]) -> Iterator[str]:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from quorumlog_cli.cluster.numbering import COORDINATOR_PORT_VARIABLE, PORT_VARIABLE, chosen_port
 from quorumlog_cli.console.exits import UsageError
-from quorumlog_server.environment import given, plain_setting
+from quorumlog_server.environment import given, plain_setting, unexpanded_directory
 
 _ABOVE: Final = Path(__file__).parents[2]
 SOURCE_TREE: Final = _ABOVE if (_ABOVE / "cluster.sh").exists() else None
@@ -26,6 +26,7 @@ class Settings(NamedTuple):
     coordinator_port: int | None = None
     program: str = "quorumlog cluster"
     """The command as the user typed it, for hints in messages."""
+    warnings: tuple[str, ...] = ()
 
 
 def settings_of(environ: Mapping[str, str], program: str) -> Settings:
@@ -36,6 +37,7 @@ def settings_of(environ: Mapping[str, str], program: str) -> Settings:
         chosen_port(environ, PORT_VARIABLE),
         chosen_port(environ, COORDINATOR_PORT_VARIABLE),
         program,
+        tuple(unexpanded_directory("QUORUMLOG_CLUSTER_DIR", directory or "")),
     )
 
 

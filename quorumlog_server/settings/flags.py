@@ -17,7 +17,7 @@ from kvstore import AutoCompaction, checked_labels
 from kvstore.server.access_rules import ANONYMOUS
 from kvstore.text.durations import duration_s
 from kvstore.text.words import split_list, split_pair
-from quorumlog_server.environment import stray_part, unknown_variables
+from quorumlog_server.environment import stray_part, unexpanded_directory, unknown_variables
 from quorumlog_server.files.etcd_data import check_first_start, check_left_behind
 from quorumlog_server.ids import cluster_id
 from quorumlog_server.settings.addresses import Addresses, TlsFiles
@@ -586,7 +586,8 @@ def _other_warnings(settings: Settings, environ: Mapping[str, str], data_dir: st
     strays = list(map(settings.explained, _strays(settings.values)))
     if strays and not DataDirectory.is_used(data_dir):
         raise ConfigError(strays)
-    return (*strays, *unknown_variables(environ, {option.env for option in OPTIONS}))
+    unexpanded = map(settings.explained, unexpanded_directory("--data-dir", settings.values["data-dir"]))
+    return (*strays, *unexpanded, *unknown_variables(environ, {option.env for option in OPTIONS}))
 
 
 def _strays(values: Mapping[str, str]) -> list[str]:

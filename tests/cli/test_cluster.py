@@ -56,6 +56,17 @@ def test_a_user_without_a_home(monkeypatch: pytest.MonkeyPatch) -> None:
         default_directory({}, None)
 
 
+def test_a_directory_that_no_shell_has_expanded_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("QUORUMLOG_CLUSTER_DIR", "~/c")
+    assert main(["cluster", "status"]) == 1
+    warning, error = capsys.readouterr().err.splitlines()
+    assert "warning: QUORUMLOG_CLUSTER_DIR '~/c' begins with ~, which is not expanded" in warning
+    assert f"there is no cluster in {tmp_path}/~/c" in error
+
+
 def test_a_directory_that_cannot_be_created(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

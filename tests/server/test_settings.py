@@ -20,7 +20,18 @@ from quorumlog_server.member.ports import LEADER_ACK_STATEMENT
 from quorumlog_server.settings.addresses import TlsFiles
 from quorumlog_server.settings.flags import OPTIONS
 from raft import ConfigError, DataDirectory, InitialMember
-from tests.server.settings import CERTIFICATE, CLIENTS_TOO, N1, N2, N3, PEERS, faults, new_member, settings
+from tests.server.settings import (
+    CERTIFICATE,
+    CLIENTS_TOO,
+    N1,
+    N2,
+    N3,
+    PEERS,
+    faults,
+    new_member,
+    settings,
+    use,
+)
 from tests.support.ports import free_port
 from tests.support.saved_text import SAVED
 
@@ -170,6 +181,33 @@ def test_an_existing_member_keeps_settings_with_stray_characters(tmp_path: Path)
     assert config.data_dir == env["QUORUMLOG_DATA_DIR"]
     assert config.node_id == member_id(config.advertise_peer_urls, "t\r")
     assert [warning.split()[0] for warning in config.warnings] == ["--data-dir", "--initial-cluster-token"]
+
+
+@pytest.mark.parametrize("path", ["~", "~/d", "~me/d", "$HOME/d", "${HOME}/d", "$STATE_DIRECTORY"])
+def test_a_data_directory_that_no_shell_has_expanded_stays_and_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("c.toml").write_text(f'data-dir = "{path}"')
+    Path("c.yaml").write_text(f'data-dir: "{path}"')
+    found = [
+        settings(f"--data-dir={path}"),
+        settings(env={"QUORUMLOG_DATA_DIR": path}),
+        settings(env={"ETCD_DATA_DIR": path}),
+        settings("--config-file", "c.toml"),
+        settings("--config-file", "c.yaml"),
+        new_member(f"--data-dir={path}"),
+    ]
+    use(path)
+    for config in (*found, settings(f"--data-dir={path}")):
+        (warning,) = config.warnings
+        assert config.data_dir == path
+        assert f"is not expanded: it means '{tmp_path}/{path}'" in warning
+
+
+@pytest.mark.parametrize("path", ["./~/d", "/srv/$HOME", "d~"])
+def test_other_tildes_and_dollars_in_a_data_directory_are_not_reported(path: str) -> None:
+    assert settings(f"--data-dir={path}").warnings == ()
 
 
 def test_a_mistyped_variable_is_reported_with_a_suggestion() -> None:

@@ -354,7 +354,10 @@ def main(arguments: Sequence[str], program: str) -> int:
     name = name_of(program)
     output = Output("simple", is_hex=False)
     try:
-        status = _run(list(arguments), settings_of(os.environ, program), output)
+        settings = settings_of(os.environ, program)
+        for warning in settings.warnings:
+            complain(name, f"warning: {warning}")
+        status = _run(list(arguments), settings, output)
         output.flush()
         return status
     except UsageError as error:
