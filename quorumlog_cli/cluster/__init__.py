@@ -14,6 +14,7 @@ of the nodes.
     node         one node: its files, its addresses and its process
     ports        who holds a port, and which are free
     listening    whether a port is taken
+    sockets      whether the file system can hold the Unix sockets of the nodes
     discovery    finds the running nodes, for commands that were not told of them
     defaults     where commands send their requests unless they are told
     names        resolves the node names that users type

@@ -17,6 +17,7 @@ from quorumlog_cli.cluster.node import ClusterError, Node, State
 from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT, PORT_VARIABLE, SIZE_MAX
 from quorumlog_cli.cluster.ports import check_ports
 from quorumlog_cli.cluster.record import Cluster, check_unused
+from quorumlog_cli.cluster.sockets import check_sockets
 from quorumlog_cli.console.exits import UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_server.compiled import CONSEQUENCE, local_remedy
@@ -106,6 +107,7 @@ def _plan(cluster: Cluster, size: int | None) -> None:
     cluster.size = size or 3
     cluster.numbers = list(range(1, cluster.size + 1))
     cluster.token = os.urandom(8).hex()
+    check_sockets(cluster.directory)
     check_ports(cluster.nodes)
 
 
@@ -399,7 +401,18 @@ def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable:
             "see `quorumlog manual backup`"
         )
     if failed:
-        raise ClusterError(
-            f"on a busy machine, run {cluster.program} start again to wait longer; "
-            f"to see more: {cluster.program} logs {failed[0].number}, or {cluster.program} ctl doctor"
+        check_sockets(cluster.directory)  # it may have been moved
+        raise ClusterError(_advice(cluster.program, failed))
+
+
+def _advice(program: str, failed: Sequence[Node]) -> str:
+    """Return what to do about nodes that do not serve. Those that still run may only lack the others."""
+    if exited := [node for node in failed if node.state == "stopped"]:
+        return (
+            f"{_names(exited)} exited. Remove the cause, and run {program} start again; "
+            f"to see more: {program} logs {exited[0].number}"
         )
+    return (
+        f"on a busy machine, run {program} start again to wait longer; "
+        f"to see more: {program} logs {failed[0].number}, or {program} ctl doctor"
+    )

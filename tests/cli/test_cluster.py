@@ -6,6 +6,7 @@ from __future__ import annotations
 import argparse
 import errno
 import os
+import socket
 import subprocess
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +24,7 @@ from quorumlog_cli.cluster.node import ClusterError, process_state
 from quorumlog_cli.cluster.record import Cluster, parse
 from quorumlog_cli.cluster.restore import restore_nodes
 from quorumlog_cli.cluster.settings import Settings, default_directory, settings_of
+from quorumlog_cli.cluster.sockets import check_sockets
 from quorumlog_cli.commands.cluster.subcommands import COMMANDS
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.main import main
@@ -294,3 +296,60 @@ def test_a_node_that_lost_its_data_is_told_how_to_rejoin(monkeypatch: pytest.Mon
     monkeypatch.setattr(probe, "ask", lambda *_, **__: {2: probe.NotServing("connection refused")})
     with pytest.raises(ClusterError, match="quorumlog cluster replace 2"):
         operations.wait_until_serving(cluster_of(1, 2, 3), [], linearizable=True)
+
+
+@pytest.mark.parametrize(
+    ("running", "advice"),
+    [
+        ((2, 3), "^on a busy machine, .* wait longer; .* logs 2,"),
+        ((2,), "^n3 exited. Remove the cause, .* logs 3$"),
+        ((), "^n2, n3 exited. Remove the cause, .* logs 2$"),
+    ],
+)
+def test_waiting_is_advised_only_for_nodes_that_still_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, running: tuple[int, ...], advice: str
+) -> None:
+    cluster = replace(cluster_of(1, 2, 3), directory=tmp_path)
+    for node in map(cluster.node, running):
+        node.home.mkdir()
+        node.write_pid(os.getpid())
+    monkeypatch.setattr(probe, "ask", lambda *_, **__: dict.fromkeys((2, 3), probe.NotServing("refused")))
+    with pytest.raises(ClusterError, match=advice):
+        operations.wait_until_serving(cluster, [], linearizable=True)
+
+
+def fail_to_bind(monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+    def bind(*_: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(socket.socket, "bind", bind)
+
+
+@pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.EPERM])
+def test_a_file_system_without_sockets_gets_no_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], number: int
+) -> None:
+    monkeypatch.setenv("QUORUMLOG_CLUSTER_DIR", str(tmp_path))
+    monkeypatch.setattr(operations, "launch", lambda *_: pytest.fail("a node was started"))
+    fail_to_bind(monkeypatch, number)
+    assert main(["cluster", "start"]) == 1
+    assert "export QUORUMLOG_CLUSTER_DIR=" in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_cluster_that_is_already_on_such_a_file_system_gets_the_same_advice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(probe, "ask", lambda *_, **__: {1: probe.NotServing("its process has ended")})
+    fail_to_bind(monkeypatch, errno.EOPNOTSUPP)
+    with pytest.raises(ClusterError, match="export QUORUMLOG_CLUSTER_DIR="):
+        operations.wait_until_serving(replace(cluster_of(1), directory=tmp_path), [], linearizable=True)
+
+
+def test_the_check_for_sockets_leaves_nothing_and_ignores_a_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    check_sockets(tmp_path)
+    assert not list(tmp_path.iterdir())
+    fail_to_bind(monkeypatch, errno.ENOSPC)
+    check_sockets(tmp_path)
