@@ -59,6 +59,10 @@ class Observations:
         """Return the indexes at which another entry now stands."""
         return [index for index, term in self.tail if self.afterwards.get(index) not in (None, term)]
 
+    def kept(self) -> list[int]:
+        """Return the indexes at which the same entry still stands."""
+        return [index for index, term in self.tail if self.afterwards.get(index) == term]
+
 
 async def run_partition(screen: Screen, times: Times) -> Recording:
     recording = Recording("partition", TITLE, NODES)
@@ -193,7 +197,7 @@ def _summarize(harness: Harness, observed: Observations) -> bool:
         "them with its own",
         is_good=bool(replaced),
     )
-    recording.sections.insert(0, _tail_section(observed))
+    recording.sections.insert(0, tail_section(observed))
     recording.headline = (
         "Five nodes were partitioned into two and three while clients wrote to all of them. The majority "
         f"resumed after {gap[1] - gap[0]:.1f} seconds and acknowledged {some:,} writes; the minority, with "
@@ -235,7 +239,9 @@ def _majority_gap(recording: Recording, large: Sequence[str], observed: Observat
     return longest_gap(acknowledged_s(recording.answers, large), observed.cut_s, until_s)
 
 
-def _tail_section(observed: Observations) -> Section:
+def tail_section(observed: Observations) -> Section:
+    """Describe the old leader's entries. Which writes they hold is not observed, so it says nothing of what
+    their clients were told."""
     rows: list[tuple[str, ...]] = []
     for (before, after), group in groupby(
         observed.tail, key=lambda entry: (entry[1], observed.afterwards.get(entry[0]))
@@ -244,17 +250,17 @@ def _tail_section(observed: Observations) -> Section:
         places = str(indexes[0]) if len(indexes) == 1 else f"{indexes[0]} to {indexes[-1]}"
         rows.append((places, f"term {before}", "nothing yet" if after is None else f"term {after}"))
     paragraphs = [
-        f"After the partition began, n1 appended {len(observed.tail)} more entries to its log, and "
-        f"acknowledged none of them. The demo sent {BURST} writes at once for this purpose: clients that "
-        "wait for each answer leave few uncommitted entries. Writes that arrive together can share an entry.",
+        f"At the end of the partition, the log of n1 had {len(observed.tail)} entries that it did not know "
+        f"to be committed. The demo sent {BURST} writes at once for this purpose: clients that wait for "
+        "each answer leave few uncommitted entries. Writes that arrive together can share an entry.",
         "When the network was healed, n1 learned of the higher term and became a follower. The new leader "
         "then replaced the entries that differed. The table shows their terms before and after.",
     ]
-    kept = len(observed.tail) - len(observed.replaced())
-    if kept:
+    if kept := len(observed.kept()):
         paragraphs.append(
-            f"The first {kept} of these entries had reached the new leader just before the partition, so "
-            "they were committed. Their clients were told that the outcome is unknown, which was true."
+            f"The new leader kept {kept} of these entries, which had reached it just before the partition, "
+            "and committed them. A node of the majority can still acknowledge a write in such an entry, so "
+            "this is not the number of writes with an unknown outcome."
         )
     table = Table(("index in the log of n1", "before", "after"), tuple(rows))
     return Section("What became of the old leader's log?", tuple(paragraphs), table=table)
@@ -277,7 +283,8 @@ def _explain(recording: Recording, observed: Observations) -> None:
                     "AP, which this is not",
                     "Available under partition. If n1 had acknowledged its writes, the two sides would "
                     "contradict each other, and some acknowledged writes would be lost when the network is "
-                    "healed. The table below shows which ones. Here, none of them was acknowledged.",
+                    "healed: those in the replaced entries of the table below. Here, none of them was "
+                    "acknowledged.",
                 ),
                 (
                     "CA",

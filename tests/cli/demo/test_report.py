@@ -169,6 +169,16 @@ def test_the_return_after_a_heal_is_that_of_the_last_and_counts_from_its_end() -
     assert partition.shown_return(answers, ["n1", "n3"], seen) == "not seen"
 
 
+def test_the_old_leaders_entries_are_described_only_as_far_as_they_were_observed() -> None:
+    tail = [(7, 2), (8, 2), (9, 2), (10, 2)]
+    seen = partition.Observations(tail=tail, afterwards={7: 2, 8: 2, 9: 3})
+    text = " ".join(partition.tail_section(seen).paragraphs)
+    assert "had 4 entries" in text and "kept 2 of these entries" in text
+    assert "were told" not in text and "acknowledged none" not in text
+    unread = partition.Observations(tail=tail)
+    assert "kept" not in " ".join(partition.tail_section(unread).paragraphs)
+
+
 def test_what_is_done_by_hand_has_a_cluster_of_its_own() -> None:
     """Of another size than one that may be there; and none of two demonstrations is in the other's way."""
     exports = set()
