@@ -2,7 +2,7 @@
 
 import { get, search } from "./api.js";
 import { actOnAll } from "./bulk.js";
-import { $, badge, counted, fill, fillList, link, make, minor, urgent } from "./dom.js";
+import { $, badge, code, counted, fill, fillList, link, make, minor, urgent } from "./dom.js";
 import { attentionReason, holdUp, nextEvent, statusBadge } from "./explain.js";
 import { act } from "./notice.js";
 import { showParticipants } from "./participants.js";
@@ -41,9 +41,9 @@ export const overview = {
     const unserved = functions.filter((load) => load.unserved).slice(0, URGENT_MAX).map(unservedItem);
     fillList("attention", [...unserved, ...items], "Nothing needs attention.");
     fill("function-names", ...[...new Set(functions.map((load) => load.function))].map((value) => make("option", { value })));
-    fillList("found", found.transactions.map(transactionItem), "No transaction matches.");
-    $("more").hidden = !found.next_cursor || limit >= PAGE_MAX;
     const filter = filterOf(parameters);
+    fillList("found", found.transactions.map(transactionItem), filter.size ? "No transaction matches." : introduction());
+    $("more").hidden = !found.next_cursor || limit >= PAGE_MAX;
     $("act-on-all").hidden = !filter.size || !found.transactions.length; // nobody means all transactions
     $("act-on-all").onclick = () => act(() => actOnAll(filter));
     showSchedules(schedules);
@@ -53,6 +53,20 @@ export const overview = {
     for (const field of filterFields()) field.value = parameters.get(field.name) ?? "";
   },
 };
+
+/** Return what a cluster without transactions shows. Its user may have come here to look for keys. */
+function introduction() {
+  return make(
+    "span",
+    {},
+    "There are no transactions. This page shows the sagas, TCC and XA transactions, messages and workflows that your ",
+    "services begin, but not the keys of the store. For a live view of a local cluster's nodes and their logs, run ",
+    code("./cluster.sh ui"),
+    " in a clone, or ",
+    code("quorumlog cluster ui"),
+    ".",
+  );
+}
 
 function unservedItem({ service, function: name, running, waiting, queued, halted }) {
   const workflows = counted(running + waiting + queued + halted, "unfinished workflow");

@@ -37,6 +37,16 @@ def test_users_text_stays_text_and_the_page_loads_nothing_external() -> None:
         assert "//" not in re.sub(r"^\s*//.*|\s// .*", "", text, flags=re.MULTILINE), file
 
 
+@pytest.mark.slow
+async def test_an_empty_list_says_what_the_page_is_for(browser: Browser) -> None:
+    with FakeCoordinator() as fake:
+        await browser.open(f"{fake.url}/")
+        await browser.wait_for_text("but not the keys of the store")
+        assert "./cluster.sh ui" in await browser.run("document.getElementById('found').innerText")
+        await browser.run("location.hash = 'tag=none'")
+        await browser.wait("document.getElementById('found').innerText === 'No transaction matches.'")
+
+
 async def test_an_operator_finds_a_transaction_and_stops_it(browser: Browser) -> None:
     with FakeCoordinator(token=TOKEN) as fake:
         hostile = transaction(HOSTILE, calls=[call("01", "action", HOSTILE)], tags=[HOSTILE])
