@@ -1,29 +1,33 @@
-"""Clusters whose members always start with the command lines in deploy/.
+"""Clusters whose members always start with the command lines in deploy/, or that of install.md.
 
-python -m tests.deploy.scenarios lifecycle|recovery|compose DIRECTORY
+python -m tests.deploy.scenarios lifecycle|recovery|compose|single DIRECTORY
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import itertools
 import json
 import re
+import shlex
 import shutil
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
 import yaml
 
 from kvstore.client import Client, ClientError, PermissionDenied, PutResult
+from quorumlog_cli.cluster.relay import Relay
 from tests.deploy.containers import DEPLOY, Container, Engine, running_engine
 from tests.deploy.kubernetes import NAMESPACE, Kubernetes, objects
 from tests.soak.common import say
+from tests.support import ROOT
 from tests.support.cluster import netns
-from tests.support.cluster.cluster import HANG_S, wait_until
+from tests.support.cluster.cluster import HANG_S, run, wait_until
 from tests.support.etcd import ETCDCTL
 
 ZONES = "abcab"
@@ -252,13 +256,16 @@ async def recovery(engine: Engine) -> None:
     await cluster.scale(0)
 
 
+def image(*arguments: str) -> tuple[list[str], dict[str, str]]:
+    """Return the command line and the variables of a container of our image. `arguments` replace its CMD."""
+    dockerfile = (DEPLOY / "Dockerfile").read_text()
+    entrypoint, default = map(json.loads, re.findall(r"\n(?:ENTRYPOINT|CMD) (.*)", dockerfile))
+    return [*entrypoint, *(arguments or default)], dict(re.findall(r"(QUORUMLOG_\w+)=(\S+)", dockerfile))
+
+
 async def compose(engine: Engine) -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
-    dockerfile = (DEPLOY / "Dockerfile").read_text()
-    command = [
-        word for line in re.findall(r"\n(?:ENTRYPOINT|CMD) (.*)", dockerfile) for word in json.loads(line)
-    ]
-    variables = dict(re.findall(r"(QUORUMLOG_\w+)=(\S+)", dockerfile))
+    command, variables = image()
     containers: dict[str, Container] = {}
 
     async def up(*names: str) -> None:
@@ -282,8 +289,56 @@ async def compose(engine: Engine) -> None:
     await asyncio.gather(*(container.stop() for container in containers.values()))
 
 
+def documented_run() -> argparse.Namespace:
+    """Return the arguments of the `docker run` in install.md."""
+    text = (ROOT / "docs/install.md").read_text().replace("\\\n", "")
+    (line,) = re.findall(r"\ndocker run (.*)", text)
+    parser = argparse.ArgumentParser()
+    parser.add_argument("-d", action="store_true")
+    for flag in ("--name", "--add-host", "-v", "-p"):
+        parser.add_argument(flag, action="append")
+    parser.add_argument("image", choices=["quorumlog"])
+    parser.add_argument("arguments", nargs=argparse.REMAINDER)
+    return parser.parse_args(shlex.split(line))
+
+
+async def single(engine: Engine) -> None:
+    """The test is the host. Relays publish the ports, and its commands use their default addresses."""
+    line = documented_run()
+    engine.publish([])  # only localhost
+    mounts = {target: engine.volume(source) for source, target in (each.split(":") for each in line.v)}
+
+    async def on_host(arguments: str) -> str:
+        status, output, errors = await run(sys.executable, "-m", "quorumlog", *arguments.split(), PATIENT)
+        assert status == 0, errors
+        return output
+
+    @asynccontextmanager
+    async def running() -> AsyncIterator[None]:
+        container = Container(engine, "single", *image(*line.arguments), mounts)
+        container.start()
+        await until_it_succeeds(container, "quorumlog", "get", "any-key")
+        async with AsyncExitStack() as relays:
+            for host, outer, inner in (each.split(":") for each in line.p):
+                assert host == "127.0.0.1"
+                relay = Relay(int(inner), target_host=container.address)
+                relay.port = int(outer)
+                await relays.enter_async_context(relay)
+            yield
+        await container.stop()
+
+    async with running():
+        await on_host("put greeting hello")
+        assert "No transaction" in await on_host("tx list")
+        assert "http://127.0.0.1:2379" in await on_host("member list")
+    async with running():  # another container, with the same volume
+        assert "hello" in await on_host("get greeting")
+
+
 if __name__ == "__main__":
     netns.enter()
-    scenario = {"lifecycle": lifecycle, "recovery": recovery, "compose": compose}[sys.argv[1]]
+    scenario = {"lifecycle": lifecycle, "recovery": recovery, "compose": compose, "single": single}[
+        sys.argv[1]
+    ]
     with running_engine(Path(sys.argv[2]).absolute()) as running:
         asyncio.run(scenario(running))

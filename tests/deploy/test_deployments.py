@@ -44,5 +44,9 @@ def test_a_member_under_compose_rejoins_without_its_volume(tmp_path: Path) -> No
     run(tmp_path, "scenarios", "compose")
 
 
+def test_the_manuals_docker_run_serves_the_host_and_keeps_its_data(tmp_path: Path) -> None:
+    run(tmp_path, "scenarios", "single")
+
+
 def test_the_guide_makes_a_secure_cluster_in_ten_commands_and_keeps_it(tmp_path: Path) -> None:
     run(tmp_path, "guide")
