@@ -1,7 +1,8 @@
 """The version of etcd that a member reports. Clients choose features by it.
 
-Kubernetes, for one, requests watch progress only from 3.5.13 on. A client may ask one member and then use
-another, so each member reports the lowest version that any has published.
+Kubernetes, for one, requests watch progress only from 3.5.13 on, and kubeadm refuses an etcd before 3.5.24.
+A client may ask one member and then use another, so each member reports the lowest version that any has
+published.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from kvstore.server.command_kinds import Member
 from kvstore.storage.errors import StateError
 
 ETCD_SERIES: Final = "3.5"
-ETCD_PATCH: Final = 16
+ETCD_PATCH: Final = 24
 """This release behaves as this patch release of the series. Before you raise it, check each entry of etcd's
 changelog that a client can observe, and add it to the list in tests/kvstore/server/test_version.py."""
 FIRST_ETCD_PATCH: Final = 1

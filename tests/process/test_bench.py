@@ -186,7 +186,7 @@ async def test_an_open_loop(shared: LocalCluster, tmp_path: Path) -> None:
     (one,) = report["runs"]
     assert (one["loop"], one["rate_per_s"]) == ("open", 100.0)
     assert one["latency_us"]["count"] == one["lag_us"]["count"] == 100
-    assert report["conditions"]["servers"] == {shared.endpoints[0]: "3.5.16"}
+    assert report["conditions"]["servers"] == {shared.endpoints[0]: "3.5.24"}
     assert report["conditions"]["disk"]["sync_us"]["count"] == 100
     assert "sent later than due" in out
     assert "done" in err, "a long run tells how it goes"

@@ -88,7 +88,7 @@ async def test_status_health_hash_and_members(shared: LocalCluster) -> None:
     assert len(set(members)) == 3
     assert len(leaders) == 1
     assert leaders <= set(members)
-    assert {one["Status"]["version"] for one in status} == {"3.5.16"}
+    assert {one["Status"]["version"] for one in status} == {"3.5.24"}
     for one in status:
         assert one["Status"]["raftTerm"] > 0
         assert one["Status"]["raftIndex"] >= one["Status"]["raftAppliedIndex"] > 0

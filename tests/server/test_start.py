@@ -95,7 +95,7 @@ async def test_the_status_tells_both_versions(tmp_path: Path) -> None:
     async with running(config), Client(config.listen_client_urls) as client:
         await served(client)
         status = await client.status(client.endpoints[0])
-    assert (status.version, status.release) == ("3.5.16", release())
+    assert (status.version, status.release) == ("3.5.24", release())
 
 
 def asked(url: str) -> int:

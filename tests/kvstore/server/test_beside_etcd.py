@@ -198,7 +198,7 @@ def test_members_and_status_and_hashes(pair: Pair) -> None:
         assert answer.header.revision == 0 and answer.header.raft_term
         assert len(answer.members) == 1 and answer.members[0].ID == answer.header.member_id
     ours, theirs = pair.call("Maintenance/Status", StatusRequest())
-    assert (ours.version, theirs.version) == ("3.5.16", "3.5.1")
+    assert (ours.version, theirs.version) == ("3.5.24", "3.5.1")
     assert ours.header.revision == theirs.header.revision
     for answer in (ours, theirs):
         assert answer.leader == answer.header.member_id and answer.raftTerm == answer.header.raft_term

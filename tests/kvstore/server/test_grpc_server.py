@@ -415,7 +415,7 @@ def test_etcdctl_unmodified(server: LocalServer, tmp_path: Path) -> None:
         .endswith("one, http://127.0.0.1:1, http://127.0.0.1:5, false")
     )
     [status] = json.loads(etcdctl(server, "endpoint", "status", "-w", "json"))
-    assert status["Status"]["version"] == "3.5.16" and status["Status"]["leader"] == LocalStatus().node_id
+    assert status["Status"]["version"] == "3.5.24" and status["Status"]["leader"] == LocalStatus().node_id
     [hashed] = json.loads(etcdctl(server, "endpoint", "hashkv", "-w", "json"))
     assert hashed["HashKV"]["hash"]
     assert "is healthy" in etcdctl(server, "endpoint", "health")

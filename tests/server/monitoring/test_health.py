@@ -56,7 +56,7 @@ async def test_a_healthy_member(member: Member) -> None:
     ]
     status, version = await member.ask("/version")
     assert status == OK
-    assert version.startswith('{"etcdserver":"3.5.16","etcdcluster":"3.5.0",')
+    assert version.startswith('{"etcdserver":"3.5.24","etcdcluster":"3.5.0",')
 
 
 async def test_without_a_majority_only_livez_is_healthy(member: Member) -> None:

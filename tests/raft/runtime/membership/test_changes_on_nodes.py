@@ -59,6 +59,22 @@ async def test_a_group_grows_by_a_learner_and_by_a_voter(cluster: GrowingCluster
     assert cluster.machines[5].sums == {"a": 1}
 
 
+@pytest.mark.slow
+async def test_a_promoted_learner_is_a_voter_after_a_restart(cluster: GrowingCluster) -> None:
+    leader = cluster.nodes[await cluster.leader()]
+    await leader.add_member(4, [url(4)], is_learner=True, timeout_s=TIMEOUT_S)
+    await cluster.join(4)
+    await promote(leader, 4)
+    await cluster.applied_everywhere()
+    for node_id in list(cluster.nodes):
+        await cluster.stop(node_id)
+    for node_id in (1, 2, 3):
+        await cluster.start(node_id)
+    leader = cluster.nodes[await cluster.leader()]
+    await leader.propose(b"add a 1", timeout_s=TIMEOUT_S)  # so it knows what is committed
+    assert not leader.members[4].is_learner
+
+
 @pytest.mark.parametrize("second", [4, 5])
 async def test_concurrent_additions_need_different_urls(cluster: GrowingCluster, second: int) -> None:
     leader = cluster.nodes[await cluster.leader()]
