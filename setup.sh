@@ -80,8 +80,8 @@ install_plyvel() {
     if $2; then
         # What pip builds may name libraries in .venv, so it must not reach other environments through pip's cache.
         can_compile_plyvel && pip_install --no-deps --force-reinstall --no-binary=plyvel ${tools:+--no-cache-dir} -r /dev/stdin <<<"$1" && return
-        say "plyvel (LevelDB) cannot be compiled, and its wheel, if there is one, takes more processor time. Use Python 3.12" \
-            "or newer, or install a C++ compiler and LevelDB's headers. Then delete .venv, and start again." 2>&3
+        say "plyvel was not compiled, and its wheel, if there is one, takes more processor time. Use Python 3.12 or newer," \
+            "or install a C++ compiler and LevelDB's headers (Debian: g++ libleveldb-dev). Then delete .venv, and start again." 2>&3
     fi
     pip_install --no-deps -r /dev/stdin <<<"$1"
 }
@@ -232,8 +232,8 @@ build() (
     fi
     # pip leaves out the modules that it cannot compile, without a word.
     if $2 && [[ $(facts) == *uncompiled* ]] && can_compile_modules; then
-        warn_of_missing_modules "Their build has failed. $(build_tools_advice) Then start again. If you have those" \
-            "packages, \`.venv/bin/pip wheel -v --no-deps -w build .\` shows the error."
+        warn_of_missing_modules "Their build has failed. $(build_tools_advice) If you have those packages," \
+            "\`.venv/bin/pip wheel -v --no-deps -w build .\` shows the error. Then delete .venv/installed-*, and start again."
     fi
 )
 
@@ -259,7 +259,7 @@ main() {
     case $1 in
         runtime) set -- runtime dev ;; # either of them is enough
         dev) [[ ${2:-} == --only-python ]] || install_test_tools "${@:2}"; set -- dev ;;
-        drivers) exec "$top/tests/install-servers" drivers ;;
+        drivers) "$top/tests/install-servers" drivers; exec "$venv/bin/pip" show --quiet mysqlclient ;; # or fails
         *) usage ;;
     esac
     warn_of_another_python

@@ -9,14 +9,16 @@ import os
 import shutil
 import sys
 import sysconfig
+from pathlib import Path
 from typing import Final
 
 _LINUX_PACKAGE_MANAGERS: Final = {
-    "dnf": "install gcc python{version}-devel libnghttp2-devel",
-    "apk": "add gcc musl-dev python3-dev nghttp2-dev",
-    "pacman": "-S --needed gcc libnghttp2",
-    "apt-get": "install gcc libc6-dev python{version}-dev libnghttp2-dev",  # last: the others package it too
+    "dnf": ("install gcc libnghttp2-devel", "python{}-devel"),
+    "apk": ("add gcc musl-dev nghttp2-dev", "python3-dev"),
+    "pacman": ("-S --needed gcc libnghttp2", "python"),
+    "apt-get": ("install gcc libc6-dev libnghttp2-dev", "python{}-dev"),  # last: the others package it too
 }
+"""The arguments of each, and its package with Python's headers. A Python from uv or pyenv has its own."""
 
 
 def install_advice() -> str:
@@ -24,9 +26,11 @@ def install_advice() -> str:
     if sys.platform == "darwin":
         return "Run `brew install libnghttp2`."  # Homebrew comes with Xcode's command line tools
     sudo = "sudo " if os.geteuid() else ""
-    for program, arguments in _LINUX_PACKAGE_MANAGERS.items():
+    for program, (arguments, python_headers) in _LINUX_PACKAGE_MANAGERS.items():
         if shutil.which(program):
-            return f"Run `{sudo}{program} {arguments.format(version=sysconfig.get_python_version())}`."
+            if not Path(sysconfig.get_config_var("INCLUDEPY"), "Python.h").exists():
+                arguments += f" {python_headers.format(sysconfig.get_python_version())}"
+            return f"Run `{sudo}{program} {arguments}`."
     return "Install a C compiler, and the headers of Python and nghttp2."
 
 

@@ -12,10 +12,10 @@ python_config() { "$venv/bin/python" -c 'import sys, sysconfig; print(sysconfig.
 finds_headers() {
     local compiler=${!1:-$(python_config "$1")} options=("-I$(python_config INCLUDEPY)")
     ! is_macos || options+=("-I${HOMEBREW_PREFIX:-/opt/homebrew}/include") # as in setup.py
-    # xargs splits the flags as setuptools does, with their quotes.
+    # xargs splits the flags as setuptools does, with their quotes. That of macOS runs nothing without input.
     # shellcheck disable=SC2086 # the compiler can be several words
-    xargs $compiler "${options[@]}" -E -x "$2" -include Python.h -include "$3" /dev/null \
-        <<<"${CPPFLAGS:-} ${CFLAGS:-}" &>/dev/null
+    xargs $compiler "${options[@]}" -x "$2" -include Python.h -include "$3" /dev/null \
+        <<<"-E ${CPPFLAGS:-} ${CFLAGS:-}" &>/dev/null
 }
 
 can_compile_modules() { finds_headers CC c nghttp2/nghttp2.h; }
@@ -26,13 +26,15 @@ build_tools_advice() { "$venv/bin/python" -I "$top/quorumlog_server/build_tools.
 
 # get_build_tools PACKAGE... : provides these Debian packages and Python's headers, until the calling shell exits.
 get_build_tools() {
-    set -- "$@" "python$(python_config VERSION)-dev"
     command -v apt-get >/dev/null || return 0
-    "$top/scripts/debian-packages" install "$@" || unpack_build_tools "$@" || true
+    # A Python from uv, pyenv or conda has its own headers, and apt may not know its version.
+    [[ -e $(python_config INCLUDEPY)/Python.h ]] || set -- "$@" "python$(python_config VERSION)-dev"
+    "$top/scripts/debian-packages" install "$@" || unpack_build_tools "$@" ||
+        say "could not get the build tools. To try that again, delete .venv/installed-*, and start again."
 }
 
 unpack_build_tools() {
-    local cache=${XDG_CACHE_HOME:-$HOME/.cache}
+    local cache=${XDG_CACHE_HOME:-${HOME:-$top}/.cache}
     mkdir -p "$cache" && tools=$(mktemp -d "$cache/quorumlog-build.XXXXXX") || return
     trap 'rm -rf "$tools"' EXIT
     say "downloading what this system lacks of $*, for this build only"

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import sysconfig
 import tomllib
 from pathlib import Path
 
@@ -25,10 +26,10 @@ INTEL_MAC = {"sys_platform": "darwin", "platform_machine": "x86_64", "python_ver
 @pytest.mark.parametrize(
     ("programs", "command"),
     [
-        (["apt-get"], "sudo apt-get install gcc libc6-dev python3.12-dev libnghttp2-dev"),
-        (["dnf", "apt-get"], "sudo dnf install gcc python3.12-devel libnghttp2-devel"),
-        (["apk"], "sudo apk add gcc musl-dev python3-dev nghttp2-dev"),
-        (["pacman"], "sudo pacman -S --needed gcc libnghttp2"),
+        (["apt-get"], "sudo apt-get install gcc libc6-dev libnghttp2-dev python3.12-dev"),
+        (["dnf", "apt-get"], "sudo dnf install gcc libnghttp2-devel python3.12-devel"),
+        (["apk"], "sudo apk add gcc musl-dev nghttp2-dev python3-dev"),
+        (["pacman"], "sudo pacman -S --needed gcc libnghttp2 python"),
         ([], None),
     ],
 )
@@ -37,10 +38,13 @@ def test_the_advice_is_one_command_for_this_system(programs, command, tmp_path: 
         (tmp_path / program).touch(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr("sysconfig.get_python_version", lambda: "3.12")
+    monkeypatch.setitem(sysconfig.get_config_vars(), "INCLUDEPY", str(tmp_path))
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     assert re.findall("`(.*)`", install_advice()) == ([command] if command else [])
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     assert "nghttp2" in install_advice() and "sudo" not in install_advice()
+    (tmp_path / "Python.h").touch()  # as with uv or pyenv, whose version the system may not have
+    assert "python" not in install_advice()
 
 
 def test_the_advice_for_a_mac(monkeypatch) -> None:

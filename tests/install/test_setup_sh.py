@@ -121,6 +121,8 @@ def test_it_says_at_once_what_it_cannot_compile_and_retries_with_a_compiler(tree
 
 
 def test_it_retries_once_the_headers_are_installed(tree: Tree) -> None:
+    (tree.top / "tools/xargs").unlink()
+    tree.add_program("tools/xargs", f'exec {shutil.which("xargs")} --no-run-if-empty "$@"')  # as on macOS
     tree.add_program("tools/cc", "exit 1")
     assert "cannot be built here" in tree.run(BUILD_FAILS="1")
     assert tree.run() == ""
@@ -139,7 +141,9 @@ def test_it_goes_on_if_the_build_tools_cannot_be_downloaded(tree: Tree) -> None:
     tree.add_program("tools/apt-get", "echo E: no network >&2; exit 100")
     printed = tree.run(CC="missing")
     assert "E: no network" in printed and "apt-get install gcc" in printed and tree.builds == 1
-    assert not any((tree.top / ".cache").iterdir())
+    assert "delete .venv/installed-*" in printed and not any((tree.top / ".cache").iterdir())
+    has_headers = Path(sysconfig.get_config_var("INCLUDEPY"), "Python.h").exists()
+    assert ("python3." not in printed.partition("for this build")[0]) == has_headers
 
 
 def test_it_prefers_the_users_python(tree: Tree) -> None:
