@@ -12,7 +12,7 @@ from coordinator.storage.encoding import encode
 from coordinator.transaction import (
     Transaction,
 )
-from quorumlog._protocol.fingerprints import is_retry
+from quorumlog._protocol.identity import Identity, Match
 
 DIGEST_CHARACTERS: Final = 16
 """Long enough that an accidental reuse of an id with other content does not go unnoticed."""
@@ -33,16 +33,16 @@ def _order(request: Transaction) -> str:
     return "" if request.model == "msg" else request.custom_data
 
 
-def is_duplicate(request: Transaction, known: Transaction) -> bool:
-    """Return whether `request` is a duplicate of a known transaction. It may omit the steps."""
-    return request.model == known.model and is_retry(
-        known.fingerprint_hash, request.fingerprint_hash, otherwise=has_same_steps(request, known)
-    )
+def compare(request: Transaction, known: Transaction) -> Match:
+    """Return how `request` is related to the known transaction with its id. It may omit the steps."""
+    if request.model != known.model:
+        return Match.OTHER_USE
+    by_digest = bool(request.digest and known.digest)
+    return _identity(request, by_digest=by_digest).compare(_identity(known, by_digest=by_digest))
 
 
-def has_same_steps(request: Transaction, known: Transaction) -> bool:
-    if request.digest and known.digest:
-        return request.digest == known.digest
-    if not request.branches or not known.branches:
-        return True
-    return request.branches == known.branches and _order(request) == _order(known)
+def _identity(transaction: Transaction, *, by_digest: bool) -> Identity:
+    if by_digest:
+        return Identity(transaction.fingerprint_hash, [transaction.digest])
+    steps = [(transaction.branches, _order(transaction))] if transaction.branches else None
+    return Identity(transaction.fingerprint_hash, steps)

@@ -31,9 +31,8 @@ from coordinator.workflows.store import NOTHING, Applied, WorkflowStore, update_
 from coordinator.workflows.workflow import NotRunning, Workflow
 from quorumlog._protocol import holds, machine
 from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS, FORMAT_DIGESTS, FORMAT_FINGERPRINTS, Entry
-from quorumlog._protocol.fingerprints import is_retry
+from quorumlog._protocol.identity import Identity, Match
 from quorumlog._protocol.machine import Append, ChildEnd, Decision, Lease
-from quorumlog._protocol.starts import share_a_hash
 from quorumlog._protocol.state import Run
 
 MESSAGE_IDS_MAX: Final = 10_000
@@ -172,10 +171,11 @@ class Workflows:
         transaction = request.transaction
         stored = await self._existing(transaction.gid)
         known = stored.transaction
-        stated = known.fingerprint_hash, transaction.fingerprint_hash
+        first = Identity(known.fingerprint_hash, (known.digest, known.canonical_digest))
         digests = transaction.digest, request.digest, transaction.canonical_digest
-        is_same = is_retry(*stated, otherwise=share_a_hash((known.digest, known.canonical_digest), digests))
-        if all(stated) and not (is_same and known.service == worker.service):
+        is_same = Identity(transaction.fingerprint_hash, digests).compare(first) is not Match.OTHER_USE
+        have_fingerprints = known.fingerprint_hash and transaction.fingerprint_hash
+        if have_fingerprints and not (is_same and known.service == worker.service):
             raise IdTaken.of(transaction.gid, "another fingerprint")
         is_own = stored.was_removed or (known.service == worker.service and workflows.call_of(known))
         if known.model == "workflow" and is_same and is_own and known.status.is_final:

@@ -27,6 +27,7 @@ from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.queries import Query
 from coordinator.testing.disk import Disk
 from coordinator.transaction import Branch, CallKey, Result, Status, Transaction
+from quorumlog._protocol.identity import Match
 from tests.support.coordinator import world as world_module
 from tests.support.coordinator.world import (
     RETENTION_S,
@@ -145,8 +146,8 @@ def test_a_message_to_a_topic_is_recognized_when_others_subscribe() -> None:
         Branch("01-02", {"action": "http://b.example"}),
     ]
     known = replace(to("orders"), branches=resolved)
-    assert digests.is_duplicate(to("orders"), known)
-    assert not digests.is_duplicate(to("returns"), known)
+    assert digests.compare(to("orders"), known) is Match.SAME
+    assert digests.compare(to("returns"), known) is Match.OTHER_USE
 
 
 def with_delay(transaction: Transaction, delay_s: int) -> Transaction:

@@ -64,6 +64,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, overload
 from . import recent_tries
 from ._protocol import fingerprints, payload_digests, redeliveries, starts
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
+from ._protocol.identity import Identity, Match
 from ._protocol.redeliveries import ACTION_DONE as ACTION_DONE
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
@@ -180,7 +181,7 @@ class Barrier:
         """They share the column `trans_type`, so that existing tables need no migration. The digest comes
         last, since release 0.7.0 takes everything after the space for it."""
         self._trans_type = check_name("trans_type", trans_type, 45 - len(self._hashes))
-        self._canonical_digest = canonical_digest
+        self._identity = Identity(fingerprint_hash, (digest, canonical_digest) if digest else None)
         if canonical_digest:
             self._hashes = f"~{check_name(starts.CANONICAL_PARAMETER, canonical_digest, 8)}{self._hashes}"
         self._branch_id = check_name("branch_id", branch_id, 128)
@@ -482,8 +483,8 @@ class Barrier:
         older = [kind for each, _, kind, at in found if at < self._restored_unix_s and each not in undone]
         if self._op in _COMPENSATES or self._trans_type in ("tcc", "xa"):
             return redeliveries.BEFORE_RESTORE if older else ""
-        if all(map(self._has_same_payloads, older)):  # then its steps have the same numbers
-            return ""
+        if all(self._identity.has_same_content(_identity_in(kind)) for kind in older):
+            return ""  # its steps have the same numbers
         return payload_digests.reuse_refusal(self._digest, self._op, work_stands=True)
 
     async def _detect_lost_try(self, database: Database, row: _Row | None) -> bool:
@@ -542,14 +543,15 @@ class Barrier:
         done = {op for op, reason, _, _ in found if reason in (op, _UNFINISHED)}
         stands, self.earlier_digest = bool(done) and done.isdisjoint(_COMPENSATES), ""
         for op, _, _, kind in found:
-            if not self._is_same_use(kind):
+            match = self._identity.compare(_identity_in(kind))
+            if match is Match.OTHER_USE:
                 if not await self._rewrite(database, op, kind):  # a standby that lags may have been read
                     raise RuntimeError(
                         f"{gid}, branch {branch_id}: the row of an earlier use of this id has just been"
                         " deleted. Nothing was changed, and it is safe to retry"
                     )
                 raise IdReused(payload_digests.reuse_refusal(self._digest, self._op, work_stands=stands))
-            if stands and not self._has_same_payloads(kind):
+            if stands and match is Match.OTHER_ATTEMPT:
                 self.earlier_digest = kind.partition(" ")[2]
         rows = {op: _Row(reason, answer) for op, reason, answer, _ in found}
         for op, row in rows.items():
@@ -560,18 +562,6 @@ class Barrier:
                 )
         return rows
 
-    def _is_same_use(self, trans_type: str) -> bool:
-        """Return whether a row with this column belongs to the same use of the id as this call."""
-        earlier, matches = trans_type.partition(" ")[0].partition("#")[2], self._has_same_payloads(trans_type)
-        return fingerprints.is_retry(earlier, self._fingerprint_hash, otherwise=matches)
-
-    def _has_same_payloads(self, trans_type: str) -> bool:
-        """Return whether a row with this column has a digest of this call, or either has none."""
-        kind, _, digest = trans_type.partition(" ")
-        kind = kind.partition("#")[0]
-        earlier, own = (digest, kind.partition("~")[2]), (self._digest, self._canonical_digest)
-        return not (digest and self._digest) or starts.share_a_hash(earlier, own)
-
     async def _insert(self, database: Database, op: str, row: _Row, suffix: str = "") -> None:
         kind = self._trans_type[: 45 - len(self._hashes)]  # only people read it, so it gives way
         await database.execute(
@@ -580,6 +570,13 @@ class Barrier:
             f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){suffix}",
             *(*self._key(op), kind + self._hashes, *row, int(time.time())),
         )
+
+
+def _identity_in(trans_type: str) -> Identity:
+    """Return the identity in the column `trans_type`, which is `KIND~CANONICAL#FINGERPRINT DIGEST`."""
+    rest, _, digest = trans_type.partition(" ")
+    rest, _, fingerprint_hash = rest.partition("#")
+    return Identity(fingerprint_hash, (digest, rest.partition("~")[2]) if digest else None)
 
 
 @cache  # once in a process: a program whose tries have no barrier gets here with every confirm

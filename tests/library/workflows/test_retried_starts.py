@@ -19,6 +19,7 @@ from coordinator.storage import keys, records
 from quorumlog import NeedsAttention, Rejected, Run, Unavailable, answer_call, create_table
 from quorumlog._protocol import starts
 from quorumlog._protocol.entries import FORMAT_DIGESTS
+from quorumlog._protocol.identity import Identity
 from quorumlog.http import Reply
 from quorumlog.workflows.service_client import Call
 from tests.library.workflows.operators import set_format
@@ -107,7 +108,8 @@ def fields_of(annotation, *args, **kwargs) -> dict[str, str]:
 
 
 def are_same(*both: dict[str, str]) -> bool:
-    return starts.share_a_hash(*((each["fingerprint"], each.get("canonical_hash", "")) for each in both))
+    first, second = (Identity("", (each["fingerprint"], each.get("canonical_hash", ""))) for each in both)
+    return first.has_same_content(second)
 
 
 @pytest.mark.parametrize(

@@ -17,9 +17,10 @@ dictionary:
 What else both sides use:
 
     answers         what the response of a participant means
-    payload_digests tells a retry from another use of the same id
-    fingerprints    does so by what the program states, instead of its payloads
-    starts          the hashes that do so for a workflow
+    identity        tells a retry from another use of the same id
+    payload_digests the hashes by which it compares payloads
+    fingerprints    those of what the program states instead
+    starts          those of a workflow's arguments
     redeliveries    how a barrier reports an attempt that the cluster does not know
     headers         checks and merges the headers of calls
     signing         signs and verifies calls, in the format of webhooks

@@ -43,8 +43,3 @@ def read_hash(fields: Fields) -> str:
     if value and not _HASH.fullmatch(value):
         raise BadRequest(f"{FIELD} must be {HASH_CHARACTERS} lowercase hexadecimal digits")
     return value
-
-
-def is_retry(earlier: str, later: str, *, otherwise: bool) -> bool:
-    """Return whether two uses of an id have the same hash, or `otherwise` if either has none."""
-    return earlier == later if earlier and later else otherwise

@@ -11,7 +11,7 @@ other. The field `fingerprint` is unrelated to the argument of that name, which 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final
 
@@ -36,8 +36,3 @@ WITH_FINGERPRINT: Final = "start_with_fingerprint"
 def hash_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Return a hash of parsed JSON that does not depend on the order of keys."""
     return sha256(json.dumps([args, kwargs], sort_keys=True).encode()).hexdigest()[:32]
-
-
-def share_a_hash(earlier: Iterable[str], later: Iterable[str]) -> bool:
-    """Return whether two starts have a hash in common. "" stands for none."""
-    return any({*earlier} & {*later})

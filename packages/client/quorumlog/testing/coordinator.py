@@ -18,6 +18,7 @@ from .._protocol import commands, fingerprints, machine, payload_digests, respon
 from .._protocol.entries import FORMAT
 from .._protocol.errors import HTTP_STATUSES, BadRequest, Conflict, CoordinatorError, IdTaken, NotFound
 from .._protocol.fields import Fields
+from .._protocol.identity import Identity, Match
 from .._protocol.limits import REASON_CHARACTERS_MAX
 from .._protocol.locks import Locks
 from .._protocol.machine import ChildEnd, Decision, Functions, Lease, Now
@@ -179,14 +180,11 @@ class Coordinator:
             self._announce()
         if (record.service, record.run.function) != (service, run.function):
             raise IdTaken.of(gid)
-        first = record.start
-        stated = [each.get(fingerprints.FIELD, "") for each in (first, command)]
-        hashes = [(each["fingerprint"], each.get(starts.CANONICAL_HASH, "")) for each in (first, command)]
-        is_same = starts.share_a_hash(*hashes) or first["arguments"] == arguments
-        if not fingerprints.is_retry(*stated, otherwise=is_same):
-            if all(stated):
+        first, own = _identity(record.start), _identity(command)
+        if own.compare(first) is Match.OTHER_USE:
+            if first.fingerprint_hash and own.fingerprint_hash:
                 raise IdTaken.of(gid, "another fingerprint")
-            return responses.taken(first["arguments"])
+            return responses.taken(record.start["arguments"])
         record.run = record.run._replace(parent=record.run.parent or parent)
         return self._claim(record, worker)
 
@@ -345,3 +343,8 @@ def _rejecting(gid: str) -> Iterator[None]:
         yield
     except CoordinatorError as error:
         raise Rejected(gid, str(error)) from None
+
+
+def _identity(start: Answer) -> Identity:
+    forms = start["fingerprint"], start.get(starts.CANONICAL_HASH, ""), start["arguments"]
+    return Identity(start.get(fingerprints.FIELD, ""), forms)
