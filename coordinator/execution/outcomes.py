@@ -19,6 +19,7 @@ from coordinator.models import Model
 from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Options, Result, Transaction
 from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
 from quorumlog._protocol.hints import tx_command
+from quorumlog._protocol.refusals import Refusal
 
 BACKOFF_MS_MAX: Final = 300_000
 """The limit of the exponential backoff. A `retry_interval` above it is used as it is, and does not grow."""
@@ -107,10 +108,11 @@ def record(
     call.running_since = None
     call.is_write_ahead = False
     status = CallStatus.SUCCEED if result is Result.DONE else CallStatus.PREPARED
-    is_reuse = result is Result.REFUSED and reused_ids.is_refusal(transaction, detail)
-    if is_reuse:
-        status = reused_ids.refuse(transaction, key, detail)
-    elif result is Result.REFUSED and key.op in model.REFUSABLE_OPS:
+    refusal = Refusal.parse(detail) if result is Result.REFUSED else None
+    is_reuse = refusal is not None and reused_ids.is_reuse(transaction, refusal)
+    if refusal and is_reuse:
+        status = reused_ids.refuse(transaction, key, refusal)
+    elif refusal and key.op in model.REFUSABLE_OPS:
         # A sender has reported earlier work, of which a check-back without our handler says nothing.
         is_held = transaction.model == "msg" and transaction.last_error
         status = CallStatus.PREPARED if is_held else CallStatus.FAILED
@@ -130,10 +132,10 @@ def record(
         if result not in (Result.ONGOING, Result.LOST):  # neither is a failure of the participant
             call.failures += 1
         call.retry_at = retry_at(call, transaction.options, now, random)
-        if result is Result.REFUSED and transaction.model in TWO_PHASE and not is_reuse:
-            if CONFLICT in detail:
+        if refusal and transaction.model in TWO_PHASE and not is_reuse:
+            if refusal.is_conflict:
                 transaction.last_error = _describe_conflict(transaction, key)
-            elif LOST_BRANCH in detail:
+            elif refusal.is_lost_branch:
                 transaction.last_error = _describe_loss(transaction, key)
 
 

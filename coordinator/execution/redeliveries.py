@@ -14,8 +14,8 @@ from quorumlog._protocol.redeliveries import (
     CAN_LOOK_UP_PARAMETER,
     LOOKED_UP_OPS,
     RESTORED_PARAMETER,
-    earlier_digest_in,
 )
+from quorumlog._protocol.refusals import Refusal
 
 
 def add_parameters(request: Request, transaction: Transaction) -> None:
@@ -44,7 +44,7 @@ def receive(transaction: Transaction, key: CallKey, answer: Answer) -> Result:
     if key.op not in LOOKED_UP_OPS or answer.digest != transaction.payload_digest:
         return answer.result
     if answer.result is Result.REFUSED and not transaction.earlier_digest:
-        reported = earlier_digest_in(answer.detail, transaction.payload_digest)
+        reported = Refusal.parse(answer.detail).earlier_digest(transaction.payload_digest)
         if reported and not _has_concurrent_success(transaction, key):
             transaction.earlier_digest = reported
     return Result.LOST if transaction.earlier_digest else answer.result

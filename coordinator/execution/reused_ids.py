@@ -19,37 +19,36 @@ from __future__ import annotations
 
 from coordinator.models.message import CHECK_BACK
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
-from quorumlog._protocol.answers import NO_RECORD
 from quorumlog._protocol.hints import tx_command
-from quorumlog._protocol.payload_digests import ID_REUSED, NO_WORK_STANDS, WORK_STANDS, is_reuse_refusal
-from quorumlog._protocol.redeliveries import BEFORE_RESTORE, LOOKED_UP_OPS
+from quorumlog._protocol.redeliveries import LOOKED_UP_OPS
+from quorumlog._protocol.refusals import BEFORE_RESTORE, ID_REUSED, NO_WORK_STANDS, WORK_STANDS, Refusal
 
 
-def is_refusal(transaction: Transaction, detail: str) -> bool:
-    """Return whether the text of a refusal says that another transaction has had this id."""
+def is_reuse(transaction: Transaction, refusal: Refusal) -> bool:
+    """Return whether a refusal says that another transaction has had this id."""
     if transaction.model == "tcc":  # each branch has its own digest
-        return ID_REUSED in detail
-    if transaction.restored_unix_s and transaction.status is Status.ABORTING and BEFORE_RESTORE in detail:
+        return refusal.is_id_reused
+    if transaction.restored_unix_s and transaction.status is Status.ABORTING and refusal.is_before_restore:
         return True
     earlier = transaction.earlier_digest
-    if earlier and (NO_RECORD in detail or is_reuse_refusal(detail, earlier)):
+    if earlier and (refusal.has_no_record or refusal.is_reuse(earlier)):
         return True
-    return is_reuse_refusal(detail, transaction.payload_digest)
+    return refusal.is_reuse(transaction.payload_digest)
 
 
-def refuse(transaction: Transaction, key: CallKey, detail: str) -> CallStatus:
+def refuse(transaction: Transaction, key: CallKey, refusal: Refusal) -> CallStatus:
     """Handle such a refusal before it is recorded. Return the new status of the call."""
     if transaction.earlier_digest and key.op in LOOKED_UP_OPS:
-        _flag_look_up(transaction, key, detail)
+        _flag_look_up(transaction, key, refusal)
         return CallStatus.PREPARED
     is_step = transaction.model == "saga" and key.op in ("action", "compensate")
     if not is_step or (transaction.status is Status.SUBMITTED and _may_compensate(transaction, key)):
-        _flag(transaction, key, detail, can_roll_back=is_step)
+        _flag(transaction, key, refusal, can_roll_back=is_step)
         return CallStatus.PREPARED
-    if NO_WORK_STANDS not in detail and not _has_operator_decided(transaction, key):
-        _flag(transaction, key, detail)
+    if not refusal.no_work_stands and not _has_operator_decided(transaction, key):
+        _flag(transaction, key, refusal)
         if not transaction.status.is_final:
-            transaction.status, transaction.rollback_reason = Status.ABORTING, _finding(detail)
+            transaction.status, transaction.rollback_reason = Status.ABORTING, _finding(refusal)
     if key.op == "compensate":
         return CallStatus.SUCCEED  # this saga has nothing to undo there
     transaction.calls[CallKey(key.branch_id, "compensate")] = Call(CallStatus.SUCCEED)
@@ -60,28 +59,29 @@ def hold_message(transaction: Transaction, reason: str) -> bool:
     """Flag a message whose sender aborts it because earlier work stands. Return whether it must wait."""
     if transaction.model != "msg":
         return False
-    if is_refusal(transaction, reason) and NO_WORK_STANDS not in reason:
-        _flag(transaction, CHECK_BACK, reason)
+    refusal = Refusal.parse(reason)
+    if is_reuse(transaction, refusal) and not refusal.no_work_stands:
+        _flag(transaction, CHECK_BACK, refusal)
     return bool(transaction.last_error)
 
 
-def _flag(transaction: Transaction, key: CallKey, detail: str, *, can_roll_back: bool = False) -> None:
+def _flag(transaction: Transaction, key: CallKey, refusal: Refusal, *, can_roll_back: bool = False) -> None:
     """Tell an operator of such a refusal, and what to do."""
     if not transaction.status.is_final:
         stop, rollback = (tx_command(verb, "ID", options="--reason TEXT") for verb in ("stop", "rollback"))
         transaction.last_error = (
-            f"{key}: {_finding(detail)}. Check what each participant has done, and run `{stop}`"
+            f"{key}: {_finding(refusal)}. Check what each participant has done, and run `{stop}`"
             + f", or `{rollback}` to compensate the other steps" * can_roll_back
         )
 
 
-def _flag_look_up(transaction: Transaction, key: CallKey, detail: str) -> None:
+def _flag_look_up(transaction: Transaction, key: CallKey, refusal: Refusal) -> None:
     """Tell an operator that the earlier attempt has not done a step, unless it may have done its fallback."""
     branch = transaction.branch(key.branch_id)
     if transaction.status.is_final or (key.op == "then" and branch and "instead" in branch.urls):
         return
     done = tx_command("done", "ID", str(key), options="--reason TEXT")
-    if WORK_STANDS in detail:
+    if refusal.work_stands:
         advice = "A retry has done it with its own payload. Correct that by hand to the first values"
     else:
         advice = "Check the participant, do the step by hand with that attempt's values"
@@ -91,11 +91,11 @@ def _flag_look_up(transaction: Transaction, key: CallKey, detail: str) -> None:
     )
 
 
-def _finding(detail: str) -> str:
-    if BEFORE_RESTORE in detail:
+def _finding(refusal: Refusal) -> str:
+    if refusal.is_before_restore:
         return BEFORE_RESTORE
-    said = (text for text in (WORK_STANDS, NO_WORK_STANDS) if text in detail)
-    return f"its {ID_REUSED} with another payload; {next(said, 'earlier work stands, unless it was undone')}"
+    otherwise = NO_WORK_STANDS if refusal.no_work_stands else "earlier work stands, unless it was undone"
+    return f"its {ID_REUSED} with another payload; {WORK_STANDS if refusal.work_stands else otherwise}"
 
 
 def _has_operator_decided(saga: Transaction, key: CallKey) -> bool:

@@ -11,9 +11,8 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.printable import printable
-from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
 from quorumlog._protocol.holds import CONTRADICTED, ROLLBACK_HELD, UNCHECKED
-from quorumlog._protocol.payload_digests import ID_REUSED
+from quorumlog._protocol.refusals import Refusal
 from quorumlog_cli.console.format import ago, clock, columns, duration, parse_time, short, until
 from quorumlog_cli.tx import workflow_story
 from quorumlog_cli.tx.client import Json
@@ -191,7 +190,7 @@ def next_event(transaction: Json, now: datetime) -> str:
             return f"resumes when a worker of {short(runs_in['service'])} can run it"
         host = f", on {short(runs_in['host'])}" if runs_in.get("host") else ""
         return f"runs in worker {short(runs_in['process'])} of {short(runs_in['service'])}{host}"
-    if ID_REUSED in (transaction.get("attention") or ""):
+    if Refusal.parse(transaction.get("attention") or "").is_id_reused:
         return "waits for an operator"
     open_calls = [call for call in transaction.get("calls", ()) if call["status"] == "prepared"]
     running = [_name(call) for call in open_calls if call["running"]]
@@ -232,11 +231,12 @@ def who_acts(transaction: Json, cluster: Json | None) -> str:
             if wait["type"] in ("event", "message"):
                 return f"whoever sends the {wait['type']} {short(wait['name'] or '')}".rstrip()
         return "nobody: the service continues by itself"
-    if CONFLICT in transaction["attention"]:
+    refusal = Refusal.parse(transaction["attention"])
+    if refusal.is_conflict:
         return "an operator: no retry can resolve the conflict"
-    if ID_REUSED in transaction["attention"]:
+    if refusal.is_id_reused:
         return "an operator: no retry can make the participant do the work"
-    if LOST_BRANCH in transaction["attention"]:
+    if refusal.is_lost_branch:
         return "whoever runs the participant's database: no retry can bring the branch back"
     if transaction["attention"]:
         host = short(_host(_failing_url(transaction)))

@@ -66,6 +66,7 @@ from ._protocol import fingerprints, payload_digests, redeliveries, starts
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
 from ._protocol.identity import Identity, Match
 from ._protocol.redeliveries import ACTION_DONE as ACTION_DONE
+from ._protocol.refusals import BEFORE_RESTORE, Refusal, attempt_refusal, reuse_refusal
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
 from .databases.base import SEND_WARNINGS
@@ -106,8 +107,8 @@ class IdReused(Refused):
     """Internal: the barrier has rows of an earlier transaction with the same id and another payload."""
 
     @property
-    def work_stands(self) -> bool:
-        return payload_digests.WORK_STANDS in str(self)
+    def refusal(self) -> Refusal:
+        return Refusal.parse(str(self))
 
 
 class _Row(NamedTuple):
@@ -300,7 +301,7 @@ class Barrier:
             try:
                 return await self.was_committed_on(database)
             except IdReused as error:
-                if redeliveries.earlier_digest_in(str(error), self._digest):
+                if error.refusal.earlier_digest(self._digest):
                     raise  # True would deliver other payloads than those of the commit, and False none
                 return False
 
@@ -317,14 +318,14 @@ class Barrier:
             try:
                 row = (await message._rows(database)).get("msg")
             except IdReused as error:
-                return error if error.work_stands else False  # it counts only after the commit
+                return error if error.refusal.work_stands else False  # it counts only after the commit
             if row is None:
                 suffix = f" RETURNING {SEND_WARNINGS}" if database.is_postgres else ""
                 await message._insert(database, "msg", _Row("rollback"), suffix)
             else:
                 await message.rewrite(database)
             if message.earlier_digest and self._can_look_up:
-                return IdReused(redeliveries.attempt_refusal(self._digest, message.earlier_digest))
+                return IdReused(attempt_refusal(self._digest, message.earlier_digest))
             return row is not None and row.reason == "msg"
 
         if isinstance(answer := await transact(database, look), IdReused):
@@ -419,7 +420,7 @@ class Barrier:
         try:
             rows = await self._rows(database)
         except IdReused as error:
-            if self._op in _COMPENSATES and (not error.work_stands or self._trans_type == "workflow"):
+            if self._op in _COMPENSATES and (not error.refusal.work_stands or self._trans_type == "workflow"):
                 return _Row(self._op)  # its action was refused too
             return self._reused(str(error))
         if refusal := self._refusal_of_other_attempt(rows):
@@ -464,10 +465,10 @@ class Barrier:
             return ""
         if self._op in redeliveries.LOOKED_UP_OPS and self._op in rows:
             is_reported = self._can_look_up and not self._is_action_done
-            return redeliveries.attempt_refusal(self._digest, self.earlier_digest) if is_reported else ""
+            return attempt_refusal(self._digest, self.earlier_digest) if is_reported else ""
         if ("confirm" if self._op == "try" else self._op) in rows:  # no work is left that needs the payload
             return ""
-        return payload_digests.reuse_refusal(self._digest, self._op, work_stands=True)
+        return reuse_refusal(self._digest, self._op, work_stands=True)
 
     async def refusal_after_restore(self, database: Database) -> str:
         """Internal: return why a first call could repeat or undo work from before a restore; "" if not."""
@@ -482,10 +483,10 @@ class Barrier:
         undone = {branch_id for branch_id, op, _, _ in found if op in _COMPENSATES}
         older = [kind for each, _, kind, at in found if at < self._restored_unix_s and each not in undone]
         if self._op in _COMPENSATES or self._trans_type in ("tcc", "xa"):
-            return redeliveries.BEFORE_RESTORE if older else ""
+            return BEFORE_RESTORE if older else ""
         if all(self._identity.has_same_content(_identity_in(kind)) for kind in older):
             return ""  # its steps have the same numbers
-        return payload_digests.reuse_refusal(self._digest, self._op, work_stands=True)
+        return reuse_refusal(self._digest, self._op, work_stands=True)
 
     async def _detect_lost_try(self, database: Database, row: _Row | None) -> bool:
         """Return whether the try is known to be lost. Record that, so that all processes refuse a retry."""
@@ -550,7 +551,7 @@ class Barrier:
                         f"{gid}, branch {branch_id}: the row of an earlier use of this id has just been"
                         " deleted. Nothing was changed, and it is safe to retry"
                     )
-                raise IdReused(payload_digests.reuse_refusal(self._digest, self._op, work_stands=stands))
+                raise IdReused(reuse_refusal(self._digest, self._op, work_stands=stands))
             if stands and match is Match.OTHER_ATTEMPT:
                 self.earlier_digest = kind.partition(" ")[2]
         rows = {op: _Row(reason, answer) for op, reason, answer, _ in found}

@@ -42,7 +42,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from ._protocol.answers import LOST_BRANCH
-from ._protocol.payload_digests import WORK_STANDS
+from ._protocol.refusals import WORK_STANDS
 from .barrier import Barrier, Json, conflict, parameter
 from .databases import Database, Source, Work, open_database, transact
 from .databases.prepared import Prepared, prepared

@@ -17,6 +17,7 @@ dictionary:
 What else both sides use:
 
     answers         what the response of a participant means
+    refusals        the verdict of a barrier in such a response
     identity        tells a retry from another use of the same id
     payload_digests the hashes by which it compares payloads
     fingerprints    those of what the program states instead

@@ -27,11 +27,6 @@ PARAMETER: Final = "quorumlog_digest"
 FIELD: Final = "payload_digest"
 """The field that has it in requests, records and claims."""
 FORMAT: Final = re.compile(r"[0-9a-f]{8}")
-ID_REUSED: Final = "id was used before"
-"""Part of each message about a second use, by which `tx show` recognizes it."""
-WORK_STANDS: Final = "earlier work under this id stands, and is not undone"
-NO_WORK_STANDS: Final = "no earlier work stands at this participant"
-"""What a barrier says about the first use. That of release 0.7.0 says neither, so work may stand."""
 PARSED_CHARACTERS_MAX: Final = 32_768
 """For all payloads of a saga or message. Parsing this much blocks the coordinator for about a millisecond."""
 
@@ -87,25 +82,6 @@ def read_digest(fields: Fields, gid: str, calls: Iterable[tuple[str, str]]) -> s
     if digest or "fingerprint" in fields.names:  # only an earlier library starts a workflow with that alone
         return digest
     return payload_digest(gid, calls)
-
-
-def reuse_refusal(digest: str, op: str, *, work_stands: bool) -> str:
-    """Return the message with which a barrier refuses a call whose id it knows with another digest.
-
-    It quotes the call's digest, so it is not mistaken for a refusal that a nested transaction has passed on.
-    """
-    # Release 0.7.0 recognizes a refused action only if "use a new id" follows, and would compensate it.
-    advice = ": use a new id only for additional work" if op == "action" else ""
-    return f"{WORK_STANDS if work_stands else NO_WORK_STANDS}; {_reuse(digest)}{advice}"
-
-
-def is_reuse_refusal(text: str, digest: str) -> bool:
-    """Return whether a participant's message is that refusal, for a call with this digest."""
-    return bool(digest) and _reuse(digest) in text
-
-
-def _reuse(digest: str) -> str:
-    return f"this {ID_REUSED} with another payload than {digest}"
 
 
 def is_left_out(name: str) -> bool:

@@ -10,12 +10,9 @@ carry the time of the restore, and a barrier does not undo or repeat older work.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Final
 from urllib.parse import parse_qsl, urlencode
-
-from .payload_digests import ID_REUSED, WORK_STANDS, is_reuse_refusal, reuse_refusal
 
 ACTION_DONE: Final = "action_done"
 """The query parameter with which a caller says that a step's action has succeeded, and must not run now."""
@@ -23,7 +20,7 @@ LOOKED_UP_OPS: Final = frozenset({"action", "then", "instead", "msg"})
 
 CAN_LOOK_UP_PARAMETER: Final = "quorumlog_can_look_up"
 CAN_LOOK_UP_FIELD: Final = "can_look_up"
-"""1 if the caller understands `attempt_refusal`. Release 0.8.0 does not, and gets the recorded result."""
+"""1 if the caller understands that refusal. Release 0.8.0 does not, and gets the recorded result."""
 RESTORED_PARAMETER: Final = "quorumlog_restored"
 RESTORED_FIELD: Final = "restored_unix_s"
 """When the cluster was resumed after a restore."""
@@ -36,10 +33,6 @@ COMMITTED_FIELD: Final = "committed_digest"
 
 UNDECIDED_ATTEMPT: Final = "an earlier attempt with other payloads is undecided"
 """How the response to such a prepare of a message begins. Its status is 425, which older clients retry."""
-BEFORE_RESTORE: Final = f"its {ID_REUSED} the cluster was restored; {WORK_STANDS}"
-"""The message with which a barrier refuses to undo or repeat that work."""
-
-_ATTEMPT: Final = "; the same fingerprint had "
 
 
 def query_and_headers(params: Mapping[str, str], *, is_signed: bool) -> tuple[dict[str, str], dict[str, str]]:
@@ -55,14 +48,3 @@ def header_parameters(headers: Mapping[str, str]) -> dict[str, str]:
         headers = {name.lower(): value for name, value in headers.items()}
     text = headers.get(HEADER)
     return {name: value for name, value in parse_qsl(text) if name in HEADER_PARAMETERS} if text else {}
-
-
-def attempt_refusal(digest: str, earlier: str) -> str:
-    """Return the message with which a barrier says that the attempt with the digest `earlier` did a step."""
-    return f"{reuse_refusal(digest, '', work_stands=True)}{_ATTEMPT}{earlier}"
-
-
-def earlier_digest_in(text: str, digest: str) -> str:
-    """Return the digest that such a message names, if it refuses a call with `digest`; otherwise ""."""
-    found = re.search(f"{_ATTEMPT}([0-9a-f]{{8}})", text)
-    return found[1] if found and is_reuse_refusal(text, digest) else ""

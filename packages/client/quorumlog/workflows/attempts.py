@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._protocol.entries import Entry
 from .._protocol.hints import tx_command
-from .._protocol.payload_digests import is_reuse_refusal
 from .._protocol.redaction import redact
+from .._protocol.refusals import Refusal
 from ..databases import WrongUse
 from ..errors import Refused, RolledBack, Stopped
 from ..tracing import has_tracer, span
@@ -221,11 +221,12 @@ class Attempts:
                 raise
             if isinstance(error, Stopped):  # nothing was compensated, so this is no refusal
                 return stopped_fields(error)
-            if is_reuse_refusal(str(error), self.execution.payload_digest):
+            refusal = Refusal.parse(str(error))
+            if refusal.is_reuse(self.execution.payload_digest):
                 # A rollback could undo the first use's work, through steps that took this for a duplicate.
                 stop = tx_command("stop", self.execution.gid, options="--reason TEXT")
                 raise Held(_ID_REUSED.format(step=redact(step), id=self.operation.id, stop=stop)) from None
-            check_refusal(self.execution, self.operation.entry, error)
+            check_refusal(self.execution, self.operation.entry, refusal)
             is_child = is_call_of_workflow(self.operation.entry)  # all attempts have asked the same one
             is_unsure = (is_unsure and not is_child) or self._is_interrupted
             undo = self.operation.entry.undo * is_unsure

@@ -10,12 +10,11 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
 
 from .._protocol import payload_digests, starts
-from .._protocol.answers import NO_RECORD
 from .._protocol.entries import Entry
 from .._protocol.hints import tx_command
-from .._protocol.payload_digests import ID_REUSED, is_reuse_refusal
 from .._protocol.redaction import redact
-from .._protocol.redeliveries import ACTION_DONE, BEFORE_RESTORE, RESTORED_PARAMETER, earlier_digest_in
+from .._protocol.redeliveries import ACTION_DONE, RESTORED_PARAMETER
+from .._protocol.refusals import ID_REUSED, Refusal
 from .._protocol.state import ROLLBACK
 from ..errors import Refused
 from .restores import held_rollback
@@ -68,16 +67,16 @@ class Redelivery:
         except Refused as error:
             if step.entry.type not in _WITH_BARRIER:
                 raise
-            text, digest = str(error), self._claimed.get(payload_digests.FIELD, "")
-            if is_undo and BEFORE_RESTORE in text:
+            refusal, digest = Refusal.parse(str(error)), self._claimed.get(payload_digests.FIELD, "")
+            if is_undo and refusal.is_before_restore:
                 raise held_rollback(self._gid, f"It waits to compensate step {step.id}") from None
-            if is_undo and is_reuse_refusal(text, digest):
+            if is_undo and refusal.is_reuse(digest):
                 raise self.held(f"{_named(step)} was not compensated") from None
-            if earlier and is_reuse_refusal(text, earlier):
+            if refusal.is_reuse(earlier):
                 raise self.held(f"{_named(step)} may have run with the new arguments") from None
-            if earlier and NO_RECORD in text:
+            if earlier and refusal.has_no_record:
                 raise self.held(f"{_named(step)} was not done by that attempt") from None
-            if earlier or not (reported := earlier_digest_in(text, digest)):
+            if earlier or not (reported := refusal.earlier_digest(digest)):
                 raise
             self.earlier_digest = self.earlier_digest or reported
             return await self.attempt(step, call, is_undo=is_undo)

@@ -13,12 +13,12 @@ from contextvars import Context
 from itertools import count
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
-from .._protocol.answers import COMPENSATED, NO_RECORD
 from .._protocol.backoff import backoff_s
 from .._protocol.entries import Entry
 from .._protocol.hints import tx_command
 from .._protocol.holds import CONTRADICTED, ROLLBACK_HELD, UNCHECKED
 from .._protocol.redaction import redact
+from .._protocol.refusals import Refusal
 from .._protocol.state import ROLLBACK
 from ..errors import Refused
 from .signals import Held
@@ -62,9 +62,9 @@ async def check_barriers(execution: Execution, undone: Container[str]) -> None:
         )
 
 
-def check_refusal(execution: Execution, step: Entry, refusal: Exception) -> None:
+def check_refusal(execution: Execution, step: Entry, refusal: Refusal) -> None:
     """Raise Held if a barrier refuses a step because the original cluster has undone it."""
-    if step.type in ("transaction", "post") and COMPENSATED in str(refusal):
+    if step.type in ("transaction", "post") and refusal.is_compensated:
         check_rollback(execution, f"{_named(step)}, {_FINDINGS['undone']}, and so is refused")
 
 
@@ -89,8 +89,10 @@ async def _ask(execution: Execution, step: Entry, look_up: Callable[[], Awaitabl
                 await look_up()
             break
         except Exception as error:
-            if isinstance(error, Refused) and (COMPENSATED in str(error) or NO_RECORD in str(error)):
-                return "undone" if COMPENSATED in str(error) else "missing"
+            if isinstance(error, Refused):
+                refusal = Refusal.parse(str(error))
+                if refusal.is_compensated or refusal.has_no_record:
+                    return "undone" if refusal.is_compensated else "missing"
             if failures >= execution.attempts_max:
                 execution.health.flag(
                     UNCHECKED,
