@@ -35,7 +35,7 @@ class AlreadyDecided(Conflict):
 
 
 class UndecidedAttempt(CoordinatorError):
-    """A message is prepared with the same fingerprint and other payloads. Its sender may still commit."""
+    """A message is prepared with the same fingerprint and other payloads, which may be those that commit."""
 
     is_retryable = True
 

@@ -20,7 +20,7 @@ _COMPENSATIONS: Final = {"action": "compensate"}
 
 
 def skip(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
-    if key == CHECK_BACK:
+    if key.op == CHECK_BACK.op:
         raise Conflict(
             f"transaction {transaction.gid} would be sent, though its sender may not have committed. If it"
             f" has, mark {key} as done. If it has not, stop the transaction"

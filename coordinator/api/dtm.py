@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, TypeAlias
 
@@ -20,7 +21,7 @@ from coordinator.api.rules import Rule
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Unavailable
 from coordinator.storage.digests import digest
-from coordinator.transaction import TWO_PHASE, Result, Status, Transaction
+from coordinator.transaction import TWO_PHASE, Branch, Result, Status, Transaction
 from quorumlog._protocol import fingerprints, payload_digests, redeliveries
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 from quorumlog._protocol.redaction import redact, redact_url
@@ -84,9 +85,13 @@ class Transactions:
                 "query_prepared is missing: the coordinator asks there whether the sender has committed"
             )
         await self._complete(transaction, request)
-        await self._coordinator.prepare(transaction, request.scope)
-        restored = transaction.restored_unix_s
-        return {redeliveries.RESTORED_FIELD: restored} if restored else {}
+        accepts_digest = body.flag(redeliveries.ACCEPTS_DIGEST_FIELD)
+        await self._coordinator.prepare(transaction, request.scope, accepts_digest=accepts_digest)
+        fields = {
+            redeliveries.RESTORED_FIELD: transaction.restored_unix_s,
+            payload_digests.FIELD: accepts_digest and transaction.payload_digest,
+        }
+        return {name: value for name, value in fields.items() if value}
 
     async def _submit(self, body: Fields, request: Request) -> dict[str, Any]:
         if body.text("trans_type") == "workflow":
@@ -122,19 +127,28 @@ class Transactions:
         return {}
 
     async def _complete(self, transaction: Transaction, request: Request) -> None:
-        """Add the digest and the trace context of the request, and expand the topics of a new message to
-        their subscribers. A message that is already stored keeps its steps."""
+        """Add the digest and the trace context of the request, and expand the topics of a message to their
+        subscribers. If that is impossible or needless and the message is stored, leave its steps out."""
         transaction.digest, transaction.trace = digest(transaction), read_trace(request.headers)
         branches = transaction.branches
         if transaction.model != "msg" or (branches and not any(map(topics.names_topic, branches))):
             return
-        if await self._coordinator.get(transaction.gid) is not None:
-            transaction.branches = []
+        stored = await self._coordinator.get(transaction.gid)
+        if stored is None:
+            transaction.branches = await self._resolved_steps(transaction)
             return
-        bodies.check_new_message(transaction)
+        steps = []
+        if stored.status is Status.PREPARED and stored.digest != transaction.digest:
+            with suppress(BadRequest):  # the stored attempt may have committed, which a retry must learn
+                steps = await self._resolved_steps(transaction)
+        transaction.branches = steps
+
+    async def _resolved_steps(self, message: Transaction) -> list[Branch]:
+        bodies.check_new_message(message)
         known = {topic.name: topic.urls for topic in await self._coordinator.topics()}
-        transaction.branches = topics.resolve(branches, known)
-        bodies.check_limits(transaction.branches)
+        steps = topics.resolve(message.branches, known)
+        bodies.check_limits(steps)
+        return steps
 
     async def _wait(self, transaction: Transaction, spent_s: float) -> None:
         """Return once the transaction has succeeded, though `then` calls may still follow. Raises RolledBack,

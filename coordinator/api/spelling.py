@@ -38,7 +38,7 @@ DTM_FIELDS: Final = _names(
     "gid trans_type steps payloads query_prepared tags timeout_to_fail request_timeout retry_interval"
     " retry_limit branch_headers passthrough_headers wait_result concurrent protocol custom_data"
     " branch_id confirm cancel url data op status rollback_reason req_extra payload_digest fingerprint_hash"
-    " committed_digest"
+    " committed_digest accepts_digest"
 )
 """The fields of all of DTM's requests, since its clients send the same object to each endpoint."""
 _IGNORED: Final = _names("try dtm id retry_count bin_payloads branch_prefix sub_branch_id call_digests")

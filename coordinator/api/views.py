@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple, Protocol, TypeAlias
 
 from coordinator.coordinator import why_irreversible
-from coordinator.models.message import CHECK_BACK
+from coordinator.models.message import CHECK_BACKS
 from coordinator.models.workflow import NEVER
 from coordinator.participants import Participant
 from coordinator.runtime import State
@@ -179,8 +179,9 @@ def details(
 ) -> Json:
     """Return everything about a transaction."""
     rows = list(_rows(transaction))
-    if check_back := transaction.calls.get(CHECK_BACK):
-        rows.insert(0, _Row(CHECK_BACK, redact_url(transaction.url(CHECK_BACK)), "", check_back))
+    for key in reversed(CHECK_BACKS):
+        if check_back := transaction.calls.get(key):
+            rows.insert(0, _Row(key, redact_url(transaction.url(key)), "", check_back))
     calls = []
     for key, url, payload, call in rows:
         retry_at = call.retry_at if call.status is CallStatus.PREPARED and not call.is_running else 0

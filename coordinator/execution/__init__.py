@@ -9,6 +9,7 @@ calls               a runner's calls in flight
 outcomes            what a call changes in its transaction, and the backoff before a retry
 reused_ids          what follows when a barrier knows the id from another transaction
 redeliveries        looks up the steps of an earlier attempt with other payloads
+message_attempts    gives a message the payloads of the attempt that commits
 retention           removes finished transactions
 trimming            frees space in a full etcd, where retention cannot run
 model_index         repairs an index after an upgrade from release 0.2.0

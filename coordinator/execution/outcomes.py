@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Sequence
 from random import Random
 from typing import Final
 
-from coordinator.execution import reused_ids
+from coordinator.execution import message_attempts, reused_ids
 from coordinator.models import Model
 from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Options, Result, Transaction
 from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
@@ -110,7 +110,9 @@ def record(
     status = CallStatus.SUCCEED if result is Result.DONE else CallStatus.PREPARED
     refusal = Refusal.parse(detail) if result is Result.REFUSED else None
     is_reuse = refusal is not None and reused_ids.is_reuse(transaction, refusal)
-    if refusal and is_reuse:
+    if key in message_attempts.FURTHER_CHECK_BACKS:
+        status = message_attempts.receive(transaction, key, result)
+    elif refusal and is_reuse:
         status = reused_ids.refuse(transaction, key, refusal)
     elif refusal and key.op in model.REFUSABLE_OPS:
         # A sender has reported earlier work, of which a check-back without our handler says nothing.

@@ -7,6 +7,7 @@ report is stored with the outcome of its call, so after a crash the barrier repo
 
 from __future__ import annotations
 
+from coordinator.execution import message_attempts
 from coordinator.participants import Answer, Request
 from coordinator.transaction import CallKey, CallStatus, Result, Transaction
 from quorumlog._protocol.redeliveries import (
@@ -20,6 +21,9 @@ from quorumlog._protocol.refusals import Refusal
 
 def add_parameters(request: Request, transaction: Transaction) -> None:
     """Add to a request what its barrier needs to recognize an earlier attempt."""
+    if transaction.attempt_digests:
+        message_attempts.address(request)
+        return
     if transaction.earlier_digest:
         request.fingerprint_hash = ""  # so that a barrier of any release compares the digests
         if request.op in LOOKED_UP_OPS:
@@ -45,6 +49,8 @@ def receive(transaction: Transaction, key: CallKey, answer: Answer) -> Result:
         return answer.result
     if answer.result is Result.REFUSED and not transaction.earlier_digest:
         reported = Refusal.parse(answer.detail).earlier_digest(transaction.payload_digest)
+        if reported and transaction.attempt_digests:  # it has got a second attempt since this check-back
+            return Result.LOST
         if reported and not _has_concurrent_success(transaction, key):
             transaction.earlier_digest = reported
     return Result.LOST if transaction.earlier_digest else answer.result

@@ -21,6 +21,10 @@ from coordinator.transaction import CallKey, CallStatus, Status, Transaction
 
 CHECK_BACK: Final = CallKey("00", "msg")
 """Asks the initiator at `query_prepared` whether it has committed. It belongs to no branch."""
+CONTROL_CHECK_BACK: Final = CallKey("00-02", "msg")
+ATTEMPT_CHECK_BACK: Final = CallKey("00-03", "msg")
+CHECK_BACKS: Final = (CHECK_BACK, CONTROL_CHECK_BACK, ATTEMPT_CHECK_BACK)
+"""Those of a message that was prepared with different payloads (`coordinator.execution.message_attempts`)."""
 REFUSABLE_OPS: Final = frozenset({CHECK_BACK.op})
 DEFAULT_TIMEOUT_S: Final = 35
 """How long the initiator has to decide before it is asked."""
@@ -28,10 +32,9 @@ DEFAULT_TIMEOUT_S: Final = 35
 
 def advance(transaction: Transaction, now: int) -> None:
     if transaction.status is Status.PREPARED:
-        answer = transaction.call(CHECK_BACK).status
-        if answer is CallStatus.SUCCEED:
-            transaction.status = Status.SUBMITTED
-        elif answer is CallStatus.FAILED:
+        if not _open_check_backs(transaction):
+            transaction.status, transaction.attempt_digests = Status.SUBMITTED, {}
+        elif transaction.call(CHECK_BACK).status is CallStatus.FAILED:
             transaction.status = Status.FAILED
     if transaction.status is Status.SUBMITTED and complete(transaction, _actions):
         transaction.status = Status.SUCCEED
@@ -41,7 +44,7 @@ def next_calls(transaction: Transaction, now: int) -> Sequence[CallKey]:
     if now < _waits_until(transaction):
         return ()
     if transaction.status is Status.PREPARED:
-        return (CHECK_BACK,)
+        return _open_check_backs(transaction)[:1]
     if transaction.status is Status.SUBMITTED:
         return ready(transaction, _actions)
     return ()
@@ -52,10 +55,15 @@ def deadline(transaction: Transaction, now: int) -> int | None:
     return until if until > now else None
 
 
+def _open_check_backs(transaction: Transaction) -> Sequence[CallKey]:
+    needed = CHECK_BACKS if transaction.attempt_digests else (CHECK_BACK,)
+    return [key for key in needed if not transaction.is_done(key)]
+
+
 def _waits_until(transaction: Transaction) -> int:
     """Return the time before which no call is made in the current status."""
     options = transaction.options
-    if transaction.status is Status.PREPARED:
+    if transaction.status is Status.PREPARED and not transaction.is_done(CHECK_BACK):
         return transaction.began + (options.timeout_to_fail_s or DEFAULT_TIMEOUT_S) * 1000
     if transaction.status is Status.SUBMITTED and options.delay_s:
         # The coordinator's clock stops during an outage, which must not prolong the delay.

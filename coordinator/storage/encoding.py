@@ -144,6 +144,8 @@ def state_fields(
         state["can_look_up"] = transaction.can_look_up
     if transaction.earlier_digest:
         state["earlier_digest"] = transaction.earlier_digest
+    if transaction.attempt_digests:
+        state["attempt_digests"] = transaction.attempt_digests
     if transaction.restored_unix_s:
         state["restored"] = transaction.restored_unix_s
     if transaction.redirects:
@@ -342,6 +344,7 @@ def transaction_from(
         last_error=state.get("trouble", ""),
         can_look_up=state.get("can_look_up", 0),
         earlier_digest=state.get("earlier_digest", ""),
+        attempt_digests=state.get("attempt_digests", {}),
         restored_unix_s=state.get("restored", 0),
         has_journal=state["v"] >= V_JOURNAL,
         has_calls=state["v"] >= V_CALLS,

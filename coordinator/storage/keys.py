@@ -9,7 +9,7 @@
     quorumlog/tx/alerts                          why transactions need an operator, and who was notified
     quorumlog/tx/marker                          only in etcd: empty, and put by every write
     quorumlog/tx/g/GID/state                     the state of a transaction, and the beginning of its timeline
-    quorumlog/tx/g/GID/request                   the request of its initiator. It never changes
+    quorumlog/tx/g/GID/request                   the request of its initiator
     quorumlog/tx/g/GID/branch/ID                 a branch that was registered later (TCC, XA)
     quorumlog/tx/g/GID/result/ID                 the answer of a branch, if later payloads refer to it
     quorumlog/tx/g/GID/attempt/NUMBER            the rest of its timeline

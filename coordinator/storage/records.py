@@ -93,8 +93,13 @@ class Stored:
     """The calls, if they are stored as a log."""
     head: Any = None
     """With a call log: the fields that seldom change, which then have a key of their own."""
+    _stored_digest: str = field(init=False, repr=False, compare=False)
+    """That of the stored request, which a message may replace (`coordinator.execution.message_attempts`)."""
     _next: tuple[Mapping[str, bytes], Sequence[Any], CallLog | None, Any] = ({}, (), None, None)
     """Indexes, timeline, log and head after the write of the last `update`."""
+
+    def __post_init__(self) -> None:
+        self._stored_digest = self.transaction.digest
 
     def update(self, attempts: Iterable[Attempt] = (), *, executor: int = 0) -> Write:
         """Return the write that stores the transaction and adds `attempts` to its timeline. The write fails
@@ -135,7 +140,7 @@ class Stored:
             deleted_ranges = [(call_key(gid, 0), call_key(gid, self.log.last + 1))]
             deletes.append(head_key(gid))
         puts[key] = encode(state)
-        if not self.revision:
+        if not self.revision or transaction.digest != self._stored_digest:
             puts[request_key(gid)] = encode_request(transaction)
         before, now = self.indexes, indexes(transaction)
         for index, value in now.items():
@@ -152,7 +157,7 @@ class Stored:
 
     def written(self, revision: int) -> None:
         """Call this when the write of the last `update` was carried out."""
-        self.revision = revision
+        self.revision, self._stored_digest = revision, self.transaction.digest
         self.indexes, self.timeline, self.log, self.head = self._next
         self.results = frozenset(self.transaction.results)
         if self.log:
@@ -178,7 +183,7 @@ async def read(kv: KV, gid: str) -> Stored | None:
         return None
     state = decode_state(gid, found)
     if _names_its_keys(state):  # a range is slower, and makes the store write its delayed changes first
-        request = await kv.get(request_key(gid))  # never changes, like the branches
+        request = await kv.get(request_key(gid))  # if it has changed since, so has the state's revision
         branches = [await kv.get(branch_key(gid, branch_id)) for branch_id in state.get("branches", ())]
         if request is not None and all(branches):
             return _assembled(kv, gid, found.revision, state, request, [*filter(None, branches)])

@@ -124,7 +124,7 @@ _STATE: Final = _object(
     **_all(int, "owner can_look_up restored"),
     **_all(_MS, "finished created_steady finished_steady"),
     **_all(_TEXTS, "tags branches"),
-    moved=_map(str),
+    **_all(_map(str), "moved attempt_digests"),
 )
 _TOMBSTONE: Final = _object(
     _OF_EVERY_STATE | {"finished": _MS, "reason": str},

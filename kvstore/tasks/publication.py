@@ -34,7 +34,7 @@ that."""
 URLS_POLL_S: Final = 1.0
 """How often a member checks that its record still has its URLs."""
 
-JOURNAL_FORMAT: Final = 5
+JOURNAL_FORMAT: Final = 6
 """The newest format of workflows' journals that this release knows, whether or not it runs a coordinator."""
 
 

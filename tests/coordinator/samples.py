@@ -65,6 +65,7 @@ FULL = Transaction(
     fingerprint_hash="0123abcd" * 3,
     can_look_up=1,
     earlier_digest="89abcdef",
+    attempt_digests={"d": "0123abcd"},
     restored_unix_s=1,
     tags=("t",),
     rollback_reason="r",

@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.restore import REDELIVERY_S
 from coordinator.transaction import CallKey
-from quorumlog import OutcomeUnknown, Refused, RolledBack, Run
+from quorumlog import Refused, Run
 from quorumlog._protocol.entries import FORMAT_FINGERPRINTS
 from tests.library.transfers import BANKS, GID, Transfers
 from tests.library.workflows.operators import act, set_format
@@ -153,22 +153,6 @@ async def test_an_operator_finishes_the_earlier_attempt() -> None:
         assert "tx done ID 03/action" in await transfers.world.attention(GID)
         await transfers.world.coordinator.repair(GID, CallKey("03", "action"), "done", "ada", "by hand")
         assert (await transfers.end(), transfers.ledgers["c"]) == ("succeed", [])
-
-
-@pytest.mark.parametrize("has_committed", [False, True])
-@virtually
-async def test_an_undecided_message_keeps_its_amount(has_committed: bool) -> None:
-    async with Transfers("msg") as transfers:
-        events = count()
-        await crash_when(transfers, lambda: transfers.ledgers["a"] if has_committed else next(events) == 2)
-        await transfers.world.restart()
-        end = await transfers.deliver(SECOND)
-        if has_committed:
-            assert (end, transfers.error, transfers.ledgers) == ("succeed", None, PAID)
-        else:
-            assert (end, type(transfers.error)) == ("failed", OutcomeUnknown)
-            await transfers.deliver(SECOND)
-            assert isinstance(transfers.error, RolledBack) and not any(transfers.ledgers.values())
 
 
 @pytest.mark.parametrize("then", ["step", "continue", "refuse"])

@@ -196,11 +196,11 @@ class Transfers(AsyncExitStack):
             await flow.start(GID, cents, fingerprint=self.fingerprint)
 
     async def _deliver(self, cents: int) -> str:
-        self.error: TransactionError | None = None
+        self.error: Exception | None = None
         try:
             with suppress(AlreadyCommitted):
                 await self._begin(cents)
-        except TransactionError as error:
+        except (TransactionError, Refused) as error:  # a check-back may overtake a sender's commit
             self.error = error
         return await self.end()
 

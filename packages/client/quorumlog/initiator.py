@@ -297,25 +297,28 @@ class Coordinator:
 
         Raises:
             AlreadyCommitted: An earlier attempt with this id has succeeded, but its result cannot be read.
-            OutcomeUnknown: An earlier attempt with the same fingerprint and other payloads is undecided.
-                `work` has not run. Retry later with the same id.
+            OutcomeUnknown: It is open whether the message is stored, or whether an earlier attempt commits.
+                `work` has not run. Retry with the same id.
             TransactionError: The coordinator did not accept the message. Usually `work` has not run.
             Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
                 delivered. Only if the database stops responding, its standby may lack the commit, or the
                 caller is interrupted, is the outcome open until the coordinator checks back.
         """
-        digest = message._digest()
+        digest, body = message._digest(), message.to_wire()
+        has_fingerprint = fingerprints.FIELD in body
+        accepts = {redeliveries.ACCEPTS_DIGEST_FIELD: True} if has_fingerprint else {}
         try:
-            reply = await self._prepare("prepare", message.to_wire() | {payload_digests.FIELD: digest})
+            reply = await self._prepare("prepare", body | accepts | {payload_digests.FIELD: digest})
         except AlreadyCommitted:
             return await self._earlier_result(message, connect, work)
+        if has_fingerprint:
+            digest = content_of(reply).get(payload_digests.FIELD, digest)
         allowed = _no_work if reports_undecided_attempt(reply) else work
         try:
             answer, committed = await self._commit(message, digest, connect, allowed, result_type(work))
         except _NotRecorded:
             raise OutcomeUnknown(message.gid, message_of(reply)) from None
-        body = message.to_wire()
-        if fingerprints.FIELD in body:
+        if has_fingerprint:
             body |= {payload_digests.FIELD: digest, redeliveries.COMMITTED_FIELD: committed}
         try:
             await self._post("submit", body)
@@ -622,8 +625,8 @@ class SyncCoordinator:
 
         Raises:
             AlreadyCommitted: An earlier attempt with this id has succeeded, but its result cannot be read.
-            OutcomeUnknown: An earlier attempt with the same fingerprint and other payloads is undecided.
-                `work` has not run. Retry later with the same id.
+            OutcomeUnknown: It is open whether the message is stored, or whether an earlier attempt commits.
+                `work` has not run. Retry with the same id.
             TransactionError: The coordinator did not accept the message. Usually `work` has not run.
             Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
                 delivered. Only if the database stops responding, its standby may lack the commit, or the

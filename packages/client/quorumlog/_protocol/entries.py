@@ -152,7 +152,9 @@ FORMAT_FINGERPRINTS: Final = 4
 """It has no new entries. A node or worker that knows it keeps, compares and passes on fingerprints."""
 FORMAT_REDELIVERIES: Final = 5
 """It has no new entries. A node or worker that knows it sends the parameters of `redeliveries.py`."""
-FORMAT: Final = FORMAT_REDELIVERIES
+FORMAT_ATTEMPTS: Final = 6
+"""It has no new entries. A node that knows it notes repeated prepares in the transaction that they find."""
+FORMAT: Final = FORMAT_ATTEMPTS
 """The newest that this release knows."""
 
 ORIGINS_OF_CALLS: Final = (

@@ -30,9 +30,11 @@ HEADER_PARAMETERS: Final[tuple[str, ...]] = (CAN_LOOK_UP_PARAMETER, RESTORED_PAR
 receiver that deduplicates by it would do the work twice. They need no signature: they only cause refusals."""
 COMMITTED_FIELD: Final = "committed_digest"
 """In the submit of a message: the digest of the attempt whose local transaction has committed."""
+ACCEPTS_DIGEST_FIELD: Final = "accepts_digest"
+"""In the prepare of a message: the sender commits with the digest in the response, if that has one."""
 
 UNDECIDED_ATTEMPT: Final = "an earlier attempt with other payloads is undecided"
-"""How the response to such a prepare of a message begins. Its status is 425, which older clients retry."""
+"""How the response to a prepare begins if its attempt must not commit. It has status 425."""
 
 
 def query_and_headers(params: Mapping[str, str], *, is_signed: bool) -> tuple[dict[str, str], dict[str, str]]:

@@ -1,0 +1,152 @@
+"""Lets the attempt of a message that commits decide its payloads (ADR 0048).
+
+A sender may prepare one message several times, with an equal fingerprint and other payloads. Its barrier lets
+one of these attempts commit, and keeps that one's digest. The message has the steps of only one attempt, but
+lists the digest of each before that may commit. It is delivered once its steps are known to be the right
+ones:
+
+    the submit names as committed       the message
+    ----------------------------------  -----------------------------------------------------------------
+    the stored attempt                  is submitted
+    its own attempt                     gets its steps, and is submitted in the same write
+    another listed attempt              waits for the submit of that one
+    an attempt that the cluster lost    is submitted, but only looked up (`redeliveries.py`)
+    nothing, as with release 0.8.0      is checked back at once. If the stored attempt has not committed,
+                                        it gets the steps of the submit, and is checked back again
+
+Without a submit, the sender gets three check-backs, which a barrier of any release answers with yes or no:
+
+    has ... committed?          is asked with                       after the wrong answer, the message
+    --------------------------  ----------------------------------  -----------------------------------
+    any attempt                 the fingerprint                     no: is rolled back
+    one that was never made     a digest that is not listed         yes: needs attention, since the
+                                                                    handler compares no digests
+    the stored attempt          its digest                          no: needs attention, since only the
+                                                                    sender has the right payloads
+
+A message that needs attention stays prepared, so the submit of the attempt that has committed still counts.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import Final
+
+from coordinator.models.message import ATTEMPT_CHECK_BACK, CHECK_BACK, CONTROL_CHECK_BACK, DEFAULT_TIMEOUT_S
+from coordinator.participants import Request
+from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
+from quorumlog._protocol.hints import tx_command
+from quorumlog._protocol.payload_digests import branch_digest
+from quorumlog._protocol.refusals import ID_REUSED
+
+FURTHER_CHECK_BACKS: Final = (CONTROL_CHECK_BACK, ATTEMPT_CHECK_BACK)
+ATTEMPTS_MAX: Final = 100
+"""Each write of an undecided message repeats their digests."""
+EARLY_CHECK_BACK_S: Final = 2
+"""A check-back rolls back an attempt that has not begun its local transaction, so that gets this long."""
+
+
+def admit(message: Transaction, request: Transaction, *, accepts_digest: bool) -> str:
+    """List an attempt, and return the digest with which it may commit; "" if it must not.
+
+    That is its own digest, unless another attempt has the same: a digest leaves timestamps out, for example.
+    Only a sender that `accepts_digest` can be given another.
+    """
+    listed = message.attempt_digests or {message.digest: message.payload_digest}
+    digest = listed.get(request.digest)
+    if digest is None:
+        if len(listed) >= ATTEMPTS_MAX:
+            return ""
+        digest = request.payload_digest
+        if digest in listed.values():
+            digest = branch_digest(message.gid, json.dumps([digest, len(listed)]))
+    is_deliverable = request.branches or request.digest == message.digest
+    if not (
+        is_deliverable and message.payload_digest and (accepts_digest or digest == request.payload_digest)
+    ):
+        return ""
+    message.attempt_digests, message.earlier_digest = {**listed, request.digest: digest}, ""
+    return digest
+
+
+def check_back_early(message: Transaction) -> None:
+    """Shorten the timeout of a message, for a sender that may repeat its prepare until it is decided."""
+    options = message.options
+    timeout_s = min(options.timeout_to_fail_s or DEFAULT_TIMEOUT_S, EARLY_CHECK_BACK_S)
+    message.options = replace(
+        options, timeout_to_fail_s=timeout_s, retry_interval_s=options.initial_backoff_s
+    )
+
+
+def submit(message: Transaction, request: Transaction, committed: str) -> bool:
+    """Apply a submit to a prepared message with several attempts. Return whether it is submitted now.
+
+    `committed` is the digest of the attempt that has committed; "" if the sender does not say.
+    """
+    own = message.attempt_digests.get(request.digest) if request.branches else None
+    if not committed:
+        message.calls.setdefault(CHECK_BACK, Call()).status = CallStatus.SUCCEED  # some attempt has
+        asked = message.call(ATTEMPT_CHECK_BACK)
+        if (
+            own
+            and own != message.payload_digest
+            and asked.last_result is Result.REFUSED
+            and not asked.is_running
+        ):
+            _take_steps(message, request, own)
+            asked.last_result, asked.retry_at, asked.failures = None, 0, 0
+        return False
+    if committed != message.payload_digest and committed in message.attempt_digests.values():
+        if committed != own:
+            return False
+        _take_steps(message, request, committed)
+    message.attempt_digests = {}
+    return True
+
+
+def needs_steps_of(message: Transaction, request: Transaction) -> bool:
+    """Return whether a submit must be repeated, because a check-back is about to tell if its steps count."""
+    is_asking = message.is_done(CHECK_BACK) and not any(
+        message.call(key).failures for key in FURTHER_CHECK_BACKS
+    )
+    return message.status is Status.PREPARED and is_asking and request.digest != message.digest
+
+
+def address(request: Request) -> None:
+    """Make a check-back ask its question."""
+    key = CallKey(request.branch_id, request.op)
+    if key in FURTHER_CHECK_BACKS:
+        request.fingerprint_hash = ""
+    if key == CONTROL_CHECK_BACK:
+        request.digest = branch_digest(request.gid, "no attempt")
+
+
+def receive(message: Transaction, key: CallKey, result: Result) -> CallStatus:
+    """Handle the result of one of `FURTHER_CHECK_BACKS`. Return the new status of the call."""
+    if result is (Result.REFUSED if key == CONTROL_CHECK_BACK else Result.DONE):
+        return CallStatus.SUCCEED
+    if result in (Result.DONE, Result.REFUSED) and message.status is Status.PREPARED:
+        message.last_error = f"{key}: its {ID_REUSED} by an attempt with other payloads. {_advice(key)}"
+    return CallStatus.PREPARED
+
+
+def _advice(key: CallKey) -> str:
+    stop = tx_command("stop", "ID", options="--reason TEXT")
+    by_hand = f"run `{stop}` and deliver its payloads by hand"
+    if key == ATTEMPT_CHECK_BACK:
+        return f"That one has committed but was not submitted. Send it again, or {by_hand}"
+    done = tx_command("done", "ID", str(key), options="--reason TEXT")
+    return (
+        "The check-back does not tell which one has committed. If that has the stored payloads, run"
+        f" `{done}`. Otherwise {by_hand}"
+    )
+
+
+def _take_steps(message: Transaction, request: Transaction, payload_digest: str) -> None:
+    message.branches, message.digest, message.payload_digest = (
+        request.branches,
+        request.digest,
+        payload_digest,
+    )
+    message.last_error = ""
