@@ -208,11 +208,21 @@ async def test_a_restored_cluster_holds_the_rollback_of_a_redelivered_workflow()
         assert (await transfers.end(), transfers.ledgers["a"]) == ("failed", [FIRST, -FIRST])
 
 
+@virtually
+async def test_a_bank_whose_clock_is_behind_does_not_take_new_work_for_old() -> None:
+    async with Transfers("tcc") as transfers:
+        await transfers.restore()
+        transfers.clock_behind_s, transfers.order = 20, "aa"
+        assert (await transfers.deliver(FIRST), transfers.confirmed) == ("succeed", [FIRST, FIRST])
+
+
+@pytest.mark.parametrize("clock_behind_s", [0, 20])
 @pytest.mark.parametrize("kind", ["saga", "tcc", "workflow"])
 @virtually
-async def test_a_restored_cluster_rolls_new_work_back_by_itself(kind: str) -> None:
+async def test_a_restored_cluster_rolls_new_work_back_by_itself(kind: str, clock_behind_s: int) -> None:
     async with Transfers(kind) as transfers:
         await transfers.restore()
+        transfers.clock_behind_s = clock_behind_s
         transfers.refusing = "b"
         assert (await transfers.deliver(FIRST), transfers.ledgers["a"]) == ("failed", [FIRST, -FIRST])
 

@@ -55,6 +55,8 @@ class Transfers(AsyncExitStack):
         self.confirmed: list[int] = []
         self.down = self.refusing = ""
         self.order = BANKS
+        self.clock_behind_s = 0
+        """That of the banks."""
         self.queries: list[Mapping[str, str]] = []
         self.called: set[str] = set()
         self.on_event: Callable[[], None] = lambda: None
@@ -75,7 +77,7 @@ class Transfers(AsyncExitStack):
         patch.setattr(coordinator_world.Node, "ask", self._ask)
         patch.setattr(coordinator_world.World, "happened", lambda *_: self.on_event())
         patch.setattr(Process, "_call_service", self.call)
-        patch.setattr(barrier, "time", SimpleNamespace(time=lambda: self.world.node.tools.unix_ms() / 1000))
+        patch.setattr(barrier, "time", SimpleNamespace(time=self._bank_time))
         await self.world.start()
         await self.world.coordinator.add_topic_url("first write", "http://a/", "")
         self.empty_backup = {keys.FORMAT: self.world.backup()[keys.FORMAT]}
@@ -108,6 +110,9 @@ class Transfers(AsyncExitStack):
         await self.world.start()
 
     # The banks
+
+    def _bank_time(self) -> float:
+        return self.world.node.tools.unix_ms() / 1000 - self.clock_behind_s
 
     def book(self, bank: str, op: str, _: object, cents: int) -> int:
         if bank in self.refusing and op in ("action", "try"):

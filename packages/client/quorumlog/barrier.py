@@ -565,11 +565,12 @@ class Barrier:
 
     async def _insert(self, database: Database, op: str, row: _Row, suffix: str = "") -> None:
         kind = self._trans_type[: 45 - len(self._hashes)]  # only people read it, so it gives way
+        created_unix_s = max(int(time.time()), self._restored_unix_s)  # even if this clock is behind
         await database.execute(
             "INSERT INTO dtm_barrier"  # noqa: S608 - only a constant
             " (gid, branch_id, op, barrier_id, trans_type, reason, answer, created_unix_s)"
             f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){suffix}",
-            *(*self._key(op), kind + self._hashes, *row, int(time.time())),
+            *(*self._key(op), kind + self._hashes, *row, created_unix_s),
         )
 
 

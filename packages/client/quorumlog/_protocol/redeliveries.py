@@ -27,7 +27,8 @@ RESTORED_FIELD: Final = "restored_unix_s"
 HEADER: Final = "x-quorumlog-redelivery"
 HEADER_PARAMETERS: Final[tuple[str, ...]] = (CAN_LOOK_UP_PARAMETER, RESTORED_PARAMETER)
 """A signed call has these in `HEADER`. In its query they would change the `webhook-id` of a redelivery, and a
-receiver that deduplicates by it would do the work twice. They need no signature: they only cause refusals."""
+receiver that deduplicates by it would do the work twice. They need no signature: they cannot
+make work run."""
 COMMITTED_FIELD: Final = "committed_digest"
 """In the submit of a message: the digest of the attempt whose local transaction has committed."""
 ACCEPTS_DIGEST_FIELD: Final = "accepts_digest"
