@@ -13,7 +13,7 @@ from coordinator.api.access import Role
 from coordinator.api.answers import Ongoing, answer_error
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
-from coordinator.errors import AlreadyDecided, PolicyUnmet, UndecidedAttempt
+from coordinator.errors import AlreadyDecided, CoordinatorError, PolicyUnmet, Unavailable, UndecidedAttempt
 
 JSON_RPC: Final = "/api/json-rpc"
 
@@ -48,13 +48,20 @@ def behind_barrier(route: Route, barrier: AckBarrier) -> Route:
         if ack is None:
             return response
         if not (is_refused or (ack.allows_calls if is_of_workers else ack.allows_success)):
-            response = answer_error(unmet(ack), request.path)
+            response = answer_error(await unmet(ack, request), request.path)
         return with_ack(response, ack)
 
     return route._replace(handler=handle)
 
 
-def unmet(ack: Ack) -> PolicyUnmet:
+async def unmet(ack: Ack, request: Request) -> CoordinatorError:
+    """Return the error for a request that is stored on too few members, after withdrawing it if possible.
+
+    A prepare that stayed would time out during the outage, and its id could never be used again.
+    """
+    can_write = ack.verdict is Verdict.UNMET and not ack.is_before_apply
+    if can_write and request.withdraw and await request.withdraw():
+        return Unavailable(f"not stored, ack policy unmet ({ack.detail}). Retry later", "no")
     return PolicyUnmet(f"stored, ack policy {ack.verdict} ({ack.detail}). Repeat the request to check again")
 
 

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
 from coordinator.api import bodies, topics
@@ -86,7 +86,8 @@ class Transactions:
             )
         await self._complete(transaction, request)
         accepts_digest = body.flag(redeliveries.ACCEPTS_DIGEST_FIELD)
-        await self._coordinator.prepare(transaction, request.scope, accepts_digest=accepts_digest)
+        if new := await self._coordinator.prepare(transaction, request.scope, accepts_digest=accepts_digest):
+            request.withdraw = partial(self._coordinator.withdraw, new)
         fields = {
             redeliveries.RESTORED_FIELD: transaction.restored_unix_s,
             payload_digests.FIELD: accepts_digest and transaction.payload_digest,

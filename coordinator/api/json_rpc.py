@@ -70,7 +70,7 @@ class JsonRpc:
             failure = error
         ack = await self._ack_barrier()
         if ack is not None and not (ack.allows_success or isinstance(failure, AlreadyDecided)):
-            failure = acks.unmet(ack)
+            failure = await acks.unmet(ack, request)
         response = (
             _refused(call_id, failure) if failure else _done(call_id, result | acks.describe(ack) or None)
         )

@@ -28,6 +28,8 @@ class Request(http_messages.Request):
     """For the audit log: a refusal that the handler reports in the body, under the status 200."""
     fields: Fields | None = None
     """The body, once it has been parsed."""
+    withdraw: Callable[[], Awaitable[bool]] | None = None
+    """Set by a handler whose write can be taken back if the ack policy is unmet. Returns whether it was."""
 
 
 Handler: TypeAlias = Callable[[Request], Awaitable[Response]]

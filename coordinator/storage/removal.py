@@ -55,8 +55,8 @@ def removal_write(stored: Stored, forget_steady_ms: int, result: str | None = ""
 
 
 def deleting_write(stored: Stored) -> Write:
-    """Return the write that deletes all keys of a finished transaction. Combine it with the write of its
-    tombstone."""
+    """Return the write that deletes all keys of a transaction. If that has finished, combine it with the
+    write of its tombstone."""
     gid = stored.transaction.gid
     key = state_key(gid)
     deletes = [*{**indexes(stored.transaction), **stored.indexes}, key]

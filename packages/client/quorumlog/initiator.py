@@ -11,7 +11,7 @@ import re
 import sys
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 from urllib.parse import urlsplit
@@ -239,7 +239,7 @@ class Coordinator:
     async def _decided(self, transaction: Tcc | Xa, phase: Phase) -> AsyncIterator[Phase]:
         """Begin a two-phase transaction. Submit it if all branches vote yes in the block, or abort it."""
         async with self._checking_earlier_commit(transaction):
-            reply = await self._prepare("prepare", transaction.to_wire())
+            reply = await self._prepare(transaction.to_wire())
         if redeliveries.RESTORED_FIELD in reply.text:
             phase._restored_unix_s = content_of(reply)[redeliveries.RESTORED_FIELD]
         try:
@@ -279,7 +279,12 @@ class Coordinator:
             RolledBack: The transaction has been rolled back.
             TransactionError: The request failed, as for `submit`.
         """
-        await self._prepare("registerBranch", branch)
+        try:
+            await self._post("registerBranch", branch)
+        except PolicyUnmet as error:
+            raise Unavailable(
+                branch["gid"], "the cluster's ack policy is unmet, so no work was begun"
+            ) from error
 
     async def send(self, message: Message, connect: Source, work: Work) -> Json:
         """Run `work` in a local database transaction, and have `message` delivered if that commits.
@@ -308,10 +313,10 @@ class Coordinator:
         has_fingerprint = fingerprints.FIELD in body
         accepts = {redeliveries.ACCEPTS_DIGEST_FIELD: True} if has_fingerprint else {}
         try:
-            reply = await self._prepare("prepare", body | accepts | {payload_digests.FIELD: digest})
+            reply = await self._prepare(body | accepts | {payload_digests.FIELD: digest})
         except AlreadyCommitted:
             return await self._earlier_result(message, connect, work)
-        if has_fingerprint:
+        if reply.status == 200 and payload_digests.FIELD in reply.text:
             digest = content_of(reply).get(payload_digests.FIELD, digest)
         allowed = _no_work if reports_undecided_attempt(reply) else work
         try:
@@ -398,15 +403,17 @@ class Coordinator:
         kind = _FoundStopped if found.get("stopped") else Found
         return kind(found["status"], found.get("rollback_reason", ""))
 
-    async def _prepare(self, path: str, body: Mapping[str, Any]) -> Reply:
-        """Post a request that must be safely stored before any work is done. It has no effect by itself."""
+    async def _prepare(self, body: Mapping[str, Any]) -> Reply:
+        """Begin a transaction, which must be safely stored before any work is done."""
         try:
-            reply = await self._request(path, body)
+            reply = await self._request("prepare", body)
             read_ack(ack_field_of(reply), body["gid"])
             return reply
-        except PolicyUnmet as error:
-            raise Unavailable(
-                body["gid"], "the cluster's ack policy is unmet, so no work was begun"
+        except PolicyUnmet as error:  # it would say that the coordinator carries the work out
+            raise OutcomeUnknown(
+                body["gid"],
+                "the cluster's ack policy is unmet, so this attempt has begun no work. But the transaction is"
+                " stored: retry with the same id, which raises RolledBack if it has timed out by then",
             ) from error
 
     async def _post(self, path: str, body: Mapping[str, Any]) -> Ack:
@@ -443,7 +450,8 @@ class Coordinator:
 
     async def _abort(self, transaction: Transaction, error: BaseException, refusals: str = "") -> None:
         """Roll a prepared transaction back because of `error`, which the caller then raises. Raises Stopped
-        or AlreadyCommitted if `error` promises a rollback that an operator or another attempt prevented."""
+        or AlreadyCommitted if `error` promises a rollback that an operator or another attempt prevented, and
+        RollingBack if it promises that a retry can succeed."""
         reason = type(error).__name__  # the message may contain sensitive values
         if isinstance(error, RolledBack):
             reason = refusals or error.reason
@@ -451,7 +459,8 @@ class Coordinator:
             reason = str(error)
         body = {"gid": transaction.gid, "trans_type": transaction.KIND, "rollback_reason": reason}
         try:
-            await self._post("abort", body)
+            with suppress(PolicyUnmet):  # it is carried out
+                await self._post("abort", body)
         except Stopped as stopped:
             if isinstance(error, RolledBack):
                 raise stopped from error
@@ -464,6 +473,9 @@ class Coordinator:
             error.add_note(
                 f"The coordinator rolls back after its timeout. The abort request failed: {problem}"
             )
+        else:
+            if isinstance(error, Unavailable) and error.gid == transaction.gid:
+                raise RollingBack(transaction.gid, "the coordinator could not register a branch") from error
 
 
 class BlockingCoordinator(Coordinator):

@@ -253,7 +253,7 @@ class Nodes:
                 self._track_tls(node.url, reply)
                 if reply.status == 423:  # until an operator resumes the transactions of a backup
                     raise Unavailable(gid, message_of(reply))
-                self._check_ack(reply, gid)
+                self._check_ack(reply, attempts)
                 if attempts.was_sent and reply.status in (401, 403):  # the token may have been revoked
                     raise OutcomeUnknown(gid, f"a retry was refused: {reply.status}: {message_of(reply)}")
                 if _is_definite(reply):
@@ -301,13 +301,17 @@ class Nodes:
         if attempts.is_unknown_path and rounds >= UNKNOWN_PATH_RETRIES_MAX:
             raise attempts.error(f"no node of the coordinator supports {attempts.path}. {problem}")
 
-    def _check_ack(self, reply: Reply, gid: str) -> None:
-        """Raise PolicyUnmet if a request has failed for that reason, and log a degraded ack policy."""
+    def _check_ack(self, reply: Reply, attempts: _Attempts) -> None:
+        """Raise an error if a request has failed because the ack policy is unmet, and log a degraded one."""
         field = ack_field_of(reply)
         if field is None:
             return
         if reply.status == 503:
-            read_ack(field, gid)
+            if not _may_have_had_effect(reply, attempts.path):
+                raise attempts.error(
+                    f"the cluster's ack policy is unmet, so no work was begun ({field['detail']})"
+                )
+            read_ack(field, attempts.gid)
         elif (
             field["verdict"] == "degraded"
             and self._io.now() > self._degraded_logged_at + DEGRADED_LOG_INTERVAL_S

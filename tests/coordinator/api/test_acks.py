@@ -14,8 +14,21 @@ from coordinator.api.acks import behind_barrier
 from coordinator.api.app import api_routes
 from coordinator.api.messages import Request, Response
 from coordinator.storage.kv import KVUnavailable
-from coordinator.transaction import Result
-from quorumlog import Ack, Coordinator, Message, OutcomeUnknown, PolicyUnmet, RolledBack, Saga, Unavailable
+from coordinator.transaction import Result, Status, Transaction
+from quorumlog import (
+    Ack,
+    Coordinator,
+    Message,
+    OutcomeUnknown,
+    PolicyUnmet,
+    RolledBack,
+    RollingBack,
+    Saga,
+    Tcc,
+    Unavailable,
+    Xa,
+)
+from quorumlog._protocol.entries import FORMAT_REDELIVERIES
 from quorumlog.io import LoopIo
 from quorumlog.nodes import Nodes
 from tests.support.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET, UNMET_BEFORE_APPLY
@@ -24,6 +37,7 @@ from tests.support.coordinator.world import World
 
 SUBMIT = "/api/dtmsvr/submit"
 SAGA = {"gid": "g", "trans_type": "saga", "steps": [{"action": "http://a.example/do"}], "payloads": ["{}"]}
+PREPARE = {"gid": "g", "trans_type": "tcc"}
 WITHOUT_REPORT = {
     "/api/dtmsvr/newGid",
     "/api/json-rpc",  # it has its own test
@@ -182,10 +196,59 @@ async def test_a_rollback_is_never_reported_as_stored_work(world: World, client)
 
 
 async def test_no_try_is_made_for_a_branch_that_is_not_safely_stored(world: World, client) -> None:
-    with pytest.raises(Unavailable, match="no work was begun"):
+    """The block is aborted, so its error must not advise a retry."""
+    with pytest.raises(RollingBack) as caught:
         async with client.tcc() as tries:
             world.ack = UNMET
             await tries.call("http://127.0.0.1:1/try")
+    assert "no work was begun" in str(caught.value.__cause__)
+
+
+async def test_a_block_passes_on_that_another_transaction_is_unavailable(client) -> None:
+    with pytest.raises(Unavailable):
+        async with client.tcc():
+            raise Unavailable("other", "no node answers")
+
+
+@pytest.mark.parametrize("kind", [Tcc, Xa])
+async def test_a_block_that_could_not_begin_leaves_nothing_behind(world: World, client, kind) -> None:
+    async def order() -> None:
+        async with getattr(client, kind.KIND)(kind(gid="order-1", tags=["t"])):
+            pass
+
+    world.ack = UNMET
+    with pytest.raises(Unavailable, match="no work was begun"):
+        await order()
+    assert not [key for key in world.disk.items if "order-1" in key]
+    world.ack = MET
+    await order()
+
+
+@pytest.mark.parametrize("obstacle", ["an earlier prepare", "an older member", "before_apply"])
+async def test_a_prepare_that_stays_promises_no_retry(world: World, coordinator, client, obstacle) -> None:
+    if obstacle == "an earlier prepare":
+        await client._prepare(PREPARE)
+    if obstacle == "an older member":
+        object.__setattr__(coordinator.workflows.tools, "journal_format", lambda: FORMAT_REDELIVERIES)
+    world.ack = UNMET_BEFORE_APPLY if obstacle == "before_apply" else UNMET
+    with pytest.raises(OutcomeUnknown, match="the transaction is stored") as caught:
+        async with client.tcc(Tcc(gid="g")):
+            pytest.fail("the block has begun")
+    assert (type(caught.value), (await client.find("g")).status) == (OutcomeUnknown, "prepared")
+
+
+@pytest.mark.parametrize("model", ["tcc", "msg"])
+async def test_a_prepare_is_not_withdrawn_once_its_duplicate_has_succeeded(coordinator, model: str) -> None:
+    new = await coordinator.prepare(Transaction("g", model, Status.PREPARED, 0, 0))
+    assert await coordinator.prepare(Transaction("g", model, Status.PREPARED, 0, 0)) is None
+    assert not await coordinator.withdraw(new)
+    assert await coordinator.get("g") is not None
+
+
+async def test_json_rpc_withdraws_a_prepare_too(world: World, api: TestClient) -> None:
+    world.ack, call = UNMET, {"jsonrpc": "2.0", "id": "1", "method": "prepare", "params": PREPARE}
+    assert "not stored" in (await (await api.post("/api/json-rpc", json=call)).json())["error"]["message"]
+    assert await world.client.get("g") is None
 
 
 async def test_the_decision_of_a_block_reports_the_policy(world: World, client) -> None:
@@ -204,3 +267,4 @@ async def test_a_sender_commits_only_if_its_message_is_safely_stored(world: Worl
     with pytest.raises(Unavailable):
         await client.send(message, lambda: sqlite3.connect(tmp_path / "db"), lambda _: done.set())
     assert not done.is_set()
+    assert await client.find(message.gid) is None
