@@ -6,9 +6,10 @@ the cluster decides. It is weaker, since clusters that were started with the sam
 of 0.7.0, or a filtered one of 0.8.0, has neither that id nor a TTL. Its lease then counts as local, so that
 an old backup can still be imported.
 
-The line of a key has the revision of its put. That serves if the file has lost its first line, or comes from
-a restored copy, whose history equals the original's only up to the backup. For such a key, a restored cluster
-also has the id of the original. If a file has no revision at all, the whole history takes its place.
+The line of a key has the revision of its put. A put at another revision is no evidence: an earlier import may
+have made it. That revision also serves if the file has lost its first line, or comes from a restored copy,
+whose history equals the original's only up to the backup. For such a key, a restored cluster also has the id
+of the original. If a file has no revision at all, the whole history takes its place.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
 
-from kvstore.client import Client, PermissionDenied, RequestRefused, prefix_range
+from kvstore.client import Client, KeyValue, PermissionDenied, RequestRefused, prefix_range
 from kvstore.client.changes import SCAN_TIMEOUT_S
 from kvstore.client.errors import FUTURE_REVISION_TEXT
 from kvstore.client.pager import Pager
@@ -66,11 +67,16 @@ class Origin:
                 if error.message != FUTURE_REVISION_TEXT and self._matches_cluster_id(in_file):
                     return True
             else:
-                if found is not None and found.lease == lease:
+                if found is not None and found.lease == lease and self._is_exported_put(found):
                     return True
         if in_file.cluster_id and not self._matches_cluster_id(in_file):
             return False
         return await self._any_key_had(lease, key, scan_revision)
+
+    def _is_exported_put(self, kv: KeyValue) -> bool:
+        """Return whether `kv` has a lease of the file, and was put at the revision that the file names."""
+        in_file = self._in_file.get(kv.lease)
+        return in_file is not None and in_file.put_revision in (0, kv.mod_revision)
 
     def _matches_cluster_id(self, in_file: FileLease) -> bool:
         if not in_file.cluster_id:
@@ -85,8 +91,9 @@ class Origin:
                 self._readable = await self._readable_ranges()
             for keys in self._readable or [(key, b"")]:
                 if (keys, revision) not in self._scanned:
-                    found = self._scan(keys, revision)
-                    self._scanned[keys, revision] = {each async for each in found if each in self._in_file}
+                    self._scanned[keys, revision] = {
+                        kv.lease async for kv in self._scan(keys, revision) if self._is_exported_put(kv)
+                    }
                 if lease in self._scanned[keys, revision]:
                     return True
         return False
@@ -102,19 +109,16 @@ class Origin:
                 return await readable_ranges(self._client.auth, self._user)
         return []
 
-    async def _scan(self, keys: KeyRange, revision: int | None) -> AsyncIterator[int]:
-        """Yield the leases that `keys` had at `revision`, or in the whole history if that is None. There,
-        a put at another revision than the file names is only an earlier import."""
+    async def _scan(self, keys: KeyRange, revision: int | None) -> AsyncIterator[KeyValue]:
+        """Yield `keys` as they were at `revision`, or all their versions if that is None."""
         with suppress(RequestRefused):  # the cluster lacks the revision, or the user may not read the keys
             if revision is None:
                 async with aclosing(self._client.history(*keys, include_reserved=True)) as events:
                     async for event in events:
-                        in_file = self._in_file.get(event.kv.lease)
-                        if in_file and in_file.put_revision in (0, event.revision):
-                            yield event.kv.lease
+                        yield event.kv
             else:
                 read_range = partial(self._client.range, keys_only=True)
                 pager = Pager(read_range, *keys, revision=revision, page_bytes=_PAGE_BYTES)
                 while pager.has_more:
                     for kv in await pager.read(_PAGE_KEYS):
-                        yield kv.lease
+                        yield kv

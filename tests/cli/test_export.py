@@ -320,6 +320,19 @@ def test_a_cluster_with_the_same_id_takes_an_edited_export_only_with_its_ttl(run
         assert (status, "would import 1 key" in out) == ((0, True) if "ttl_s" in text else (1, False)), text
 
 
+@pytest.mark.parametrize("has_same_id", [False, True])
+@pytest.mark.parametrize("exported_at", [4, 99], ids=["kept", "future"])
+def test_an_earlier_import_does_not_make_a_lease_local(run, ours, file, has_same_id, exported_at) -> None:
+    with SyncClient(ours, timeout_s=60) as client:
+        cluster_id = client.member_list().header.cluster_id if has_same_id else 1
+        line = entry_line(KeyValue(b"token", b"v", 3, 3, 1, 7), 600, cluster_id)
+        file.write_text("\n".join([first_line(exported_at), line, LAST_LINE]))
+        assert run("import", file, at=ours)[1] == "imported 1 key in revision 2\n"
+        assert [client.put("other").header.revision for _ in range(2)] == [3, 4]
+        client.lease_revoke(7)
+        assert run("import", file, at=ours)[0] == 0 and client.get("token").lease == 7
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["etcd", "quorumlog"])
 def test_an_edited_export_of_a_restricted_user_revives_no_key(run, tmp_path, file, kind) -> None:
