@@ -518,8 +518,8 @@ class Client:
 
         This reverses everybody's writes up to the start of the call, and overwrites no later one. The
         coordinator's records are spared. So are the keys of locks, elections, registrations and `lease`
-        blocks, which the result lists in `held`. A key that has expired stays deleted, and is no conflict.
-        Options and errors are those of `undo`.
+        blocks, which the result lists in `held`, unless they have overwritten an ordinary key. A key that has
+        expired stays deleted, and is no conflict. Options and errors are those of `undo`.
         """
         if key is None and prefix is not None:
             keys = prefix_range(prefix)

@@ -384,7 +384,7 @@ class Undo:
                 result.already_undone._add(key)
             elif is_lease_gone and now is None and await self._has_expired(key):
                 result.lease_ended._add(key)
-            elif self._range and _is_left_to_holder(before, now):
+            elif self._range and _is_left_to_holder(before, now, is_lease_gone=is_lease_gone):
                 result.held._add(key)
             elif bool(now) != bool(run[key]) or _content(now) != _content(lefts.get(key)):
                 result.changed._add(key)
@@ -488,11 +488,13 @@ def _check_revision(revision: int) -> None:
         raise ValueError("revision must be at least 1")
 
 
-def _is_left_to_holder(before: KeyValue | None, now: KeyValue | None) -> bool:
-    """Return whether a return to `before` would take a key from its holder, or revive a released lock."""
+def _is_left_to_holder(before: KeyValue | None, now: KeyValue | None, *, is_lease_gone: bool) -> bool:
+    """Return whether a return to `before` would take a key from its holder, or revive a released lock. A key
+    is not its holder's if that has overwritten ordinary data, which would otherwise still be there."""
     if now is None:
         return before is not None and is_released_by_delete(before)
-    return is_held(now) and _detaches(before, now)
+    was_ordinary = before is not None and not is_held(before) and not is_lease_gone
+    return is_held(now) and _detaches(before, now) and not was_ordinary
 
 
 def _detaches(before: KeyValue | None, now: KeyValue | None) -> bool:

@@ -238,6 +238,21 @@ async def test_undo_to_takes_nothing_from_a_holder(client: Client, key: str) -> 
     await client.lease_revoke(session)
 
 
+async def test_undo_to_restores_an_ordinary_key_that_a_holder_has_overwritten(
+    client: Client, key: str
+) -> None:
+    ended = await client.lease_grant(600)
+    async with client.lease(600) as earlier, client.lease(600) as lease:
+        leases = {"permanent": 0, "ttl": await client.lease_grant(600), "ended": ended, "held": earlier.id}
+        good = await client.txn(Txn().then(*(Put(key + name, "good", each) for name, each in leases.items())))
+        await client.txn(Txn().then(*(Put(key + name, "bad", lease.id) for name in leases)))
+        await client.lease_revoke(ended)
+        done = await client.undo_to(good.header.revision, prefix=key)
+        assert done.restored.keys == done.detached.keys == [f"{key}permanent".encode(), f"{key}ttl".encode()]
+        assert done.held.keys == [f"{key}ended".encode(), f"{key}held".encode()]
+    assert await contents(client, key) == {"permanent": b"good", "ttl": b"good"}
+
+
 async def test_undo_to_gives_a_holder_its_deleted_key_back(client: Client, key: str) -> None:
     async with client.lock(key, ttl_s=600) as lock:
         await client.delete_prefix(key)
