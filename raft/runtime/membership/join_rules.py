@@ -25,13 +25,13 @@ With a target number of voters, a dead voter makes way for a new one. `admission
     a dead member has this name or one of these URLs              replace it, under a new id
     a member of this name was removed, but a voter is needed      go on, provisionally (spares.py)
     a dead voter is in another zone than this member              likewise
-    a running voter should give its vote to this member           likewise
+    a stand-in should give its vote back to this member           likewise
     the target is reached, and a voter may turn out to be dead    change nothing until that is known
     a learner that joined by itself is dead                       remove it with the same change
 
 And `removal` takes out a dead voter whenever there are more voters than the target, provided that those that
 answer are a majority, and that the ack policy remains possible without it. If all voters answer, it takes out
-the one that a provisional voter displaces, or else the provisional voter.
+the stand-in that a provisional voter displaces, or else the provisional voter.
 """
 
 from __future__ import annotations
@@ -337,8 +337,8 @@ def admission_with_target(
 def _displaces(
     addition: MembershipChange, current: Membership, namesakes: Sequence[NodeId], liveness: Liveness
 ) -> bool:
-    """Whether the learner in `addition` should get the vote of a running member. `namesakes`: the former
-    members of its name. A new machine displaces only a stand-in, and one that an operator removed nobody."""
+    """Whether the learner in `addition` should get the vote of a running stand-in. `namesakes`: the former
+    members of its name. A machine that an operator has removed displaces nobody."""
     is_busy = current.is_joint or spares.provisional(current) - addition.removes
     if is_busy or not current.voters <= liveness.answering:
         return False
@@ -346,7 +346,7 @@ def _displaces(
         return False
     [learner] = addition.learners
     added = apply_change(current, addition, len(current.learners) + 1)
-    return spares.displaced(added, learner, liveness.leader, only_stand_in=not namesakes) is not None
+    return spares.displaced(added, learner, liveness.leader) is not None
 
 
 def removal(current: Membership, target_voters: int, liveness: Liveness) -> MembershipChange | None:

@@ -67,35 +67,25 @@ def succession(current: Membership, spare: NodeId, voter: NodeId) -> Note:
     return Note(stands_in_for=None if wanted == labels_of(current, spare) else wanted)
 
 
-def displaced(
-    current: Membership, spare: NodeId, leader: NodeId, *, only_stand_in: bool = False
-) -> Displaced | None:
-    """Return the running voter that should give its vote to the member `spare`, if any.
+def displaced(current: Membership, spare: NodeId, leader: NodeId) -> Displaced | None:
+    """Return the running stand-in that should give its vote back to the member `spare`, if any.
 
-    That is a stand-in, if the voters lack the labels of `spare`, unless the cluster would survive less. Or
-    else it is a voter without which the cluster would survive more. The leader is the last choice.
+    One does if the voters lack the labels of `spare`, unless the cluster would then survive less. The leader
+    is the last choice.
     """
     joining = provisional(current) | {spare}
     voters = current.voters - joining
-    before = replace(current, voters=voters, learners=current.learners - joining)
-    stand_ins = {i for i in voters if note_of(current, i).stands_in_for is not None}
-    options = {
-        i: replace(before, voters=voters - {i} | {spare})
-        for i in sorted(voters, key=lambda i: (i not in stand_ins, i == leader, i))
-    }
-    required = current.ack.policy.requirement
-    options = {i: after for i, after in options.items() if not unsatisfiable_reasons(required, after)}
     lacking = Counter(_wanted_labels(current, i) for i in voters)
     lacking.subtract(labels_of(current, i) for i in voters)
-    surplus = {i for i in stand_ins if lacking[labels_of(current, i)] < 0}
-    if lacking[labels_of(current, spare)] > 0:
-        for voter, after in options.items():
-            if voter in surplus and not survives_more(before, after):
+    if lacking[labels_of(current, spare)] <= 0:
+        return None
+    before = replace(current, voters=voters, learners=current.learners - joining)
+    required = current.ack.policy.requirement
+    for voter in sorted(voters, key=lambda i: (i == leader, i)):
+        if note_of(current, voter).stands_in_for is not None and lacking[labels_of(current, voter)] < 0:
+            after = replace(before, voters=voters - {voter} | {spare})
+            if not unsatisfiable_reasons(required, after) and not survives_more(before, after):
                 return Displaced(voter, succession(current, spare, voter))
-    if not only_stand_in:
-        for voter, after in options.items():
-            if survives_more(after, before):
-                return Displaced(voter, succession(current, spare, voter) if voter in surplus else Note())
     return None
 
 

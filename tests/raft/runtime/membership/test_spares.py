@@ -151,9 +151,9 @@ def test_the_successor_of_a_stand_in_gives_the_vote_back() -> None:
     assert [fleet.settle(0, 3), fleet.settle(3)] == ["abb", "aab"]
 
 
-def test_a_better_stand_in_gives_the_vote_back_too() -> None:
+def test_a_stand_in_gives_the_vote_only_to_a_machine_with_the_lent_labels() -> None:
     fleet = Fleet("bbc", "ca", POLICIES[-1])
-    assert [fleet.settle(0, 4), fleet.settle(0), fleet.settle()] == ["bcc", "abc", "bbc"]
+    assert [fleet.settle(0, 4), fleet.settle(0), fleet.settle()] == ["bcc", "bcc", "bbc"]
 
 
 def test_a_spare_with_equal_labels_keeps_the_vote() -> None:
@@ -180,12 +180,12 @@ def test_a_new_machine_displaces_only_a_stand_in() -> None:
     assert fleet.settle() == "aabc"
 
 
-@pytest.mark.parametrize(
-    ("voters", "evicted", "after"),
-    [("aaabb", "c", "aabbc"), ("aaaab", "bc", "aabbc"), ("aab", "-", "aab"), ("aa-", "b", "-aa")],
-)
-def test_a_spare_takes_a_vote_if_the_cluster_is_known_to_survive_more(voters, evicted, after) -> None:
-    assert Fleet(voters, evicted).settle() == after
+@pytest.mark.parametrize(("voters", "evicted"), [("aab", "c"), ("aaabb", "c"), ("aaaab", "bc")])
+def test_a_spare_takes_no_vote_that_was_not_lent(voters, evicted) -> None:
+    fleet = Fleet(voters, evicted)
+    before = fleet.config
+    fleet.settle()
+    assert fleet.config == before
 
 
 def test_a_stand_in_stays_if_the_cluster_survives_more_with_it() -> None:
@@ -194,16 +194,19 @@ def test_a_stand_in_stays_if_the_cluster_survives_more_with_it() -> None:
 
 
 def test_a_machine_that_an_operator_removed_displaces_nobody() -> None:
-    fleet = Fleet("aab", "c")
-    fleet.config = replace(fleet.config, removed=(fleet.ids[3],))
+    fleet = Fleet("abc", "a")
+    fleet.settle(2)
+    fleet.config = replace(fleet.config, removed=(fleet.ids[2],))
     assert fleet.settle() == "aab"
 
 
-@pytest.mark.parametrize("silent", [2, 3])
+@pytest.mark.parametrize("silent", [1, 2])
 def test_no_running_voter_goes_while_another_is_silent(silent) -> None:
-    fleet = Fleet("aab", "c")
-    fleet.step(3)
-    fleet.step(3)
+    fleet = Fleet("abc", "a")
+    fleet.settle(2)
+    fleet.dead = []
+    fleet.step(2)
+    fleet.step(2)
     fleet.suspected = {silent}
     fleet.step()
     assert fleet.layout() == "aabc"
@@ -237,9 +240,9 @@ def run_seed(seed: int) -> None:
     first = fleet.survived()
     for what, tolerated in fault_tolerance(fleet.config)._asdict().items():
         assert (tolerated, what) in first and (tolerated + 1, what) not in first, f"seed {seed}"
+    config = fleet.config
     fleet.settle()
-    before = fleet.survived()
-    assert before >= first, f"seed {seed}"
+    assert fleet.config == config, f"seed {seed}"
     for _ in range(200):
         machine, chance = random.randrange(len(fleet.ids)), random.random()
         if chance > 0.3:
@@ -251,7 +254,7 @@ def run_seed(seed: int) -> None:
             fleet.dead.append(machine)
         elif chance < 0.1:
             fleet.suspected.add(machine)
-    assert len(fleet.settle()) == fleet.target and fleet.survived() >= before, f"seed {seed}"
+    assert len(fleet.settle()) == fleet.target and fleet.survived() >= first, f"seed {seed}"
     if not required.rules:
         fleet.settle(lost := random.choice(fleet.voters()))
         assert lost not in fleet.voters(), f"seed {seed}"
