@@ -10,7 +10,7 @@ from raft.runtime.membership.join_rules import Decision, EmptyMember, Step, foun
 from raft.runtime.membership.joining import Place
 from raft.runtime.membership.members import logged_owner
 from raft.runtime.membership.rejoining import Rejoining
-from raft.runtime.membership.tolerance import fault_tolerance, zones_of
+from raft.runtime.membership.tolerance import fault_tolerance, survives_more, zones_of
 from raft.storage.blank import discard_blank, is_blank
 from raft.storage.unusable import DAMAGE_ERRORS, MEMBER_FILES, Owner, find_owner, locked
 from raft.transport.empty_member import EmptyMemberTransport
@@ -40,5 +40,6 @@ __all__ = [
     "is_blank",
     "locked",
     "logged_owner",
+    "survives_more",
     "zones_of",
 ]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import ssl
+import sys
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from ngrpc.tls import channel_credentials
@@ -18,18 +20,22 @@ if TYPE_CHECKING:
 
     from kvstore.client import Client
     from quorumlog_cli.doctor.findings import Finding
+    from quorumlog_cli.doctor.tolerance import Tolerance
 
 _HELP = """\
 Examine a running cluster, or the data directory DIR of a member. Print what is wrong, and what to do about
 it. Nothing is changed. One endpoint is enough: it knows the other members. If it is a node of a local cluster
-and does not answer, the other nodes are asked. A line on standard error says which losses of members and
-zones the cluster survives. It does not affect the exit status.
+and does not answer, the other nodes are asked.
+
+If standard error is a terminal, or something needs attention, lines there say which losses of members and
+zones the cluster survives, and where a vote would be better placed. They do not affect the exit status.
 """
 _EPILOG = """\
 examples:
   quorumlog doctor --endpoints 10.0.0.1:2379
   quorumlog doctor n1.data
   quorumlog doctor -o json                      # for monitoring
+  quorumlog doctor -o json --tolerance          # also which losses the cluster survives
 
 exit status:
   0  all is well, or the findings can wait (in JSON: "urgent": false)
@@ -38,6 +44,7 @@ exit status:
   3  no member answers
 """
 
+_WELL = "all is well"
 _SOUND = "the log is sound, and the disk has room. If the member still exits, its last log lines say why"
 """The doctor does not open the state: that would change it."""
 
@@ -47,6 +54,12 @@ def add_arguments(subparsers: Any) -> None:
         subparsers, "doctor", run_doctor, "find out what is wrong, and what to do", _HELP, _EPILOG
     )
     parser.add_argument("dir", metavar="DIR", nargs="?", help="data directory of a member")
+    parser.add_argument(
+        "--tolerance",
+        action="store_true",
+        help="print which losses the cluster survives to standard output. The JSON is then an object with "
+        "`findings` and `tolerance`",
+    )
 
 
 def run_doctor(args: argparse.Namespace) -> Exit:
@@ -56,6 +69,8 @@ def run_doctor(args: argparse.Namespace) -> Exit:
 def _directory(args: argparse.Namespace) -> Exit:
     from quorumlog_cli.doctor.directory import diagnose
 
+    if args.tolerance:
+        raise UsageError("--tolerance needs a running cluster: leave out DIR")
     found = diagnose(inspect(args.dir))
     printed = print_locally(args, lambda output: _show(output, found, _SOUND), default_output="table")
     return printed if printed != Exit.OK else _status(found)
@@ -66,7 +81,7 @@ def _cluster(args: argparse.Namespace) -> Exit:
         from quorumlog_cli.cluster.discovery import other_local_nodes
         from quorumlog_cli.doctor.cluster import diagnose
         from quorumlog_cli.doctor.examination import examine
-        from quorumlog_cli.doctor.tolerance import describe_tolerance
+        from quorumlog_cli.doctor.tolerance import find_tolerance
 
         tls = tls_context(args)
         facts = await examine(client, args.timeout, tls)
@@ -74,15 +89,18 @@ def _cluster(args: argparse.Namespace) -> Exit:
         if not facts.members and (others := other_local_nodes(asked)):
             async with client.elsewhere([*others, *asked]) as wider:
                 facts = await examine(wider, args.timeout, tls)
-        found = diagnose(facts)
-        _show(output, found, "all is well")
+        found, tolerance = diagnose(facts), find_tolerance(facts)
+        status = _status(found) if any(seen.status for seen in facts.seen) else Exit.UNAVAILABLE
+        if args.tolerance:
+            _show_with_tolerance(output, found, tolerance)
+            return status
+        _show(output, found, _WELL)
         output.flush()
-        if not output.is_json and (tolerance := describe_tolerance(facts)):
-            complain("quorumlog doctor", tolerance)  # scripts compare standard output with "all is well"
-        voters = sum(not member.is_learner for member in facts.members)
-        if not (found or output.is_json or voters % 2):  # no finding: monitors expect none of such a cluster
-            complain("quorumlog doctor", f"{voters} voters tolerate no more failures than {voters - 1}")
-        return _status(found) if any(seen.status for seen in facts.seen) else Exit.UNAVAILABLE
+        # Scripts compare standard output with "all is well", and cron mails whatever else is printed.
+        if not output.is_json and (status != Exit.OK or (sys.stderr is not None and sys.stderr.isatty())):
+            for remark in _remarks(tolerance):
+                complain("quorumlog doctor", remark)
+        return status
 
     return run(args, action, is_write=False, default_output="table")
 
@@ -102,21 +120,38 @@ def _status(found: Sequence[Finding]) -> Exit:
     return Exit.REFUSED if any(finding.is_urgent for finding in found) else Exit.OK
 
 
+def _remarks(tolerance: Tolerance | None) -> list[str]:
+    from quorumlog_cli.doctor.tolerance import describe_tolerance
+
+    return [describe_tolerance(tolerance), *tolerance.advice] if tolerance else []
+
+
+def _as_json(found: Sequence[Finding]) -> list[dict[str, object]]:
+    return [
+        {
+            "where": one.where,
+            "what": one.what,
+            "advice": one.advice,
+            "section": one.section.heading if one.section else None,
+            "page": one.section.page if one.section else None,
+            "urgent": one.is_urgent,
+        }
+        for one in found
+    ]
+
+
+def _show_with_tolerance(output: Output, found: Sequence[Finding], tolerance: Tolerance | None) -> None:
+    if output.is_json:
+        output.json({"findings": _as_json(found), "tolerance": asdict(tolerance) if tolerance else None})
+        return
+    _show(output, found, _WELL)
+    for remark in _remarks(tolerance):
+        output.line(remark)
+
+
 def _show(output: Output, found: Sequence[Finding], otherwise: str) -> None:
     if output.is_json:
-        output.json(
-            [
-                {
-                    "where": one.where,
-                    "what": one.what,
-                    "advice": one.advice,
-                    "section": one.section.heading if one.section else None,
-                    "page": one.section.page if one.section else None,
-                    "urgent": one.is_urgent,
-                }
-                for one in found
-            ]
-        )
+        output.json(_as_json(found))
         return
     if not found:
         output.line(otherwise)

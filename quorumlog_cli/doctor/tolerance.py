@@ -1,21 +1,46 @@
-"""Says in one line which losses a running cluster survives. That is no finding: every cluster has limits."""
+"""Says which losses a running cluster survives, and where a vote would be better placed. Neither is a
+finding: every cluster has limits."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Mapping, Set
+from dataclasses import dataclass, replace
+from itertools import islice
 
 from kvstore.client import AckStatus
 from quorumlog_cli.doctor.facts import Facts
 from raft import AckPolicy, AckRequirement, LabelRule, Membership, bootstrap
 
 
-def describe_tolerance(facts: Facts) -> str:
-    """Return the line, or "" unless there is one cluster with a leader. Members that are down count as lost
-    already."""
+@dataclass(frozen=True, slots=True)
+class Survived:
+    """The losses that the majority survives, or the ack policy."""
+
+    members: int
+    """How many more members can fail, whichever they are. Negative if too many have failed already."""
+    zones: Mapping[str, Mapping[str, bool]]
+    """Whether each zone can fail, by the name of its label and then by its value."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tolerance:
+    """The names of the fields, also those of `Survived`, are in the JSON of `doctor --tolerance`."""
+
+    down: list[str]
+    """The members that count as lost already."""
+    majority: Survived
+    ack_policy: Survived | None
+    unlabelled: Mapping[str, list[str]]
+    """The voters whose zone is unknown, by the name of the label."""
+    advice: list[str]
+    """Remarks on the number and the placement of the voters."""
+
+
+def find_tolerance(facts: Facts) -> Tolerance | None:
+    """Return None unless there is one cluster with a leader."""
     statuses = [seen.status for seen in facts.seen if seen.status is not None and seen.status.leader]
     if not facts.members or len({status.header.cluster_id for status in statuses}) != 1:
-        return ""
+        return None
     membership = Membership(
         voters=frozenset(each.member_id for each in facts.members if not each.is_learner),
         learners=frozenset(each.member_id for each in facts.members if each.is_learner),
@@ -27,18 +52,29 @@ def describe_tolerance(facts: Facts) -> str:
         running = {each.member_id for each in facts.acks.members if each.is_heard} or running
     down = membership.members - running
     names = {each.member_id: each.name or f"{each.member_id:x}" for each in facts.members}
-
-    line = f"with {_listed(down, names)} down, " if down else ""
-    line += "the majority " + _survived(
-        membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).majority
+    majority = _survived(membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).majority)
+    policy = _survived(membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).policy)
+    return Tolerance(
+        down=sorted(names[each] for each in down),
+        majority=majority,
+        ack_policy=policy if membership.ack.policy.is_on else None,
+        unlabelled={
+            label: sorted(names[each] for each in unlabelled)
+            for label, zones in sorted(bootstrap.zones_of(membership).items())
+            if (unlabelled := membership.voters.difference(*zones.values()))
+        },
+        advice=[*_advice_on_size(len(membership.voters)), *islice(_better_placements(membership), 1)],
     )
-    if membership.ack.policy.is_on:
-        line += "; the ack policy " + _survived(
-            membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).policy
-        )
-    for label, zones in sorted(bootstrap.zones_of(membership).items()):
-        if unlabelled := membership.voters.difference(*zones.values()):
-            line += f"; the {label} of {_listed(unlabelled, names)} is unknown"
+
+
+def describe_tolerance(tolerance: Tolerance) -> str:
+    """Return the survived losses in one line."""
+    line = f"with {', '.join(tolerance.down)} down, " if tolerance.down else ""
+    line += f"the majority {_describe(tolerance.majority)}"
+    if tolerance.ack_policy is not None:
+        line += f"; the ack policy {_describe(tolerance.ack_policy)}"
+    for label, names in tolerance.unlabelled.items():
+        line += f"; the {label} of {', '.join(names)} is unknown"
     return line
 
 
@@ -54,18 +90,25 @@ def _with_acks(membership: Membership, acks: AckStatus) -> Membership:
     return replace(membership, labels=labels, ack=replace(membership.ack, policy=AckPolicy(required)))
 
 
-def _survived(membership: Membership, tolerance: Callable[[Set[int]], int]) -> str:
+def _survived(membership: Membership, tolerance: Callable[[Set[int]], int]) -> Survived:
     """`tolerance` returns how many more members can fail after the given ones."""
-    count = tolerance(frozenset())
+    survived = {}
+    for label, zones in sorted(bootstrap.zones_of(membership).items()):
+        unlabelled = membership.members.difference(*zones.values())  # they may be in any zone
+        survived[label] = {value: tolerance(zone | unlabelled) >= 0 for value, zone in sorted(zones.items())}
+    return Survived(tolerance(frozenset()), survived)
+
+
+def _describe(losses: Survived) -> str:
+    count = losses.members
     if count < 0:
         return "lacks members already"
     survived = [f"any {count} member{'s' if count > 1 else ''}"] if count else []
     fatal = [] if count else ["1 member"]
-    for label, zones in sorted(bootstrap.zones_of(membership).items()):
-        unlabelled = membership.members.difference(*zones.values())  # they may be in any zone
-        if needed := [value for value, zone in sorted(zones.items()) if tolerance(zone | unlabelled) < 0]:
+    for label, zones in losses.zones.items():
+        if needed := [value for value, can_fail in zones.items() if not can_fail]:
             fatal.append(f"{label} {' or '.join(needed)}")
-            if others := sorted(zones.keys() - needed):
+            if others := [value for value, can_fail in zones.items() if can_fail]:
                 survived.append(f"{label} {' or '.join(others)}")
         else:
             survived.append(f"any 1 {label}")
@@ -75,5 +118,22 @@ def _survived(membership: Membership, tolerance: Callable[[Set[int]], int]) -> s
     return ", but ".join(clauses)
 
 
-def _listed(members: Set[int], names: dict[int, str]) -> str:
-    return ", ".join(sorted(names[member] for member in members))
+def _advice_on_size(voters: int) -> list[str]:
+    return [] if voters % 2 else [f"{voters} voters tolerate no more failures than {voters - 1}"]
+
+
+def _better_placements(membership: Membership) -> Iterator[str]:
+    """Yield the moves of one vote after which the cluster would survive more, first those to its own
+    zones."""
+    labels, new_id = dict(membership.labels), max(membership.members) + 1
+    for label, zones in sorted(bootstrap.zones_of(membership).items()):
+        places = {value: f"{label} {value}" for value in sorted(zones)}
+        places[f"{max(zones)}+"] = f"a new {label}"  # any value that no member has
+        for target, place in places.items():
+            for source, zone in sorted(zones.items()):
+                for voter in zone & membership.voters:
+                    moved = tuple((dict(labels[voter]) | {label: target}).items())
+                    before = replace(membership, labels=(*membership.labels, (new_id, moved)))
+                    after = replace(before, voters=before.voters - {voter} | {new_id})
+                    if bootstrap.survives_more(after, before):
+                        yield f"to survive more, replace a voter in {label} {source} by one in {place}"

@@ -114,10 +114,9 @@ def test_only_the_cluster_that_was_meant(tmp_path: Path, environ, asked: list[st
 def test_the_doctor_examines_the_other_nodes(etcd: str, monkeypatch: pytest.MonkeyPatch, capfd) -> None:
     monkeypatch.setattr(discovery, "other_local_nodes", lambda asked: [etcd])
     with refusing_endpoint() as dead:
-        assert cli.main(["doctor", "--endpoints", dead]) == 0
-    out, err = capfd.readouterr()
-    assert out == "all is well\n"
-    assert "quorumlog doctor: the majority can fail with the loss of 1 member\n" in err
+        assert cli.main(["doctor", "--tolerance", "--endpoints", dead]) == 0
+    out, _ = capfd.readouterr()
+    assert out == "all is well\nthe majority can fail with the loss of 1 member\n"
 
 
 def test_only_a_listener_takes_a_port() -> None:

@@ -1,19 +1,26 @@
-"""The line in which `quorumlog doctor` says which losses a cluster survives."""
+"""What `quorumlog doctor` says about the losses that a cluster survives."""
 
 from __future__ import annotations
+
+import json
+import sys
+from unittest.mock import AsyncMock
 
 import pytest
 
 from kvstore.client import AckMember, AckRule, AckSettings, AckStatus, Header, Member
+from quorumlog_cli.doctor import cluster, examination
 from quorumlog_cli.doctor.facts import Facts
-from quorumlog_cli.doctor.tolerance import describe_tolerance
+from quorumlog_cli.doctor.findings import Finding
+from quorumlog_cli.doctor.tolerance import describe_tolerance, find_tolerance
+from quorumlog_cli.main import main
 from tests.cli.observations import MEMBERS, seen
 
 TWO_ZONES = (AckRule("zone", "", 2),)
 SURVIVES, FAILS = "survives the loss of", "can fail with the loss of"
 
 
-def line(zones: str, down=(), learners=(), **settings) -> str:
+def facts(zones: str, down=(), learners=(), **settings) -> Facts:
     """`zones` has a letter for each member, or "-". Only the leader answers the doctor."""
     labels = {i: () if zone == "-" else (("zone", zone),) for i, zone in enumerate(zones, 1)}
     reported = tuple(
@@ -22,7 +29,11 @@ def line(zones: str, down=(), learners=(), **settings) -> str:
     )
     acks = AckStatus(Header(7, 1, 1, 1), AckSettings(**settings), "sync", 1, reported, 1, True, 0, {})
     members = [Member(i, f"n{i}", (), (), i in learners) for i in labels]
-    return describe_tolerance(Facts([seen(1)], members, acks=acks))
+    return Facts([seen(1)], members, acks=acks)
+
+
+def line(zones: str, **options) -> str:
+    return describe_tolerance(find_tolerance(facts(zones, **options)))
 
 
 @pytest.mark.parametrize(
@@ -55,8 +66,69 @@ def test_the_ack_policy(zones, options, expected) -> None:
 
 def test_members_that_are_down_are_lost_already() -> None:
     expected = f"with n3 down, the majority {FAILS} 1 member"
-    assert line("---", down=[3]) == describe_tolerance(Facts([seen(1), seen(2)], MEMBERS)) == expected
+    of_etcd = find_tolerance(Facts([seen(1), seen(2)], MEMBERS))
+    assert line("---", down=[3]) == describe_tolerance(of_etcd) == expected
 
 
 def test_nothing_is_promised_without_a_leader() -> None:
-    assert not describe_tolerance(Facts([seen(i, leader=0) for i in (1, 2, 3)], MEMBERS))
+    assert find_tolerance(Facts([seen(i, leader=0) for i in (1, 2, 3)], MEMBERS)) is None
+
+
+@pytest.mark.parametrize(
+    ("zones", "options", "place"),
+    [
+        ("aab", {}, "a new zone"),
+        ("aaabc", {}, "zone b"),
+        ("aabc", {"learners": [4]}, "zone c"),
+        ("aab", {"rules": (AckRule("zone", "a", 2),)}, None),
+        *((zones, {}, None) for zones in ("a", "abc", "aabbc", "aa-", "---")),
+    ],
+)
+def test_a_better_placement_is_advised(zones, options, place) -> None:
+    expected = [f"to survive more, replace a voter in zone a by one in {place}"] if place else []
+    assert find_tolerance(facts(zones, **options)).advice == expected
+
+
+@pytest.fixture
+def doctor(monkeypatch, capsys):
+    """Runs the command on these facts and findings. Returns its status, its output and its errors."""
+
+    def run(facts: Facts, *arguments: str, found=(), is_terminal=False):
+        monkeypatch.setattr(examination, "examine", AsyncMock(return_value=facts))
+        monkeypatch.setattr(cluster, "diagnose", lambda _: found)
+        monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+        return main(["doctor", *arguments]), *capsys.readouterr()
+
+    return run
+
+
+def test_a_healthy_cluster_gets_remarks_only_on_a_terminal_or_on_request(doctor) -> None:
+    four, well = facts("----"), "all is well\n"
+    remarks = [f"{line('----')}\n", "4 voters tolerate no more failures than 3\n"]
+    errors = "".join(f"quorumlog doctor: {each}" for each in remarks)
+    assert doctor(four) == (0, well, "")
+    assert doctor(four, is_terminal=True) == (0, well, errors)
+    assert doctor(four, "--tolerance", is_terminal=True) == (0, "".join([well, *remarks]), "")
+    assert doctor(four, found=[Finding("", "what", "advice", is_urgent=False)])[::2] == (0, "")
+    assert doctor(four, found=[Finding("", "what", "advice")])[::2] == (1, errors)
+
+
+def test_the_json_stays_a_list_unless_the_tolerance_is_requested(doctor) -> None:
+    given = facts("aab", down=[2], rules=TWO_ZONES)
+    assert doctor(given, "-o", "json", is_terminal=True) == (0, "[]\n", "")
+    assert json.loads(doctor(given, "-o", "json", "--tolerance")[1]) == {
+        "findings": [],
+        "tolerance": {
+            "down": ["n2"],
+            "majority": {"members": 0, "zones": {"zone": {"a": False, "b": False}}},
+            "ack_policy": {"members": 0, "zones": {"zone": {"a": False, "b": False}}},
+            "unlabelled": {},
+            "advice": ["to survive more, replace a voter in zone a by one in a new zone"],
+        },
+    }
+    leaderless = Facts([seen(1, leader=0)], MEMBERS)
+    assert json.loads(doctor(leaderless, "-o", "json", "--tolerance")[1])["tolerance"] is None
+
+
+def test_a_directory_has_no_tolerance(doctor, tmp_path) -> None:
+    assert doctor(facts("-"), str(tmp_path), "--tolerance")[:2] == (2, "")

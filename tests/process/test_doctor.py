@@ -79,7 +79,7 @@ async def test_an_even_number_of_voters_gets_a_remark_but_no_finding(make_cluste
 
     async def remark() -> str:
         endpoints = f"--endpoints={cluster.endpoints[0]}"
-        status, out, err = await run(sys.executable, "-m", "quorumlog", "doctor", endpoints)
-        return err if (status, out) == (0, "all is well\n") else ""
+        status, out, err = await run(sys.executable, "-m", "quorumlog", "doctor", "--tolerance", endpoints)
+        return out if (status, err) == (0, "") and out.startswith("all is well\n") else ""
 
     assert "2 voters tolerate no more failures than 1" in await wait_until(remark, "doctor finds nothing")
