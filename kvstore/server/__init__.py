@@ -55,7 +55,7 @@ from kvstore.server.election import ElectionService
 from kvstore.server.guards import Guards
 from kvstore.server.history import HistoryService
 from kvstore.server.kv import KvService
-from kvstore.server.leader_monitor import LeaderMonitor
+from kvstore.server.leader_monitor import LeaderMonitor, reaches_leader
 from kvstore.server.lease import LeaseService
 from kvstore.server.lock import LockService
 from kvstore.server.lock_queue import Candidates
@@ -101,5 +101,5 @@ def build_methods(context: ApiContext) -> dict[str, AnyMethod]:
     ]
     settings = context.settings
     guards = Guards(context.store, context.access, settings.auth_allow_anonymous, settings.max_txn_ops)
-    leader = LeaderMonitor(lambda: bool(context.replica.leader), settings.election_timeout_s)
+    leader = LeaderMonitor(lambda: reaches_leader(context.replica), settings.election_timeout_s)
     return {method.path: leader.monitor(guards.guard(method)) for method in served}

@@ -1,4 +1,4 @@
-"""Ends the streams of clients that require a leader (`hasleader`) once this member has none.
+"""Ends the streams of clients that require a leader (`hasleader`) once this member reaches none.
 
 A member that is cut off sends no events and renews no leases. Its clients notice only if their streams end:
 they then reconnect to another member, in time to keep their leases.
@@ -15,10 +15,17 @@ from contextlib import aclosing
 from typing import Any, Final
 
 from kvstore.errors import NO_LEADER
+from kvstore.replica import Replica
 from kvstore.server.calls import AnyMethod, BidiMethod, Call, Reply, StreamMethod
 
 LEADERLESS_ELECTIONS: Final = 3
 """The streams end after this many election timeouts without a leader, as in etcd."""
+
+
+def reaches_leader(replica: Replica) -> bool:
+    """Return whether this member leads, or can send to the leader. To hear the leader is not enough: that
+    soon stops sending entries to a follower that acknowledges none."""
+    return replica.leader == replica.node_id or replica.leader in replica.status().connected
 
 
 class _Stream:

@@ -299,12 +299,7 @@ class FaultyTransport:
         self.set_rules({link: rule for link, rule in self._rules.items() if link.peer in known})
 
     def connected(self) -> frozenset[NodeId]:
-        both_ways = {
-            link.peer
-            for link, rule in self._rules.items()
-            if rule.is_cut and all(self.rule(Link(link.peer, direction)).is_cut for direction in Direction)
-        }
-        return self._inner.connected() - both_ways
+        return frozenset(i for i in self._inner.connected() if not self.rule(Link(i, Direction.OUT)).is_cut)
 
     @asynccontextmanager
     async def open_pipe(self, node_id: NodeId) -> AsyncIterator[Pipe]:

@@ -5,16 +5,23 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing, asynccontextmanager
 
+import ngrpc
 from kvstore.client import ClientError, Compare, Put, Txn
+from kvstore.client.connection import REQUIRE_LEADER, WATCH
+from kvstore.errors import NO_LEADER
+from kvstore.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse, WatchRequest
 from quorumlog import Coordinator, TransactionError
 from tests.cluster_simulator.cluster import eventually
 from tests.cluster_simulator.tolerance import meets
 from tests.cluster_simulator.world.loop import now_s
+from tests.support.kvstore.auth import PASSWORD
 
 ROUND_TRIPS = {"read": 3, "watch": 3, "write": 4, "lease": 12, "lock": 16, "saga": 20}
 """The limit for each kind of call. A lease is granted, renewed and revoked; a lock is taken and released."""
 ROUNDS = 2
 """So many rounds in a row must succeed, two seconds apart."""
+WATCH_ENDS_S = 10
+"""Enough to find that a connection is dead, and for three election timeouts after that."""
 
 
 async def check_available(cluster, healthy, sagas):
@@ -24,12 +31,14 @@ async def check_available(cluster, healthy, sagas):
         ]
         may_write = meets(cluster.settings.policy, [cluster.zones[each] for each in voters])
         linked = await _linked_to_the_leader(cluster, voters)
-        rounds = (_call_repeatedly(cluster, each, sagas, may_write) for each in linked)
-        for error in filter(None, await asyncio.gather(*rounds, return_exceptions=True)):
+        checks = [_call_repeatedly(cluster, each, sagas, may_write) for each in linked]
+        checks += [check_watch_ends(cluster, each, linked[0]) for each in voters if each not in linked]
+        for error in filter(None, await asyncio.gather(*checks, return_exceptions=True)):
             raise error
 
     names = ", ".join(each.name for each in healthy)
-    await eventually(attempt, f"{names} serve every call", (ClientError, TransactionError, AssertionError))
+    errors = ClientError, TransactionError, ngrpc.AioRpcError, AssertionError
+    await eventually(attempt, f"{names} serve every call", errors)
 
 
 async def _linked_to_the_leader(cluster, voters):
@@ -47,6 +56,28 @@ async def _linked_to_the_leader(cluster, voters):
     ]
     assert linked, "none of them is connected to a leader"
     return linked
+
+
+async def check_watch_ends(cluster, machine, serving):
+    """A voter that is cut from the leader must refuse or end a watch that requires one. This bypasses the
+    client library, whose probes would end the watch anyway. `serving` is a member at which to log in."""
+    metadata = [*REQUIRE_LEADER]
+    if cluster.settings.has_users:
+        async with ngrpc.insecure_channel(serving.endpoint) as channel:
+            login = AuthenticateRequest(name="root", password=PASSWORD).SerializeToString()
+            response = await channel.unary_unary("/etcdserverpb.Auth/Authenticate")(login, timeout=10)
+        metadata.append(("token", AuthenticateResponse.FromString(response).token))
+    async with ngrpc.insecure_channel(machine.endpoint) as channel:
+        call = channel.stream_stream(WATCH.path)(metadata=metadata)
+        try:
+            async with asyncio.timeout(WATCH_ENDS_S):
+                await call.write(WatchRequest(create_request={"key": b"probe"}).SerializeToString())
+                while await call.read() is not ngrpc.EOF:
+                    pass
+        except ngrpc.AioRpcError as error:
+            cluster.counts["watches ended at a cut voter"] += error.details() == NO_LEADER.message
+        except TimeoutError:
+            raise AssertionError(f"{machine.name} is cut from the leader, but keeps a watch open") from None
 
 
 async def _call_repeatedly(cluster, machine, sagas, may_write):

@@ -1,4 +1,4 @@
-"""Streams that require a leader end when the member has none."""
+"""Streams that require a leader end when the member reaches none."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from kvstore.commands import CommandKind
 from kvstore.pb.election_pb2 import CampaignRequest, LeaderRequest
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, WatchCreateRequest, WatchRequest
 from kvstore.server import BidiMethod, answer, answer_bidi, answer_stream
+from kvstore.server.leader_monitor import reaches_leader
 from tests.support.kvstore.replicas import LocalCall, LocalReplica
 
 REQUIRE_LEADER = (("hasleader", "true"),)
@@ -73,12 +74,21 @@ def test_every_endless_stream_is_tested(member: Member) -> None:
     assert sorted(endless) == sorted(STREAMS)
 
 
+def test_a_follower_needs_a_connection_to_its_leader(member: Member) -> None:
+    assert reaches_leader(member.replica)
+    member.replica.leader, member.replica.connected = 2, frozenset({3})
+    assert not reaches_leader(member.replica)
+    member.replica.connected = frozenset({2})
+    assert reaches_leader(member.replica)
+
+
+@pytest.mark.parametrize("leader", [0, 2], ids=["unknown", "unreachable"])
 @pytest.mark.parametrize("path", STREAMS)
-async def test_only_streams_that_require_a_leader_end(member: Member, path: str) -> None:
+async def test_only_streams_that_require_a_leader_end(member: Member, path: str, leader: int) -> None:
     other = asyncio.ensure_future(anext(await member.open(path)))
     waiting, unread = await member.open(path, REQUIRE_LEADER), await member.open(path, REQUIRE_LEADER)
     last = await member.open(path, REQUIRE_LEADER)
-    member.replica.leader = 0
+    member.replica.leader = leader
     for replies in (waiting, last, unread):  # the third has ended while its client was not reading
         failure = await failure_of(replies)
         assert (failure.message, failure.retryable) == ("etcdserver: no leader", True)

@@ -117,7 +117,7 @@ def test_proposals_on_a_cut_link_are_handed_back() -> None:
         # The other direction is not cut.
         b.transport.send([heartbeat(5, sender=2, to=1)])
         await settle()
-        assert a.indexes == [5] and a.transport.connected() == {2}
+        assert a.indexes == [5] and not a.transport.connected() and b.transport.connected() == {1}
 
     tell(story)
 
@@ -137,7 +137,7 @@ def test_incoming_messages_on_a_cut_link_are_lost_silently() -> None:
     tell(story)
 
 
-def test_a_peer_that_is_cut_off_both_ways_is_not_connected() -> None:
+def test_a_peer_is_connected_while_this_member_can_send_to_it() -> None:
     async def story(a: FaultyEnd, b: FaultyEnd) -> None:
         a.faults.set_rules({Link(2, IN): CUT})
         assert a.transport.connected() == {2} and a.faults.is_cut(2)

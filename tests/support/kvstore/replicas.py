@@ -132,6 +132,7 @@ class LocalReplica:
         self.quiet_s = 0.0
         self.is_leader_old = False
         """Whether the leader's release knows no kinds of commands."""
+        self.connected: frozenset[int] = frozenset()
         self.is_log_stalled = self.is_recovering = False
         self.missing: tuple[str, ...] = ()
         self.log_sync_s = 0.0
@@ -297,6 +298,7 @@ class LocalReplica:
             leader=self.leader,
             commit_index=applied,
             applied_index=applied,
+            connected=self.connected,
             is_log_stalled=self.is_log_stalled,
             is_recovering=self.is_recovering,
             missing=self.missing,
