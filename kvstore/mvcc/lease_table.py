@@ -56,7 +56,8 @@ class LeaseTable:
             self._queue(lease_id, lease.end_ms)
 
     def over(self, count_max: int) -> list[int]:
-        """Return at most `count_max` expired leases."""
+        """Return at most `count_max` expired leases. If there are more, take the newest and the oldest in
+        equal parts: so a lease does not wait for a backlog of earlier ones, and none waits forever."""
         while self._expiries and self._expiries[0][0] <= self.clock_ms:
             end_ms, lease_id = heappop(self._expiries)
             if self._queued.get(lease_id) != end_ms:
@@ -69,7 +70,9 @@ class LeaseTable:
                 self._expired[lease_id] = None
             else:
                 self._queue(lease_id, lease.end_ms)
-        return list(islice(self._expired, count_max))
+        count = min(count_max, len(self._expired))
+        newest = list(islice(reversed(self._expired), count // 2))
+        return [*islice(self._expired, count - len(newest)), *reversed(newest)]
 
     def _rebuild_heap(self) -> None:
         self._queued = {

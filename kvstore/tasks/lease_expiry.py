@@ -3,6 +3,11 @@
 kvstore.mvcc.leases has the rules. This module has what needs a real clock: how far the leader may advance the
 lease clock.
 
+Leases that expire together
+    They are revoked in rounds, each of which begins when the last one is applied. That leaves room for other
+    writes. The lease clock goes on meanwhile, and each round includes the leases that have expired last
+    (`LeaseTable.over`). Among distant members a round is mostly idle, so it grows (`next_window`).
+
 Locks after an outage
     The lease clock stops during an outage, since a client that does not track its lease's TTL keeps working.
     Clients that hold locks do track it (`kvstore.lock_leases`). They count from when they sent the last
@@ -18,8 +23,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from kvstore.commands import CommandKind
@@ -45,9 +50,11 @@ INTERVAL_S_MIN: Final = 0.05
 """Slow commits shorten the interval down to this (`Stopwatch`)."""
 
 LEASES_AT_ONCE_MAX: Final = 64
-"""How many leases a command revokes. The next command follows when this one is applied, so a hundred thousand
-leases that expire together leave room for other writes."""
-
+"""How many leases a command revokes. Other writes wait while it is applied."""
+WINDOW_COMMANDS_MAX: Final = 16
+"""How many such commands a round may have. It bounds the wait if leases with many keys follow small ones."""
+ROUND_COMMITS_MAX: Final = 1.5
+"""A round should take at most so many times as long as the commit of a trivial command."""
 
 DRIFT_MAX: Final = 0.005
 """The fraction by which a client's clock may run slower than ours. NTP changes the rate of each by less than
@@ -82,6 +89,24 @@ class Stopwatch:
         self._clock_ms = -1
 
 
+def next_window(window: int, round_s: float, commit_s: float) -> int:
+    """Return the number of commands for the next round, after one of `window` commands that took `round_s`.
+    As in congestion control by delay, it grows only while the commands add little to a commit's latency."""
+    if round_s < ROUND_COMMITS_MAX * commit_s:
+        return min(2 * window, WINDOW_COMMANDS_MAX)
+    return max(window // 2, 1)
+
+
+@contextmanager
+def _tolerating_outages() -> Iterator[None]:
+    try:
+        yield
+    except AcksMissing:
+        pass  # this may last for hours, and the policy's state was logged
+    except (RaftError, ApiError) as error:
+        logger.info("leases cannot expire now: %s", error)
+
+
 class LeaseExpiry:
     def __init__(
         self,
@@ -102,45 +127,78 @@ class LeaseExpiry:
 
     async def run(self) -> None:
         """Advance the lease clock and revoke expired leases, until cancelled."""
-        while True:
-            spare_s = ADVANCE_MS_MAX / 1000 - 2 * self._commit_s
-            await self._sleep(max(INTERVAL_S_MIN, min(INTERVAL_S, spare_s)))
-            self._commit_s = 0.0
-            try:
-                await self.step()
-            except AcksMissing:
-                continue  # this may last for hours, and the policy's state was logged
-            except (RaftError, ApiError) as error:
-                logger.info("leases cannot expire now: %s", error)
+        advanced = asyncio.Event()
+        tasks = [asyncio.create_task(each(advanced)) for each in (self._keep_time, self._keep_revoking)]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
 
     async def step(self) -> None:
         """Do what is due now. Raises RaftError, ApiError."""
+        if await self._prepare():
+            await self._advance_clock()
+            await self._revoke_expired()
+
+    async def _keep_time(self, advanced: asyncio.Event) -> None:
+        interval_s = INTERVAL_S
+        while True:
+            await self._sleep(interval_s)
+            interval_s = INTERVAL_S
+            with _tolerating_outages():
+                if await self._prepare() and await self._advance_clock():
+                    advanced.set()
+                    spare_s = ADVANCE_MS_MAX / 1000 - 2 * self._commit_s
+                    interval_s = max(INTERVAL_S_MIN, min(INTERVAL_S, spare_s))
+
+    async def _keep_revoking(self, advanced: asyncio.Event) -> None:
+        while await advanced.wait():
+            advanced.clear()
+            with _tolerating_outages():
+                await self._revoke_expired()
+
+    async def _prepare(self) -> bool:
+        """Do what must precede an advance of the clock. Return whether this member is to expire leases."""
         replica, leases = self._context.replica, self._context.store.leases
         if replica.leader != replica.node_id:
             self._stopwatch.reset()
-            return
+            return False
         if not leases:
             self._stopwatch.passed_ms(leases.clock_ms, self._now_s())  # or the next lease would last longer
-            return
+            return False
         if CommandKind.LEASE not in replica.command_kinds:
             # The leases were restored from a backup.
             if can_allow(self._context, CommandKind.LEASE):
                 await replica.allow_command_kind(CommandKind.LEASE, timeout_s=self._timeout_s)
-            return
+            return False
         if replica.term != self._term:
             await self._revoke_lost_locks()
+        return True
+
+    async def _advance_clock(self) -> bool:
+        """Return False if no time has passed, as at a new leader."""
+        leases = self._context.store.leases
         from_ms, began_s = leases.clock_ms, self._now_s()
         passed_ms = self._stopwatch.passed_ms(from_ms, began_s)
         if passed_ms:
             await self._propose(LeaseCommand(time=LeaseTime(from_ms=from_ms, to_ms=from_ms + passed_ms)))
             self._stopwatch.passed_ms(leases.clock_ms, self._now_s())
             self._commit_s = self._now_s() - began_s
+        return bool(passed_ms)
+
+    async def _revoke_expired(self) -> None:
+        replica, window, commit_s = self._context.replica, 1, self._commit_s
         # While a command is in flight, this member may be deposed, and its state replaced.
         while replica.leader == replica.node_id:
-            over = self._context.store.leases.over(LEASES_AT_ONCE_MAX)
+            over = self._context.store.leases.over(window * LEASES_AT_ONCE_MAX)
             if not over:
                 break
-            await self._propose(LeaseCommand(expire=Leases(ids=over)))
+            began_s = self._now_s()
+            parts = (over[at : at + LEASES_AT_ONCE_MAX] for at in range(0, len(over), LEASES_AT_ONCE_MAX))
+            await asyncio.gather(*(self._propose(LeaseCommand(expire=Leases(ids=ids))) for ids in parts))
+            commit_s = min(commit_s, self._commit_s)  # a later advance may have waited for a round
+            window = next_window(window, self._now_s() - began_s, commit_s)
 
     async def _revoke_lost_locks(self) -> None:
         """Revoke the leases of locks whose clients had given up when this member was elected."""

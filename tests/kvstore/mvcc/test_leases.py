@@ -338,6 +338,14 @@ def test_leases_survive_a_restart(store: Store, tmp_path: Path) -> None:
     again.close()
 
 
+def test_a_backlog_of_expired_leases_is_taken_from_both_ends() -> None:
+    table = LeaseTable()
+    for lease_id in range(1, 8):
+        table.update(lease_meta(lease_id), Lease.begun(lease_id, 0).packed())
+    table.update(META_LEASE_CLOCK, META_NUMBER.pack(9000))
+    assert [table.over(count) for count in (1, 4, 9)] == [[1], [1, 2, 6, 7], [1, 2, 3, 4, 5, 6, 7]]
+
+
 def test_revoked_leases_leave_no_memory_behind() -> None:
     table = LeaseTable()
     table.update(lease_meta(1), Lease.begun(10, 0).packed())

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from kvstore.mvcc.leases import ADVANCE_MS_MAX, Lease
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, Leases, LeaseTime, PublishRequest
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store import Store
-from kvstore.tasks.lease_expiry import LeaseExpiry, Stopwatch
+from kvstore.tasks.lease_expiry import LEASES_AT_ONCE_MAX, LeaseExpiry, Stopwatch
 from tests.kvstore.transfer import install
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalReplica
@@ -206,6 +207,37 @@ async def test_a_leader_that_is_deposed_meanwhile_ends_no_more_leases(
     clocked.expiry._stopwatch.reset()
     await clocked.expiry.step()
     assert proposed == [LeaseCommand(expire=Leases(ids=[1]))]
+
+
+@pytest.mark.parametrize(
+    ("commit_s", "command_s", "windows"),
+    [
+        (0.001, 0.002, [1] * 47),
+        (0.150, 0.002, [1, 2, 4, 8, 16, 16]),
+        (0.150, 0.300, [1] * 47),
+        (0.150, 0.030, [1, 2, *[4, 2] * 7, 2]),
+    ],
+    ids=["one machine", "distant", "distant, with many keys", "distant, with some keys"],
+)
+async def test_a_round_of_revocations_grows_only_while_it_is_mostly_idle(
+    clocked: Clocked, monkeypatch: pytest.MonkeyPatch, commit_s: float, command_s: float, windows: list[int]
+) -> None:
+    ids = range(2, 47 * LEASES_AT_ONCE_MAX + 1)
+    fill(clocked.store, *(LeaseCommand(grant=LeaseGrant(id=each, ttl_s=1)) for each in ids))
+    clocked.replica.command_kinds = (CommandKind.LEASE,)
+    await clocked.half_seconds(4)
+    propose, rounds = clocked.replica.propose, Counter()
+
+    async def take_time(command: bytes, *, timeout_s: float) -> None:
+        began_s = clocked.now_s
+        rounds[began_s] += LeaseCommand.FromString(command[1:]).HasField("expire")
+        await asyncio.sleep(0)  # the others of this round begin
+        clocked.now_s = began_s + commit_s + rounds[began_s] * command_s
+        await propose(command, timeout_s=timeout_s)
+
+    monkeypatch.setattr(clocked.replica, "propose", take_time)
+    await clocked.half_seconds(1)
+    assert list(rounds.values()) == [0, *windows] and not clocked.store.leases
 
 
 LOCK = LOCK_LEASES.start
