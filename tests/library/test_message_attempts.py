@@ -13,6 +13,7 @@ import pytest
 
 from coordinator.execution import message_attempts
 from coordinator.models.message import CONTROL_CHECK_BACK
+from coordinator.transaction import Transaction
 from quorumlog import Barrier, Coordinator, Message, OutcomeUnknown, Refused, RolledBack, TransactionError
 from quorumlog._protocol.entries import FORMAT_REDELIVERIES
 from quorumlog.http import Reply
@@ -223,6 +224,25 @@ async def test_a_topic_gets_the_payloads_that_have_committed(release: str, is_co
             await coordinator.remove_topic("credits")
         cents = 1 if is_committed else 2
         assert (await shop.send(2), await shop.outcome()) == (cents, paid(cents))
+
+
+@virtually
+async def test_a_retry_does_not_lose_its_steps_to_the_withdrawal_of_the_first_prepare() -> None:
+    async with Shop() as shop:
+        coordinator, urls, shop.urls = shop.world.coordinator, shop.urls, ["topic://credits"]
+        for url in urls:
+            await coordinator.add_topic_url("credits", url, "")
+        await shop.send(1, "commit")
+        get = coordinator.get
+
+        async def withdraw_after(gid: str) -> Transaction | None:
+            coordinator.get, found = get, await coordinator._existing(gid)
+            assert await coordinator.withdraw(found)
+            return found.transaction
+
+        coordinator.get = withdraw_after
+        await shop.send(1)
+        assert (await shop.send(1), await shop.outcome()) == (1, paid(1))
 
 
 @pytest.mark.parametrize("obstacle", ["an older member", "an older sender", "no subscriber", "the limit"])

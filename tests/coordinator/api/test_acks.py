@@ -14,7 +14,7 @@ from coordinator.api.acks import behind_barrier
 from coordinator.api.app import api_routes
 from coordinator.api.messages import Request, Response
 from coordinator.storage.kv import KVUnavailable
-from coordinator.transaction import Result, Status, Transaction
+from coordinator.transaction import Branch, Result, Status, Transaction
 from quorumlog import (
     Ack,
     Coordinator,
@@ -239,8 +239,10 @@ async def test_a_prepare_that_stays_promises_no_retry(world: World, coordinator,
 
 @pytest.mark.parametrize("model", ["tcc", "msg"])
 async def test_a_prepare_is_not_withdrawn_once_its_duplicate_has_succeeded(coordinator, model: str) -> None:
-    new = await coordinator.prepare(Transaction("g", model, Status.PREPARED, 0, 0))
-    assert await coordinator.prepare(Transaction("g", model, Status.PREPARED, 0, 0)) is None
+    steps = [Branch("01", {"action": "http://a.example/do"}, "{}")] if model == "msg" else []
+    first, second = (Transaction("g", model, Status.PREPARED, 0, 0, branches=[*steps]) for _ in range(2))
+    new = await coordinator.prepare(first)
+    assert await coordinator.prepare(second) is None
     assert not await coordinator.withdraw(new)
     assert await coordinator.get("g") is not None
 
