@@ -30,10 +30,9 @@ A message that needs attention stays prepared, so the submit of the attempt that
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from typing import Final
 
-from coordinator.models.message import ATTEMPT_CHECK_BACK, CHECK_BACK, CONTROL_CHECK_BACK, DEFAULT_TIMEOUT_S
+from coordinator.models.message import ATTEMPT_CHECK_BACK, CHECK_BACK, CONTROL_CHECK_BACK
 from coordinator.participants import Request
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
 from quorumlog._protocol.hints import tx_command
@@ -43,8 +42,6 @@ from quorumlog._protocol.refusals import ID_REUSED
 FURTHER_CHECK_BACKS: Final = (CONTROL_CHECK_BACK, ATTEMPT_CHECK_BACK)
 ATTEMPTS_MAX: Final = 100
 """Each write of an undecided message repeats their digests."""
-EARLY_CHECK_BACK_S: Final = 2
-"""A check-back rolls back an attempt that has not begun its local transaction, so that gets this long."""
 
 
 def admit(message: Transaction, request: Transaction, *, accepts_digest: bool) -> str:
@@ -68,15 +65,6 @@ def admit(message: Transaction, request: Transaction, *, accepts_digest: bool) -
         return ""
     message.attempt_digests, message.earlier_digest = {**listed, request.digest: digest}, ""
     return digest
-
-
-def check_back_early(message: Transaction) -> None:
-    """Shorten the timeout of a message, for a sender that may repeat its prepare until it is decided."""
-    options = message.options
-    timeout_s = min(options.timeout_to_fail_s or DEFAULT_TIMEOUT_S, EARLY_CHECK_BACK_S)
-    message.options = replace(
-        options, timeout_to_fail_s=timeout_s, retry_interval_s=options.initial_backoff_s
-    )
 
 
 def submit(message: Transaction, request: Transaction, committed: str) -> bool:

@@ -119,8 +119,9 @@ async def test_a_retry_commits_and_delivers_its_own_payloads_at_once(release: st
         assert await shop.send(4) == 3
 
 
-@pytest.mark.parametrize("field", [COUNTED, LEFT_OUT])
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    ("release", "field"), [*product(RELEASES, [COUNTED]), ("0.9.0", LEFT_OUT), ("this", LEFT_OUT)]
+)
 @virtually
 async def test_the_retry_of_a_committed_message_does_not_wait_for_the_timeout(
     release: str, field: str
@@ -130,6 +131,17 @@ async def test_the_retry_of_a_committed_message_does_not_wait_for_the_timeout(
         assert [await shop.send(1, "submit"), await shop.send(2)] == [Crash, 1]
         assert await shop.outcome() == paid(1)
         assert now() - began < 5
+
+
+@pytest.mark.parametrize("release", ["0.8.0", "0.9.0"])
+@virtually
+async def test_a_refused_attempt_leaves_the_first_one_its_whole_timeout(release: str) -> None:
+    async with Shop(release, LEFT_OUT) as shop:
+        await shop.send(1, "commit")
+        second = asyncio.create_task(shop.send(2))
+        assert await shop.outcome(TIMEOUT_S - 1) == ("prepared", [[], [], []])
+        assert [await shop.send(1), await shop.outcome()] == [1, paid(1)]
+        assert await second == (1 if release == "0.8.0" else OutcomeUnknown)
 
 
 @pytest.mark.parametrize("check_back", ["http://a/ask", "http://a/by-hand"])
