@@ -450,8 +450,7 @@ class Coordinator:
 
     async def _abort(self, transaction: Transaction, error: BaseException, refusals: str = "") -> None:
         """Roll a prepared transaction back because of `error`, which the caller then raises. Raises Stopped
-        or AlreadyCommitted if `error` promises a rollback that an operator or another attempt prevented, and
-        RollingBack if it promises that a retry can succeed."""
+        or AlreadyCommitted if `error` promises a rollback that an operator or another attempt prevented."""
         reason = type(error).__name__  # the message may contain sensitive values
         if isinstance(error, RolledBack):
             reason = refusals or error.reason
@@ -475,7 +474,7 @@ class Coordinator:
             )
         else:
             if isinstance(error, Unavailable) and error.gid == transaction.gid:
-                raise RollingBack(transaction.gid, "the coordinator could not register a branch") from error
+                error.add_note("The block is rolled back, so a retry needs a new id.")
 
 
 class BlockingCoordinator(Coordinator):

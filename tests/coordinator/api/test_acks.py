@@ -22,7 +22,6 @@ from quorumlog import (
     OutcomeUnknown,
     PolicyUnmet,
     RolledBack,
-    RollingBack,
     Saga,
     Tcc,
     Unavailable,
@@ -196,18 +195,19 @@ async def test_a_rollback_is_never_reported_as_stored_work(world: World, client)
 
 
 async def test_no_try_is_made_for_a_branch_that_is_not_safely_stored(world: World, client) -> None:
-    """The block is aborted, so its error must not advise a retry."""
-    with pytest.raises(RollingBack) as caught:
+    """Programs catch Unavailable, and run the block again under a generated id."""
+    with pytest.raises(Unavailable, match="no work was begun") as caught:
         async with client.tcc() as tries:
             world.ack = UNMET
             await tries.call("http://127.0.0.1:1/try")
-    assert "no work was begun" in str(caught.value.__cause__)
+    assert caught.value.__notes__ == ["The block is rolled back, so a retry needs a new id."]
 
 
 async def test_a_block_passes_on_that_another_transaction_is_unavailable(client) -> None:
-    with pytest.raises(Unavailable):
+    with pytest.raises(Unavailable) as caught:
         async with client.tcc():
             raise Unavailable("other", "no node answers")
+    assert not hasattr(caught.value, "__notes__")
 
 
 @pytest.mark.parametrize("kind", [Tcc, Xa])
