@@ -132,6 +132,13 @@ class OutcomeUnknown(TransactionError):
     """
 
 
+class OnlyPrepared(OutcomeUnknown, Unavailable):
+    """Internal: the ack policy is unmet, so no work was begun. The transaction is stored, and may time out.
+
+    It is also Unavailable, since programs for release 0.9.0 and earlier catch that to retry.
+    """
+
+
 class PolicyUnmet(OutcomeUnknown):
     """The request is stored on a majority of the cluster, but its ack policy requires more members.
 

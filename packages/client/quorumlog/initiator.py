@@ -24,6 +24,7 @@ from .barrier import Barrier, IdReused, Json
 from .databases import Source, Work, use
 from .errors import (
     AlreadyCommitted,
+    OnlyPrepared,
     OutcomeUnknown,
     PolicyUnmet,
     Refused,
@@ -410,7 +411,7 @@ class Coordinator:
             read_ack(ack_field_of(reply), body["gid"])
             return reply
         except PolicyUnmet as error:  # it would say that the coordinator carries the work out
-            raise OutcomeUnknown(
+            raise OnlyPrepared(
                 body["gid"],
                 "the cluster's ack policy is unmet, so this attempt has begun no work. But the transaction is"
                 " stored: retry with the same id, which raises RolledBack if it has timed out by then",

@@ -234,7 +234,9 @@ async def test_a_prepare_that_stays_promises_no_retry(world: World, coordinator,
     with pytest.raises(OutcomeUnknown, match="the transaction is stored") as caught:
         async with client.tcc(Tcc(gid="g")):
             pytest.fail("the block has begun")
-    assert (type(caught.value), (await client.find("g")).status) == (OutcomeUnknown, "prepared")
+    assert isinstance(caught.value, Unavailable), "the retry loops of earlier releases catch that"
+    assert not isinstance(caught.value, PolicyUnmet)
+    assert (await client.find("g")).status == "prepared"
 
 
 @pytest.mark.parametrize("model", ["tcc", "msg"])
