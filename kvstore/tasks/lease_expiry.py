@@ -136,7 +136,8 @@ class LeaseExpiry:
                 task.cancel()
 
     async def step(self) -> None:
-        """Do what is due now. Raises RaftError, ApiError."""
+        """Do what is due now, for a program that has its own loop instead of `run`. The lease clock then
+        waits for the revocations. Raises RaftError, ApiError."""
         if await self._prepare():
             await self._advance_clock()
             await self._revoke_expired()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +18,12 @@ import pytest
 from kvstore import ApiContext
 from kvstore.commands import CommandKind, encode_command, later_kinds
 from kvstore.lock_leases import LOCK_LEASES
-from kvstore.mvcc.keys import META_LEASE_CLOCK, META_NUMBER
 from kvstore.mvcc.leases import ADVANCE_MS_MAX, Lease
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, Leases, LeaseTime, PublishRequest
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store import Store
 from kvstore.tasks.lease_expiry import LEASES_AT_ONCE_MAX, LeaseExpiry, Stopwatch
+from raft import RaftError
 from tests.kvstore.transfer import install
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalReplica
@@ -156,22 +156,55 @@ class Clocked:
         self.store = Store(str(path))
         self.replica = LocalReplica(self.store)
         self.now_s = 0.0
+        self._alarms: asyncio.Queue[asyncio.Event] = asyncio.Queue()
         self.expiry = LeaseExpiry(
-            ApiContext(self.store, self.replica), now_s=lambda: self.now_s, sleep=asyncio.sleep
+            ApiContext(self.store, self.replica), now_s=lambda: self.now_s, sleep=self._sleep
         )
         fill(self.store, LeaseCommand(grant=LeaseGrant(id=1, ttl_s=1)))
 
+    async def _sleep(self, seconds: float) -> None:
+        self._alarms.put_nowait(alarm := asyncio.Event())
+        await alarm.wait()
+
+    async def tick(self) -> None:
+        """Wake the running task after half a second, and wait until it sleeps again."""
+        alarm = await self._alarms.get()
+        self.now_s += 0.5
+        alarm.set()
+        self._alarms.put_nowait(await asyncio.wait_for(self._alarms.get(), 30))
+
     async def half_seconds(self, count: int) -> None:
+        """After each tick, wait for the revocations too."""
         for _ in range(count):
-            self.now_s += 0.5
-            await self.expiry.step()
+            await self.tick()
+            for _ in range(1000):  # no thread or timer takes part
+                if self.replica.leader != self.replica.node_id or not self.store.leases.over(1):
+                    break
+                await asyncio.sleep(0)
 
 
 @pytest.fixture
-def clocked(tmp_path: Path) -> Iterator[Clocked]:
+async def clocked(tmp_path: Path) -> AsyncIterator[Clocked]:
     clocked = Clocked(tmp_path)
+    running = asyncio.create_task(clocked.expiry.run())
     yield clocked
+    running.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await running
     clocked.store.close()
+
+
+def replace_revocations(
+    clocked: Clocked, monkeypatch: pytest.MonkeyPatch, instead: Callable[[Sequence[int]], Awaitable[None]]
+) -> None:
+    """Call `instead` with the ids of each command that revokes expired leases."""
+    propose = clocked.replica.propose
+
+    async def divert(command: bytes, *, timeout_s: float) -> None:
+        ids = list(LeaseCommand.FromString(command[1:]).expire.ids)
+        await (instead(ids) if ids else propose(command, timeout_s=timeout_s))
+
+    monkeypatch.setattr(clocked.replica, "propose", divert)
 
 
 async def test_only_a_leader_lets_time_pass(clocked: Clocked) -> None:
@@ -197,16 +230,44 @@ async def test_a_leader_that_is_deposed_meanwhile_ends_no_more_leases(
     await clocked.half_seconds(4)
     proposed = []
 
-    async def be_deposed(command: bytes, *, timeout_s: float) -> None:
-        proposed.append(LeaseCommand.FromString(command[1:]))
+    async def be_deposed(ids: Sequence[int]) -> None:
+        proposed.append(ids)
         assert len(proposed) < 9
         clocked.replica.leader = 0
 
-    clocked.store.leases.update(META_LEASE_CLOCK, META_NUMBER.pack(9000))
-    monkeypatch.setattr(clocked.replica, "propose", be_deposed)
-    clocked.expiry._stopwatch.reset()
-    await clocked.expiry.step()
-    assert proposed == [LeaseCommand(expire=Leases(ids=[1]))]
+    replace_revocations(clocked, monkeypatch, be_deposed)
+    await clocked.half_seconds(9)
+    assert proposed == [[1]]
+
+
+async def test_the_clock_goes_on_during_a_round_and_a_failed_round_is_repeated(
+    clocked: Clocked, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clocked.replica.command_kinds = (CommandKind.LEASE,)
+    await clocked.half_seconds(4)
+    timed_out = asyncio.Event()
+
+    async def hang(ids: Sequence[int]) -> None:
+        await timed_out.wait()
+        raise RaftError("timed out")
+
+    replace_revocations(clocked, monkeypatch, hang)
+    for _ in range(3):
+        await clocked.tick()
+    assert clocked.store.leases.clock_ms == 3000 and clocked.store.leases
+    monkeypatch.undo()
+    timed_out.set()
+    await clocked.half_seconds(1)
+    assert not clocked.store.leases
+
+
+async def test_steps_expire_a_lease_too(clocked: Clocked) -> None:
+    clocked.replica.command_kinds = (CommandKind.LEASE,)
+    for _ in range(5):
+        assert clocked.store.leases
+        clocked.now_s += 0.5
+        await clocked.expiry.step()
+    assert not clocked.store.leases
 
 
 @pytest.mark.parametrize(
