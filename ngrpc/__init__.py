@@ -44,6 +44,7 @@ From top to bottom:
     extensions                  loads compiled modules
     grpcio, relay               the fallback, without the compiled extension
     local_sockets               what connects these two
+    grpcio_groups               starts its calls in groups, so that a server can batch them
     grpcio_loops                lets several event loops use grpcio
 """
 

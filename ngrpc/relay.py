@@ -20,6 +20,7 @@ import grpc
 import grpc.aio
 
 from ngrpc.forks import close_socket_on_fork
+from ngrpc.grpcio_groups import CallGroups
 from ngrpc.http1 import ProtocolDetector
 from ngrpc.local_sockets import local_sockets
 from ngrpc.options import Settings
@@ -46,7 +47,7 @@ class RelayServer:
         self.sockets = local_sockets()
         self._ports = Ports(settings, lambda: ProtocolDetector(self, lambda: _Client(self), http1))
         self._is_stopping = False
-        self._server = make_server(interceptors=[_Identifier(self.clients)])
+        self._server = make_server(interceptors=[CallGroups(), _Identifier(self.clients)])
         self._server.add_insecure_port(self.sockets.target)
 
     def __getattr__(self, name: str) -> Any:
