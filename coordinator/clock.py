@@ -4,6 +4,9 @@ Timeouts and backoffs need a time on which all nodes agree. Wall clocks jump and
 of the whole cluster every transaction would time out at once. So the primary executor writes its time to the
 store with each heartbeat while there is work. Every node extrapolates from the last value that it saw, but
 only for a few seconds. The clock thus stops when there is no majority or no work.
+
+In an outage, some nodes extrapolate further than others. A node that is then ahead stops its clock until the
+stored one is close again. Otherwise every transaction that it takes over would time out early.
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ from coordinator.steady_clock import SteadyClock
 
 EXTRAPOLATION_MS_MAX: Final = 5_000
 """How far the clock runs without a new value from the store. This allows for a few late heartbeats."""
+LEAD_MS_MAX: Final = 1_000
+"""How far a node may be ahead of a value that it has just seen. This allows for the time to commit that."""
 
 
 class Clock:
@@ -27,12 +32,18 @@ class Clock:
         self.last_stored = 0
         """The last value from the store. The clocks of nodes differ a little, but this is a lower bound for
         the clock of every node that reads what this node writes now."""
-        self._last = 0
+        self._last = self._floor = 0
         self._seen_s = monotonic_s()
 
     def now(self) -> int:
         silence_ms = int((self.monotonic_s() - self._seen_s) * 1000)  # inlined: called 8 times per saga
-        return self._last + (silence_ms if silence_ms < EXTRAPOLATION_MS_MAX else EXTRAPOLATION_MS_MAX)
+        now = self._last + (silence_ms if silence_ms < EXTRAPOLATION_MS_MAX else EXTRAPOLATION_MS_MAX)
+        return now if now > self._floor else self._floor
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the clock stands still until the stored one has caught up."""
+        return self._floor > self._last + self.silence_ms()
 
     def silence_ms(self) -> int:
         """Return the time since the last value from the store."""
@@ -46,7 +57,7 @@ class Clock:
 
     def observe(self, value: int, age_ms: int = 0) -> None:
         """Synchronize with a value that was written to the store `age_ms` ago, without going backwards."""
-        before = self.now()
-        self.last_stored = self._last = value
-        self._seen_s = self.monotonic_s() - max(age_ms, 0) / 1000
-        self._last += max(before - self.now(), 0)
+        self._floor, age_ms = self.now(), max(age_ms, 0)
+        lead_ms = self._floor - value - min(age_ms, EXTRAPOLATION_MS_MAX)
+        self.last_stored, self._last = value, value + max(0, min(lead_ms, LEAD_MS_MAX))
+        self._seen_s = self.monotonic_s() - age_ms / 1000

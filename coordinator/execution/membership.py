@@ -93,7 +93,7 @@ class Membership:
         self.epoch: HeldEpoch | None = None
         """The latest epoch of this node."""
         self._heartbeats: dict[int, _Heartbeat] = {}
-        self._rescheduled_in, self._stopped_ms = (0, False), 0
+        self._rescheduled_in, self._stopped_ms = (0, False, False), 0
         """What `_reschedule_delays` last acted on."""
         self._next_log_s = 0.0
         self._is_woken = False
@@ -281,8 +281,9 @@ class Membership:
         """The delay of a message keeps running while the coordinator's clock is stopped, which makes its
         stored due time too late. So have it computed again after an outage, once the steady clock is
         synchronized, and after a takeover, since the previous owner may not have got to that."""
-        steady = self._tools.clock.steady
-        state, stopped_ms = (epoch.number, steady.is_synchronized), steady.at_least() - now
+        clock = self._tools.clock
+        state = epoch.number, clock.steady.is_synchronized, clock.is_ahead
+        stopped_ms = clock.steady.at_least() - now
         if state != self._rescheduled_in or abs(stopped_ms - self._stopped_ms) > TOLERANCE_MS:
             self._rescheduled_in, self._stopped_ms = state, stopped_ms
             self._timers.reschedule(now)
