@@ -6,6 +6,7 @@
     faults.py        what goes wrong for a while
     replacements.py  machines that are replaced, and return
     clients/         what users do, and what they may be told
+    health.py        judges failed calls: each needs a fault that explains it
     availability.py  judges whether a healthy majority serves every kind of call
     tolerance.py     which losses a cluster survives
     planted_bugs.py  bugs that random seeds must find

@@ -9,36 +9,51 @@ import ngrpc
 from kvstore.client import ClientError, Compare, Put, Txn
 from kvstore.client.connection import REQUIRE_LEADER, WATCH
 from kvstore.errors import NO_LEADER
-from kvstore.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse, WatchRequest
+from kvstore.pb.rpc_pb2 import WatchRequest
 from quorumlog import Coordinator, TransactionError
+from tests.cluster_simulator.clients.plain_calls import log_in
 from tests.cluster_simulator.cluster import eventually
 from tests.cluster_simulator.tolerance import meets
 from tests.cluster_simulator.world.loop import now_s
-from tests.support.kvstore.auth import PASSWORD
 
 ROUND_TRIPS = {"read": 3, "watch": 3, "write": 4, "lease": 12, "lock": 16, "saga": 20}
 """The limit for each kind of call. A lease is granted, renewed and revoked; a lock is taken and released."""
-ROUNDS = 2
-"""So many rounds in a row must succeed, two seconds apart."""
+ROUNDS = 4
+"""So many rounds in a row must succeed, a second apart."""
+RELAPSES_MAX = 1
+"""How often a cluster that has served a round may stop serving: a sick leader or a dead voter may go late."""
 WATCH_ENDS_S = 10
 """Enough to find that a connection is dead, and for three election timeouts after that."""
 
 
-async def check_available(cluster, healthy, sagas):
-    async def attempt():
+async def check_available(cluster, healthy, transactions):
+    """Return the voters among `healthy` that take writes."""
+
+    async def serve_round():
         voters = [
             each for each in await cluster.voters([each.endpoint for each in healthy]) if each in healthy
         ]
         may_write = meets(cluster.settings.policy, [cluster.zones[each] for each in voters])
         linked = await _linked_to_the_leader(cluster, voters)
-        checks = [_call_repeatedly(cluster, each, sagas, may_write) for each in linked]
+        checks = [_call_in_every_way(cluster, each, transactions, may_write) for each in linked]
         checks += [check_watch_ends(cluster, each, linked[0]) for each in voters if each not in linked]
         for error in filter(None, await asyncio.gather(*checks, return_exceptions=True)):
             raise error
+        return linked if may_write else []
 
-    names = ", ".join(each.name for each in healthy)
-    errors = ClientError, TransactionError, ngrpc.AioRpcError, AssertionError
-    await eventually(attempt, f"{names} serve every call", errors)
+    what = f"{', '.join(each.name for each in healthy)} serve every call"
+    errors, relapses = (ClientError, TransactionError, ngrpc.AioRpcError, AssertionError), []
+    while len(relapses) <= RELAPSES_MAX:
+        await eventually(serve_round, what, errors)
+        try:
+            for _ in range(ROUNDS - 1):
+                await asyncio.sleep(1)
+                writable = await serve_round()
+            return writable
+        except errors as error:
+            cluster.world.note(f"relapse: {error}")
+            relapses.append(str(error))
+    raise AssertionError(f"only now and then, {what}: {'; '.join(relapses)}")
 
 
 async def _linked_to_the_leader(cluster, voters):
@@ -61,12 +76,8 @@ async def _linked_to_the_leader(cluster, voters):
 async def check_watch_ends(cluster, machine, serving):
     """A voter that is cut from the leader must refuse or end a watch that requires one. This bypasses the
     client library, whose probes would end the watch anyway. `serving` is a member at which to log in."""
-    metadata = [*REQUIRE_LEADER]
-    if cluster.settings.has_users:
-        async with ngrpc.insecure_channel(serving.endpoint) as channel:
-            login = AuthenticateRequest(name="root", password=PASSWORD).SerializeToString()
-            response = await channel.unary_unary("/etcdserverpb.Auth/Authenticate")(login, timeout=10)
-        metadata.append(("token", AuthenticateResponse.FromString(response).token))
+    token = await log_in(cluster, serving.endpoint)
+    metadata = [*REQUIRE_LEADER, *[("token", token)] * bool(token)]
     async with ngrpc.insecure_channel(machine.endpoint) as channel:
         call = channel.stream_stream(WATCH.path)(metadata=metadata)
         try:
@@ -80,7 +91,7 @@ async def check_watch_ends(cluster, machine, serving):
             raise AssertionError(f"{machine.name} is cut from the leader, but keeps a watch open") from None
 
 
-async def _call_repeatedly(cluster, machine, sagas, may_write):
+async def _call_in_every_way(cluster, machine, transactions, may_write):
     @asynccontextmanager
     async def promptly(kind):
         began_s, limit = now_s(), ROUND_TRIPS[kind]
@@ -98,14 +109,12 @@ async def _call_repeatedly(cluster, machine, sagas, may_write):
         Coordinator(machine.coordinator_url) as coordinator,
     ):
         await (client.put(key) if may_write else client.get(key))  # connects, logs in and opens a session
-        for number in range(ROUNDS):
-            await asyncio.sleep(2 * bool(number))
-            async with promptly("read"):
-                await client.get_prefix(key)
-            if may_write:
-                await _write_in_every_way(client, key, promptly)
-                async with promptly("saga"):
-                    await coordinator.run(sagas.new())
+        async with promptly("read"):
+            await client.get_prefix(key)
+        if may_write:
+            await _write_in_every_way(client, key, promptly)
+            async with promptly("saga"):
+                await coordinator.run(transactions.plain_saga())
 
 
 async def _write_in_every_way(client, key, promptly):

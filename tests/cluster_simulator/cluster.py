@@ -8,6 +8,7 @@ from random import Random
 
 from kvstore.client import Client, ClientError
 from raft import MemberRemoved
+from tests.cluster_simulator.health import Health
 from tests.cluster_simulator.world.loop import now_s, until
 from tests.cluster_simulator.world.machine import initial_cluster, peer_urls
 from tests.support.kvstore.auth import PASSWORD
@@ -37,25 +38,42 @@ async def enable_authentication(client):
 class Cluster:
     def __init__(self, world, settings, random):
         self.world, self.settings, self.random = world, settings, random
-        self.machines, self.endpoints, self.zones, self._labels = [], [], {}, {}
+        self.machines, self.endpoints, self.zones, self.labels = [], [], {}, {}
+        self._client_hosts = {}
+        """By zone."""
         self.troubles = []
         """All faults so far."""
-        self.counts = Counter()
+        self.health, self.counts = Health(self), Counter()
+        self.large_values = []
+        """What clients have written into files of values, the newest last."""
+
+    @property
+    def learners(self):
+        """The machines that were added as learners, and stay that."""
+        return self.machines[self.settings.voters :][: self.settings.learners]
 
     def random_for(self, purpose):
         """Return a separate generator, so that a seed's faults change little when the product does."""
         return Random(f"{self.world.seed} {purpose}")
 
-    def client(self, endpoints=None, **options):
-        login = {"user": "root", "password": PASSWORD} if self.settings.has_users else {}
+    def client(self, endpoints=None, user="root", **options):
+        login = {"user": user, "password": PASSWORD} if self.settings.has_users else {}
         return Client(
             endpoints or self.random.sample(self.endpoints, len(self.endpoints)), **login, **options
         )
 
+    def spawn_client(self, work):
+        """Run `work` in one of the zones."""
+        return self.world.spawn(work, self.random.choice([*self._client_hosts.values()]))
+
     def add_machine(self, zone, priority=1):
         machine = self.world.machine(f"n{len(self.machines) + 1}")
         machine.expected_errors = (MemberRemoved,) * self.settings.has_target
-        self.zones[machine], self._labels[machine] = zone, f"--labels=zone={zone},leader-priority={priority}"
+        self.zones[machine], self.labels[machine] = zone, {"zone": zone, "leader-priority": str(priority)}
+        for other, host in self._client_hosts.items():
+            if other != zone:
+                for link in self.links_between(machine, host):
+                    link.delay_s = self.settings.delays_s[zone] + self.settings.delays_s[other]
         for other in self.machines:
             if self.zones[other] != zone:
                 for link in self.links_between(machine, other):
@@ -71,10 +89,12 @@ class Cluster:
 
     def start(self, machine, state):
         listed = initial_cluster(each.name for each in self.machines)
-        machine.start(listed, f"--initial-cluster-state={state}", self._labels[machine], *self.settings.flags)
+        labels = ",".join(map("=".join, self.labels[machine].items()))
+        machine.start(listed, f"--initial-cluster-state={state}", f"--labels={labels}", *self.settings.flags)
 
     async def found(self):
         settings = self.settings
+        self._client_hosts = {zone: self.world.add_client_host(f"in {zone}") for zone in settings.delays_s}
         places = [*zip(settings.zones, settings.priorities, strict=True)]
         for machine in [self.add_machine(*place) for place in places[: settings.voters]]:
             self.start(machine, "new")
@@ -108,11 +128,20 @@ class Cluster:
             machine for machine, member in (await self.members(endpoints)).items() if not member.is_learner
         ]
 
+    async def zones_of_voters(self, machine):
+        """Return the label `zone` of each voter, as `machine` lists it. Raises ClientError."""
+        voters = await self.voters([machine.endpoint])  # waits until it has applied all changes
+        async with self.client([machine.endpoint]) as client:
+            listed = (await client.ack_status(machine.endpoint)).members
+        zones = {each.name: dict(each.labels).get("zone") for each in listed}
+        return {each: zones.get(each.name) for each in voters}
+
     @property
     def leader(self):
-        """A machine that believes that it leads, or None. This looks inside, so no verdict relies on it."""
+        """The machine that believes that it leads in the newest term, or None. This looks inside."""
         running = (each for each in self.machines if each.is_ready)
-        return next((each for each in running if each.node.leader == each.node.node_id), None)
+        leaders = [each for each in running if each.node.leader == each.node.node_id]
+        return max(leaders, key=lambda each: each.node.term, default=None)
 
     def pick(self, machines=None, random=None):
         """Return one of `machines` or of all, and the leader more often than another."""

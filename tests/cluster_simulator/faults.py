@@ -9,11 +9,14 @@ from dataclasses import dataclass, field
 
 from kvstore.client import AckSettings, ClientError
 from raft import LogStalled
+from tests.cluster_simulator.cluster import eventually
 from tests.cluster_simulator.settings import THIN_BYTES_PER_S, draw_waiting
 from tests.cluster_simulator.world.disk import FREE_BYTES, JOB_S
 from tests.cluster_simulator.world.loop import now_s
 from tests.cluster_simulator.world.machine import Machine
 from tests.support.kvstore.files import flip
+
+VALUE_FILES = "state/*/*.values"
 
 
 @contextmanager
@@ -33,9 +36,9 @@ def _routes(machine, others):
 @contextmanager
 def switched_off(cluster, machine):
     """Unlike after a kill, nobody is told that the connections have ended."""
-    with _cut(cluster, _routes(machine, [*cluster.machines, cluster.world.clients])):
+    with _cut(cluster, _routes(machine, [*cluster.machines, *cluster.world.client_hosts])):
         machine.kill()
-        machine.disk.boots += 1
+        cluster.counts["unsynced writes lost"] += machine.disk.lose_power()
         yield
 
 
@@ -111,13 +114,15 @@ async def full_disk(cluster, machine):
 
 @asynccontextmanager
 async def damaged_value(cluster, machine):
-    """Flip a bit in a file of large values. Only one machine does that, so that an intact copy remains."""
-    first = next(each.machine for each in cluster.troubles if each.kind == "damaged_value")
-    files = [path for path in sorted(machine.data_dir.glob("state/*/*.values")) if path.stat().st_size]
-    if files and machine is first:
-        path = cluster.random.choice(files)
-        flip(str(path), int(cluster.random.random() * path.stat().st_size))
-        cluster.counts["flipped bits"] += 1
+    """Flip bits in some of the last large values, of which other voters keep an intact copy."""
+    copies_needed = 2 if cluster.settings.replaces or cluster.settings.has_target else 1
+    others = [each for each in cluster.health.voters if each is not machine]
+    stored = {path: path.read_bytes() for path in sorted(machine.data_dir.glob(VALUE_FILES))}
+    found = [(path, each) for each in cluster.large_values[-50:] for path in stored if each in stored[path]]
+    for path, value in cluster.random.sample(found, min(len(found), 3)):
+        if sum(each.holds(value, [VALUE_FILES]) for each in others) >= copies_needed:
+            flip(str(path), stored[path].index(value) + cluster.random.randrange(len(value)))
+            cluster.counts["flipped bits"] += 1
     yield
 
 
@@ -133,13 +138,48 @@ async def leader_move(cluster, machine):
     yield
 
 
+@asynccontextmanager
+async def new_labels(cluster, machine):
+    """An operator changes the priority of a member or its zone, and later takes that back."""
+
+    async def set_labels(labels):
+        if member := (await cluster.members()).get(machine):
+            async with cluster.client() as client:
+                await client.ack_set_labels(member.member_id, labels.items())
+
+    changes = [{"leader-priority": each} for each in "03"]
+    if not cluster.settings.has_target:  # a spare would not get its vote back with its own labels
+        changes += [{"zone": each} for each in cluster.settings.delays_s]
+    with suppress(ClientError):
+        await set_labels(cluster.labels[machine] | cluster.random.choice(changes))
+    yield
+    await eventually(lambda: set_labels(cluster.labels[machine]), "the labels are restored")
+
+
+@asynccontextmanager
+async def resets(cluster, machine):
+    """Clients lose their connections again and again, and with them the responses to their calls."""
+
+    async def keep_resetting():
+        while machine.process:
+            machine.reset_clients()
+            await asyncio.sleep(cluster.random.uniform(0, 1))
+
+    resetting = cluster.world.spawn(keep_resetting())
+    yield
+    resetting.cancel()
+
+
 FAMILIES = (
     (kill, stop, reboot, pause),
-    (isolation, one_way_cuts, thin_links, leader_move),
+    (isolation, one_way_cuts, thin_links),
     (slow_disk, slow_disk, full_disk, damaged_value),
+    (resets, leader_move, new_labels),
 )
-"""The faults of processes, networks and disks."""
+"""The faults of processes, networks and disks, and those that come from outside the cluster."""
 FAULTS = {fault.__name__: fault for family in FAMILIES for fault in family}
+DISABLING = [each.__name__ for each in (*FAMILIES[0], *FAMILIES[1], slow_disk, full_disk)]
+"""The faults that keep a member from doing its share for as long as they last."""
 
 
 @dataclass

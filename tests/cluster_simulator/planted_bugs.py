@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from kvstore.errors import MEMBER_NOT_FOUND
+from coordinator.execution.runner import Runner
+from kvstore.client import Lock
+from kvstore.errors import MEMBER_NOT_FOUND, NO_LEADER
 from kvstore.mvcc import kept_deletes
 from kvstore.mvcc.leases import Lease
 from kvstore.mvcc.sessions import Sessions
@@ -49,6 +52,20 @@ async def _allow_each_alone(member, kind, lock, timeout_s, allow=command_kinds.a
 
 async def _know_no_evicted_member(*_):
     raise MEMBER_NOT_FOUND.error()
+
+
+def _record_in_memory(sessions, state, tag, result, record=Sessions.record):
+    return record(sessions, mock.Mock(), tag, result)
+
+
+async def _refuse_now_and_then(kv, *arguments, wait=DirectKv._wait_for_log):
+    if kv._context.replica.term > 1 and random.random() < 0.2:
+        return NO_LEADER.error()
+    return await wait(kv, *arguments)
+
+
+def _wait_once(lock, found, previous=Lock._previous):
+    return None if lock._has_seen_others else previous(lock, found)
 
 
 PLANTED_BUGS: Final = {
@@ -100,5 +117,23 @@ PLANTED_BUGS: Final = {
     # The first attempt was committed, and its member died before it answered.
     "a write that is retried in its session is executed again": PlantedBug(
         Sessions, "are_new", lambda sessions, tags, index: True, "was applied at .* and at"
+    ),
+    "a restart forgets the sessions": PlantedBug(Sessions, "record", _record_in_memory, "was applied at"),
+    # The client before it has given up waiting, and the holder is still there.
+    "a waiter takes the lock after one deletion": PlantedBug(
+        Lock, "_previous", _wait_once, "has it, and|had it|LeaseLost"
+    ),
+    # It withdraws them, and so forgets calls that were made.
+    "an executor adopts the intents of a dead one": PlantedBug(
+        Runner, "_is_own", lambda *_: True, "another executor's attempt|is not undone"
+    ),
+    "after the first leader, some reads are refused": PlantedBug(
+        DirectKv, "_wait_for_log", _refuse_now_and_then, "no fault explains.*no leader"
+    ),
+    "leases end late": PlantedBug(
+        Lease,
+        "begun",
+        classmethod(lambda _, ttl_s, clock_ms, begun=Lease.begun: begun(ttl_s, clock_ms + 1000)),
+        "has lasted for",
     ),
 }

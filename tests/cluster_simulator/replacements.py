@@ -29,10 +29,9 @@ class Operator:
         voters = [machine for machine, member in members.items() if not member.is_learner]
         machine = cluster.pick(voters, random)
         await asyncio.sleep(random.uniform(0, 5))
-        dice = random.random()
-        if dice < 0.2:
+        if cluster.settings.replaces == "disk":
             await self._replace_disk(machine, members[machine].member_id)
-        elif dice < 0.4 or cluster.settings.has_target:
+        elif cluster.settings.replaces == "machine":
             await self._replace_machine(machine, members[machine].member_id)
         if cluster.settings.has_target:
             async with self._out_of_service("maintenance", machine := cluster.pick(voters, random)):

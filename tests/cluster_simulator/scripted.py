@@ -7,11 +7,7 @@ from argparse import Namespace
 from concurrent.futures import Future
 from functools import partial, wraps
 from threading import Thread
-from unittest import mock
 
-import grpc.aio
-
-import ngrpc
 from kvstore import StateError
 from quorumlog_cli.commands.force_new_cluster import _force
 from raft import RaftError
@@ -50,11 +46,8 @@ def force_new_cluster(machine):
 
 
 def on_virtual_time(case):
-    """Let `make_cluster` of a test in tests/process make a VirtualCluster. ngrpc stands in for grpcio."""
-    test = simulated(lambda world: partial(VirtualCluster, world))(case)
-    return mock.patch.multiple(
-        grpc.aio, insecure_channel=ngrpc.insecure_channel, AioRpcError=ngrpc.AioRpcError
-    )(test)
+    """Let `make_cluster` of a test in tests/process make a VirtualCluster."""
+    return simulated(lambda world: partial(VirtualCluster, world))(case)
 
 
 class _Child:

@@ -30,7 +30,12 @@ class Settings(NamedTuple):
     fault_interval_s: float = math.inf
     is_degraded: bool = False
     """Whether one follower stays down, while the faults strike the other followers."""
+    replaces: str = ""
+    """What an operator replaces amid the faults: "disk", "machine" or nothing."""
+    has_minority_phase: bool = False
     clients: tuple[str, ...] = ()
+    rest_s: float = 0.0
+    """How long a client rests between two calls, on average."""
 
     def __str__(self):
         return "\n".join(f"{name}: {value}" for name, value in self._asdict().items())
@@ -50,13 +55,14 @@ def draw_settings(random, fault_families, clients):
     def chance(share):
         return random.random() < share
 
-    zones = random.choice((*["abc"] * 4, "aab", "aabbc", random.choice(("abcde", "aaabb"))))
+    zones = random.choice((*["abc"] * 4, "aab", random.choice(("aabbc", "aabbc", "abcde", "aaabb"))))
     voters, learners = len(zones), int(chance(0.2))
     zones += random.choice(zones) * learners
     required = random.choice(({"replicas": voters - 1}, {"rules": (AckRule("zone", "", 2),)}))
     auto_join = chance(0.55)
     is_degraded = chance(0.25)
-    _, network, disk = fault_families
+    has_target = auto_join and chance(0.7)
+    _, network, disk, _ = fault_families
     if is_degraded:
         faults = random.choice((network, disk, disk))
     else:
@@ -69,13 +75,13 @@ def draw_settings(random, fault_families, clients):
         delays_s={zone: random.choice((0.001, 0.005, 0.015, 0.04)) for zone in zones},
         bytes_per_s=THIN_BYTES_PER_S if chance(0.5) else math.inf,
         policy=AckSettings(**required, **draw_waiting(random)) if chance(0.4) else None,
-        has_users=not auto_join and chance(0.6),  # both together need TLS
+        has_users=not auto_join and chance(0.8),  # both together need TLS
         auto_join=auto_join,
-        has_target=auto_join and chance(0.7),
+        has_target=has_target,
         other_flags=(
-            f"--log-bytes-max={random.choice((64 << 10, 64 << 20))}",
-            f"--log-segment-bytes={random.choice((64 << 10, 256 << 10))}",
-            f"--state-flush-bytes={random.choice((64 << 10, 1 << 20))}",
+            f"--log-bytes-max={64 << 10 if chance(0.85) else 64 << 20}",
+            f"--log-segment-bytes={64 << 10 if chance(0.8) else 256 << 10}",
+            f"--state-flush-bytes={64 << 10 if chance(0.8) else 1 << 20}",
             f"--disk-reserve-bytes={16 << 20}",
             f"--follower-commit={str(chance(0.9)).lower()}",
             f"--auto-compaction-retention={random.choice(('0', '40s'))}",
@@ -84,9 +90,12 @@ def draw_settings(random, fault_families, clients):
             "--corrupt-check-time=10s",
         ),
         faults=tuple(each.__name__ for each in faults),
-        fault_interval_s=random.choice((1.5, 2, 4)),
+        fault_interval_s=random.choice((1, 1.5, 3)),
         is_degraded=is_degraded,
-        clients=tuple(name for name in clients if chance(0.4)),
+        replaces="" if is_degraded else random.choice(("disk", *["machine" * has_target] * 3, "machine")),
+        has_minority_phase=chance(0.35),
+        clients=tuple(name for name, share in clients.items() if chance(share)),
+        rest_s=random.choice((0.05, 0.15, 0.3)),
     )
 
 

@@ -1,10 +1,13 @@
 """The run of one seed, in four phases:
 
-healthy    clients use a new cluster, which must refuse nothing
+healthy    clients use a new cluster
 faults     they strike at random, while an operator replaces a disk or a machine
-minority   only a majority is healed. It must serve every kind of call, however long the other faults last
-healed     all machines run. The cluster must survive the same losses as at first, and what clients were
-           told must fit its history
+minority   in some seeds, only a majority is healed. It must serve every kind of call, however long the other
+           faults last
+healed     all machines run, and clients go on for a while. The cluster must survive the same losses as at
+           first, and what clients were told must fit its history
+
+In every phase, a call may fail only if a fault explains that (health.py).
 """
 
 from __future__ import annotations
@@ -12,61 +15,81 @@ from __future__ import annotations
 import asyncio
 import traceback
 import zlib
+from contextlib import contextmanager
 from random import Random
 
 from raft.testing import Result
 from tests.cluster_simulator.availability import check_available
 from tests.cluster_simulator.clients.acks import acked_writes
-from tests.cluster_simulator.clients.history import WORKERS, History
+from tests.cluster_simulator.clients.history import History
 from tests.cluster_simulator.clients.leader_reads import leader_reads
-from tests.cluster_simulator.clients.sagas import Sagas
-from tests.cluster_simulator.clients.unretried import bulk, bursts, revisions
+from tests.cluster_simulator.clients.transactions import Transactions
+from tests.cluster_simulator.clients.unretried import bulk, bursts, expiries, late_retries, revisions
+from tests.cluster_simulator.clients.workers import WORKERS
 from tests.cluster_simulator.cluster import RECOVERY_S, Cluster, eventually
-from tests.cluster_simulator.faults import FAMILIES, FAULTS, inject, keep_injecting, lasting
+from tests.cluster_simulator.faults import DISABLING, FAMILIES, inject, keep_injecting, lasting
 from tests.cluster_simulator.replacements import Operator
 from tests.cluster_simulator.settings import draw_settings
 from tests.cluster_simulator.tolerance import survived_losses
 from tests.cluster_simulator.world.loop import until
 from tests.cluster_simulator.world.world import World
 
-HEALTHY_S, FAULTS_S = 5, 20
-LOADS = {"bulk": bulk, "bursts": bursts, "revisions": revisions}
-CLIENTS = (*LOADS, *WORKERS, "watches", "sagas")
+HEALTHY_S, FAULTS_S, HEALED_S = 4, 20, 3
+LOADS = {load.__name__: load for load in (bulk, bursts, revisions, late_retries, expiries)}
+INITIATORS = {"sagas": ("saga", "saga"), "two phases": ("tcc", "xa"), "messages": ("msg",)}
+CLIENTS = dict.fromkeys((*LOADS, *WORKERS, *INITIATORS, "watches"), 0.5) | {"bulk": 0.3, "sagas": 0.7}
+"""The share of the seeds in which each runs."""
+LOGGED = {"snapshots installed": "now, by a snapshot", "repairs": "damaged values repaired"}
+"""What is counted in the members' logs."""
 LAST_EVENTS = 15
 
 
 async def _simulate(cluster):
-    world, enabled = cluster.world, cluster.settings.clients
+    world = cluster.world
     await cluster.found()
-    history, sagas, operator = History(cluster), Sagas(cluster), Operator(cluster)
+    history, transactions, operator = History(cluster), Transactions(cluster), Operator(cluster)
     world.note("phase: healthy")
-    loads = [world.spawn(load(cluster)) for name, load in LOADS.items() if name in enabled]
-    callers = [world.spawn(each(cluster)) for each in (leader_reads, acked_writes)]
-    if "sagas" in enabled:
-        callers.append(world.spawn(sagas.keep_submitting()))
-    await asyncio.gather(history.start(), asyncio.sleep(HEALTHY_S))
-
-    world.note("phase: faults")
-    operating = world.spawn(operator.work(await cluster.members()))
-    loads.append(world.spawn(keep_injecting(cluster)))
-    await asyncio.sleep(FAULTS_S)
-    for task in loads:
-        task.cancel()
+    world.spawn(cluster.health.observe())
+    probes = [world.spawn(each(cluster)) for each in (leader_reads, acked_writes)]
+    with _under_load(cluster, transactions):
+        await asyncio.gather(history.start(), asyncio.sleep(HEALTHY_S))
+        world.note("phase: faults")
+        operating = world.spawn(operator.work(await cluster.members()))
+        injecting = world.spawn(keep_injecting(cluster))
+        await asyncio.sleep(FAULTS_S)
+        injecting.cancel()
+    history.slow_down()
     await _heal(cluster, cluster.machines, operating)
 
-    world.note("phase: minority")
-    await check_available(cluster, await _leave_a_minority_sick(cluster), sagas)
+    if cluster.settings.has_minority_phase:
+        world.note("phase: minority")
+        if writable := await check_available(cluster, await _leave_a_minority_sick(cluster), transactions):
+            await transactions.wait_until_ended(writable)
 
     world.note("phase: healed")
-    history.stop()
-    for task in callers:
-        task.cancel()
     await _heal(cluster, cluster.machines)
     await eventually(lambda: _check_tolerance(cluster), "the cluster survives the same losses")
-    await sagas.check()
+    await until(cluster.health.is_calm, "all voters catch up", RECOVERY_S)
+    with _under_load(cluster, transactions, without="bulk"):
+        await asyncio.sleep(HEALED_S)
+    history.stop()
+    for task in probes:
+        task.cancel()
     await history.check()
+    await transactions.check()
     await operator.check()
     world.note(f"passed, after {world.network.segments} TCP segments")
+
+
+@contextmanager
+def _under_load(cluster, transactions, without=""):
+    enabled = [name for name in cluster.settings.clients if name != without]
+    loads = [LOADS[name](cluster) for name in enabled if name in LOADS]
+    loads += [transactions.keep_beginning(kind) for name in enabled for kind in INITIATORS.get(name, ())]
+    tasks = [*map(cluster.spawn_client, loads)]
+    yield
+    for task in tasks:
+        task.cancel()
 
 
 async def _heal(cluster, machines, *tasks):
@@ -81,13 +104,14 @@ async def _heal(cluster, machines, *tasks):
 
 
 async def _leave_a_minority_sick(cluster):
-    """Strike any machines, and heal all but a minority. Return the healthy ones."""
-    random, healthy = cluster.random_for("minority"), [*cluster.machines]
-    for _ in range(cluster.settings.voters // 2):
-        healthy.remove(cluster.pick(healthy, random))
+    """Strike any machines, and heal all but a minority of the voters. Return the healthy machines."""
+    random, voters = cluster.random_for("minority"), await eventually(cluster.voters, "the voters are listed")
+    healthy = [*cluster.machines]
+    for _ in range((len(voters) - 1) // 2):
+        healthy.remove(cluster.pick([each for each in voters if each in healthy], random))
     for machine in cluster.machines:
         if machine not in healthy or random.random() < 0.3:
-            inject(cluster, random.choice([*FAULTS]), machine)
+            inject(cluster, random.choice(DISABLING), machine)
             await asyncio.sleep(random.uniform(0, 2))
     await _heal(cluster, healthy)
     await asyncio.sleep(random.choice((0, 0, 0, 5, 25)))  # some faults take long to do harm
@@ -95,13 +119,12 @@ async def _leave_a_minority_sick(cluster):
 
 
 async def _check_tolerance(cluster):
-    settings, voters = cluster.settings, await cluster.voters()
-    async with cluster.client() as client:
-        listed = (await client.ack_status(voters[0].endpoint)).members
-    zones = {each.name: dict(each.labels).get("zone") for each in listed if not each.is_learner}
-    assert zones == {each.name: cluster.zones[each] for each in voters if each.is_ready}, (
-        f"not as listed: {zones}"
+    settings, zones = cluster.settings, await cluster.zones_of_voters(cluster.pick(await cluster.voters()))
+    zones, ready = (
+        {each.name: zone for each, zone in zones.items()},
+        [each for each in zones if each.is_ready],
     )
+    assert zones == {each.name: cluster.zones[each] for each in ready}, f"not as listed: {zones}"
     before = survived_losses(settings.policy, settings.zones[: settings.voters])
     lost = before - survived_losses(settings.policy, [*zones.values()])
     assert not lost, f"the voters {zones} no longer have {min(lost)}"
@@ -121,6 +144,8 @@ def run_seed(seed, trace=None):
         violation = str(error) if is_verdict else "".join(traceback.format_exception(error))
         earlier = [event for event in world.events[:-LAST_EVENTS] if not event.process]
         detail = "\n".join(map(str, (cluster.settings, *earlier, *world.events[-LAST_EVENTS:])))
+    for name, text in LOGGED.items():
+        cluster.counts[name] = sum(text in event.text for event in world.events)
     cluster.counts["simulated seconds"] = round(world.events[-1].at_s)
     trace_hash = zlib.crc32(repr(world.events).encode())
     return Result(seed, violation, detail, len(world.events), trace_hash, cluster.counts)

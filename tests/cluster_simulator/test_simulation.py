@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from kvstore.client.acks import AckRule, AckSettings
+from tests.cluster_simulator.clients.transaction_rules import OPS
 from tests.cluster_simulator.faults import FAULTS
 from tests.cluster_simulator.planted_bugs import PLANTED_BUGS
 from tests.cluster_simulator.simulation import run_seed
@@ -23,9 +24,12 @@ def test_seeds_pass_with_every_fault_and_client():
     run_until_counted(
         run_seed,
         *(f"faults: {kind}" for kind in (*FAULTS, "new_disk", "new_machine", "maintenance")),
-        *("flipped bits", "bulk loads", "bursts", "reads at an acknowledged revision"),
-        *("range reads", "renewals", "locks taken", "watches that a compaction overtook"),
-        *("ack policy met: yes", "ack policy met: no", "timed reads at the leader", "sagas: failed"),
+        *("flipped bits", "repairs", "unsynced writes lost", "snapshots installed"),
+        *("bulk loads", "bursts", "reads at an acknowledged revision", "writes in a session"),
+        *("range reads", "renewals", "leases left to expire", "watches that a compaction overtook"),
+        *("locks taken", "Locker: LockTimeout", "locks taken from the service", "elections won"),
+        *("ack policy met: yes", "ack policy met: no", "timed reads at the leader", "calls denied"),
+        *(f"{kind}: {status}" for kind in OPS for status in ("succeed", "failed")),
     )
 
 

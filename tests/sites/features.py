@@ -229,7 +229,10 @@ async def sagas(trial, client):
         if is_met or not trial.may_lose:
             await sites.leader.coordinator.wait(gid, 60)
             assert (await sites.leader.coordinator.get(gid)).status.value == "succeed", "a saga is lost"
-            assert sites.participant.steps[gid, "action"] == {"01", "02"}
+            assert {call.branch for call in sites.participant.calls[gid] if call.op == "action"} == {
+                "01",
+                "02",
+            }
 
 
 FEATURES = (

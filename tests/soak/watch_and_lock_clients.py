@@ -20,7 +20,7 @@ from kvstore.client import (
     ClientError,
     Compare,
     HistoryCompacted,
-    LeaseLost,
+    Lock,
     OutcomeUnknown,
     PolicyUnmet,
     Put,
@@ -34,14 +34,10 @@ from quorumlog_cli.history.rpc import Rpc
 from tests.soak.watch_and_lock_judge import DATA, ELECTIONS, GUARDED, LEASED, LOCKS, Read, Told, Turn
 
 DATA_KEYS: Final = tuple(DATA + b"%02d" % number for number in range(30))
-VALUE_BYTES: Final = 600
-"""Enough that the members shorten their small logs several times a minute, and then need snapshots."""
 CALL_S_MAX: Final = 4.0
 PAUSE_S: Final = 0.03
 AFTER_ERROR_S: Final = 0.1
 TTLS_S: Final = (2, 3, 5)
-WAIT_S_MAX: Final = 600.0
-"""For a lock. Whoever waits that long waits for ever."""
 
 
 def _now_s() -> float:
@@ -132,6 +128,8 @@ class Worker:
 
     connect: Callable[[Sequence[str]], Client] = Client
     rest_s = PAUSE_S
+    value_bytes = 600
+    """Enough that the members shorten their small logs several times a minute, and then need snapshots."""
 
     def __init__(self, endpoints: Sequence[str], told: Told, seed: str) -> None:
         self.endpoints = endpoints
@@ -142,15 +140,18 @@ class Worker:
     async def run(self) -> None:
         async with self.connect(self.random.sample(self.endpoints, len(self.endpoints))) as client:
             while not self.is_stopping:
+                began_s = _now_s()
                 try:
                     await self.work(client)
-                except ClientError as error:
-                    self.told.counts[f"{type(self).__name__}: {type(error).__name__}"] += 1
-                    await asyncio.sleep(AFTER_ERROR_S)
-                except grpc.aio.AioRpcError as error:
-                    self.told.counts[f"{type(self).__name__}: {error.code().name}"] += 1
+                except (ClientError, grpc.aio.AioRpcError) as error:
+                    self.on_error(error, began_s)
                     await asyncio.sleep(AFTER_ERROR_S)
                 await asyncio.sleep(self.rest_s)
+
+    def on_error(self, error: ClientError | grpc.aio.AioRpcError, began_s: float) -> None:
+        """Note that the work that began at `began_s` has failed."""
+        kind = type(error).__name__ if isinstance(error, ClientError) else error.code().name
+        self.told.counts[f"{type(self).__name__}: {kind}"] += 1
 
     async def work(self, client: Client) -> None:
         raise NotImplementedError
@@ -159,7 +160,7 @@ class Worker:
         self, client: Client, *keys: bytes, head: bytes = b"", compare: Compare | None = None
     ) -> bool:
         """Write a new value to each key in one revision. Return whether the condition was true."""
-        value = head + (b"%016x" % self.random.getrandbits(64)).ljust(VALUE_BYTES, b".")
+        value = head + (b"%016x" % self.random.getrandbits(64)).ljust(self.value_bytes, b".")
         txn = Txn().then(*(Put(key, value) for key in keys))
         newest = self.told.revision
         try:
@@ -278,6 +279,12 @@ class Holder(Tenant):
 class Guard(Tenant):
     """Writes under the protection of a lock."""
 
+    locks, elections = LOCKS, ELECTIONS
+
+    def patience_s(self) -> float:
+        """Return how long to wait for a lock. By default that is as good as for ever."""
+        return 600.0
+
     async def write_guarded(self, client: Client, name: bytes, key: bytes, token: int) -> None:
         compare = Compare("CREATE", key, "=", token)
         has_lock = await self.write(client, GUARDED + name, head=b"%d:" % token, compare=compare)
@@ -288,21 +295,22 @@ class Locker(Guard):
     """Takes locks as the client library builds them."""
 
     async def work(self, client: Client) -> None:
-        name = self.random.choice(LOCKS)
-        with suppress(LeaseLost):
-            async with client.lock(name, ttl_s=self.random.choice(TTLS_S)) as lock:
-                inside = self.told.inside
-                if name in inside:
-                    self.told.problems.append(f"{name!r}: {lock.token} has it, and {inside[name]} too")
-                inside[name] = lock.token
-                self.told.counts["locks taken"] += 1
-                try:
-                    for _ in range(self.random.randrange(1, 5)):
-                        await self.write_guarded(client, name, lock.key, lock.token)
-                        await asyncio.sleep(self.random.uniform(0, 0.3))
-                finally:
-                    if inside.get(name) == lock.token:
-                        del inside[name]
+        name, inside = self.random.choice(self.locks), self.told.inside
+        async with client.lock(name, ttl_s=self.random.choice(TTLS_S), timeout_s=self.patience_s()) as lock:
+            if name in inside:
+                self.told.problems.append(f"{name!r}: {lock.token} has it, and {inside[name]} too")
+            inside[name] = lock.token
+            self.told.counts["locks taken"] += 1
+            try:
+                await self.hold(client, name, lock)
+            finally:
+                if inside.get(name) == lock.token:
+                    del inside[name]
+
+    async def hold(self, client: Client, name: bytes, lock: Lock) -> None:
+        for _ in range(self.random.randrange(1, 5)):
+            await self.write_guarded(client, name, lock.key, lock.token)
+            await asyncio.sleep(self.random.uniform(0, 0.3))
 
 
 class Candidate(Guard):
@@ -311,12 +319,12 @@ class Candidate(Guard):
 
     async def work(self, client: Client) -> None:
         is_election = self.random.random() < 0.5
-        name = self.random.choice(ELECTIONS if is_election else LOCKS)
+        name = self.random.choice(self.elections if is_election else self.locks)
         lease = await self.grant(client, max(TTLS_S))
         async with Rpc(self.random.choice(self.endpoints), timeout_s=CALL_S_MAX) as rpc:
             try:
                 async with self._renewing(client, lease):
-                    turn, leader = await self._wait_for_turn(rpc, name, lease, is_election)
+                    turn, leader = await self.wait_for_turn(rpc, name, lease, is_election)
             except grpc.aio.AioRpcError as error:
                 if "session is expired" in (error.details() or ""):
                     self.is_gone(lease)
@@ -325,7 +333,7 @@ class Candidate(Guard):
                 raise
             self.told.turns.append(turn)
             self.told.counts["elections won" if is_election else "locks taken from the service"] += 1
-            while self.random.random() < 0.8:
+            while self.random.random() < 0.8 and not self.is_stopping:
                 await self.write_guarded(client, name, turn.key, turn.token)
                 if is_election:
                     request = election_pb2.ProclaimRequest(
@@ -344,15 +352,16 @@ class Candidate(Guard):
                     unlock = lock_pb2.UnlockRequest(key=turn.key)
                     await _ask(rpc, "v3lockpb", "Lock/Unlock", unlock, lock_pb2.UnlockResponse)
 
-    async def _wait_for_turn(self, rpc: Rpc, name: bytes, lease: int, is_election: bool) -> tuple[Turn, Any]:
+    async def wait_for_turn(self, rpc: Rpc, name: bytes, lease: int, is_election: bool) -> tuple[Turn, Any]:
+        wait_s = self.patience_s()
         if is_election:
             campaign = election_pb2.CampaignRequest(name=name, lease=lease, value=b"%x" % lease)
             won = await _ask(
-                rpc, "v3electionpb", "Election/Campaign", campaign, election_pb2.CampaignResponse, WAIT_S_MAX
+                rpc, "v3electionpb", "Election/Campaign", campaign, election_pb2.CampaignResponse, wait_s
             )
             return Turn(won.header.revision, name, won.leader.key, won.leader.rev), won.leader
         request = lock_pb2.LockRequest(name=name, lease=lease)
-        got = await _ask(rpc, "v3lockpb", "Lock/Lock", request, lock_pb2.LockResponse, WAIT_S_MAX)
+        got = await _ask(rpc, "v3lockpb", "Lock/Lock", request, lock_pb2.LockResponse, wait_s)
         return Turn(got.header.revision, name, got.key, got.token), None
 
     @asynccontextmanager

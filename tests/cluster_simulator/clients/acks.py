@@ -8,28 +8,48 @@ from itertools import count
 
 from kvstore.client import ClientError, PolicyUnmet
 from tests.cluster_simulator.tolerance import meets
+from tests.cluster_simulator.world.loop import now_s
+
+CHANGES = ("new_disk", "new_labels")
+"""These faults change what counts as a copy, and may leave the same list of members behind."""
 
 
 async def acked_writes(cluster):
     for number in count():
-        await asyncio.sleep(cluster.random.uniform(0, 3))
-        value = cluster.random.randbytes(48)
-        with suppress(ClientError):
-            async with cluster.client() as client:
-                try:
-                    report = (await client.put(f"acked/{number}", value)).ack
-                except PolicyUnmet as error:
-                    report = error.ack
-                _check(cluster, report, [each for each in cluster.machines if each.disk.holds(value[16:32])])
+        await asyncio.sleep(cluster.random.uniform(0, 2))
+        with suppress(ClientError, TimeoutError):
+            async with asyncio.timeout(5):
+                await _write(cluster, cluster.pick(), f"acked/{number}")
 
 
-def _check(cluster, report, holders):
-    settings, names = cluster.settings, [each.name for each in holders]
-    assert 2 * len(holders) > settings.voters, f"an acknowledged write is only on {names}"
-    assert report or not settings.policy, "a response says nothing of the ack policy"
+async def _write(cluster, machine, key):
+    began_s, value, leader = now_s(), cluster.random.randbytes(48), cluster.leader
+    voters = await cluster.zones_of_voters(machine)
+    async with cluster.client([machine.endpoint]) as client:
+        try:
+            report = (await client.put(key, value)).ack
+        except PolicyUnmet as error:
+            report = error.ack
+    holders = [each for each in voters if each.holds(value[16:32])]
+    leader_has_it = leader is cluster.leader and leader in holders
+    if voters == await cluster.zones_of_voters(machine) and not _has_changed(cluster, began_s):
+        _check(cluster, report, voters, holders, leader_has_it)
+
+
+def _has_changed(cluster, since_s):
+    changes = (each for each in cluster.troubles if each.kind in CHANGES)
+    return any(
+        each.ended_s > since_s and (each.began_s > since_s or each.should_end.is_set()) for each in changes
+    )
+
+
+def _check(cluster, report, voters, holders, leader_has_it):
+    policy, names = cluster.settings.policy, [each.name for each in holders]
+    assert 2 * len(holders) > len(voters), f"an acknowledged write is only on {names}"
+    assert report or not policy, "a response says nothing of the ack policy"
     if report:
-        is_met = meets(settings.policy, [cluster.zones[each] for each in holders])
-        assert report.acked <= len(holders) and (is_met or report.met != "yes"), (
+        is_met = meets(policy, [voters[each] for each in holders])
+        assert report.acked <= len(holders) - leader_has_it and (is_met or report.met != "yes"), (
             f"{report}, but only on {names}"
         )
         cluster.counts[f"ack policy met: {report.met}"] += 1

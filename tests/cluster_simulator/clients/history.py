@@ -1,4 +1,4 @@
-"""The clients and the judge of the long runs (tests/soak), tuned for runs of a minute.
+"""Runs the workers and watches, and gives what they were told to the judge of the long runs (tests/soak).
 
 A watch of all keys gives the order of all writes. The history is linearizable if each answer fits that order
 at its revision, and no call gets an older revision than one that had returned before it began.
@@ -7,22 +7,34 @@ at its revision, and no call gets an older revision than one that had returned b
 from __future__ import annotations
 
 import asyncio
+import sys
 from contextlib import suppress
 
-from kvstore.client import ClientError, LeaseLost, Put, Txn, prefix_range
+from kvstore.client import ClientError, Put, Txn, prefix_range
+from kvstore.mvcc.stubs import LARGE_BYTES_MIN
+from tests.cluster_simulator.clients.workers import WORKERS, Guest, Writer
 from tests.cluster_simulator.cluster import RECOVERY_S, eventually
 from tests.cluster_simulator.world.loop import until
-from tests.soak.watch_and_lock_clients import TTLS_S, Holder, Locker, Watch, Worker, Writer
+from tests.soak.watch_and_lock_clients import Watch
 from tests.soak.watch_and_lock_judge import DATA, LEASED, Judge, Told, compare
 
 ALL = b"\0"
 
 
-class _Witness(Watch):
+class _SteadyWatch(Watch):
+    """Stays at its member, through restarts and snapshots."""
+
+    stays = (sys.maxsize,)
+    rests = 0
+
+
+class _Witness(_SteadyWatch):
     """Must miss nothing, so it does not stay long at a member that may lag."""
 
-    stays = (10**9,)
-    rests = 0
+    def _note(self, change):
+        super()._note(change)
+        if len(change.value or b"") >= LARGE_BYTES_MIN:
+            self.large_values.append(change.value)
 
     async def _read(self, client, revisions):
         with suppress(TimeoutError):
@@ -38,65 +50,48 @@ class _RestlessWatch(Watch):
     away_s_max = 4.0
 
 
-class _LateHolder(Holder):
-    """Often renews its lease when a leader is just about to end it."""
+class _Problems(list):
+    """Ends the run at the first problem that a client finds by itself."""
 
-    def pause_s(self, ttl_s):
-        return ttl_s + self.random.uniform(0, 1.2) if self.random.random() < 0.7 else super().pause_s(ttl_s)
-
-
-class _LongLocker(Worker):
-    """Holds a lock through outages, as long as it can, or dies."""
-
-    async def work(self, client):
-        name, inside = b"long", self.told.inside
-        with suppress(LeaseLost):
-            async with client.lock(name, ttl_s=self.random.choice(TTLS_S)) as lock:
-                assert name not in inside, f"{lock.token} has the lock, and {inside[name]} too"
-                inside[name] = lock.token
-                self.told.counts["locks taken"] += 1
-                try:
-                    await asyncio.sleep(0 if self.is_stopping else self.random.uniform(0, 10))
-                finally:
-                    del inside[name]
-                if self.random.random() < 0.5:
-                    lock.abandon()  # as if its process had been killed
-
-
-WORKERS = {"leases": (_LateHolder,) * 3, "locks": (Locker,) * 2, "long locks": (_LongLocker,) * 2}
+    def append(self, problem):
+        raise AssertionError(problem)
 
 
 class History:
     def __init__(self, cluster):
-        self._cluster, self._told = cluster, Told(counts=cluster.counts)
+        self._cluster, self._told = cluster, Told(_Problems(), cluster.counts)
         self._watches, self._workers = [], {}
+        self._steady_watches = {}
+        """By machine."""
         self._compaction = None
 
     async def start(self):
         cluster, enabled = self._cluster, self._cluster.settings.clients
-        self._watch(_Witness, ALL, ALL)
-        for machine in cluster.machines:
-            self._work(Writer, [machine.endpoint])
-        self._work(Writer, cluster.endpoints)
+        self._watch(_Witness, cluster.endpoints, ALL, ALL).large_values = cluster.large_values
+        voters = cluster.machines[: cluster.settings.voters]  # a learner serves no watches and no writes
+        for machine in voters:
+            self._steady_watches[machine] = self._watch(_SteadyWatch, [machine.endpoint], *prefix_range(DATA))
+        for machine in (*voters[:3], None, None):
+            self._work(Writer(cluster, self._told, machine))
         if "watches" in enabled:
             for span in prefix_range(DATA), prefix_range(LEASED), (DATA + b"00", b""):
-                self._watch(_RestlessWatch, *span)
+                self._watch(_RestlessWatch, cluster.endpoints, *span)
             self._compaction = cluster.world.spawn(self._keep_compacting())
         await asyncio.sleep(cluster.random.uniform(0, 2))
         for name in enabled:
             for kind in WORKERS.get(name, ()):
-                self._work(kind, cluster.endpoints)
+                if kind is not Guest or cluster.settings.has_users:
+                    self._work(kind(cluster, self._told))
 
-    def _watch(self, kind, key, end):
-        watch = kind(self._cluster.endpoints, self._told, self._cluster.random.random(), key, end)
+    def _watch(self, kind, endpoints, key, end):
+        watch = kind(endpoints, self._told, self._cluster.random.random(), key, end)
         watch.connect = self._cluster.client
         self._watches.append(watch)
-        self._cluster.world.spawn(watch.run())
+        self._cluster.spawn_client(watch.run())
+        return watch
 
-    def _work(self, kind, endpoints):
-        worker = kind(endpoints, self._told, self._cluster.random.random())
-        worker.connect, worker.rest_s = self._cluster.client, worker.random.uniform(0.3, 1.5)
-        self._workers[worker] = self._cluster.world.spawn(worker.run())
+    def _work(self, worker):
+        self._workers[worker] = self._cluster.spawn_client(worker.run())
 
     async def _keep_compacting(self):
         """Never compact what the witness still needs."""
@@ -109,6 +104,10 @@ class History:
                     await client.compact(revision)
                     self._told.counts["compactions"] += 1
 
+    def slow_down(self):
+        for worker in self._workers:
+            worker.rest_s = worker.random.uniform(0.5, 1.5)
+
     def stop(self):
         if self._compaction:
             self._compaction.cancel()
@@ -119,7 +118,11 @@ class History:
         """Wait until all leases have ended and all watches have everything, and compare."""
         await until(lambda: all(task.done() for task in self._workers.values()), "clients finish", RECOVERY_S)
         found = await eventually(self._read_last_state, "the cluster comes to rest")
-        revision = found.header.revision
+        revision, members = found.header.revision, await self._cluster.members()
+        for machine, watch in self._steady_watches.items():
+            if machine not in members:
+                watch.gaps.append(range(watch.needed, sys.maxsize))
+                watch.needed = sys.maxsize
         await until(
             lambda: all(each.needed > revision for each in self._watches), "no event is lost", RECOVERY_S
         )

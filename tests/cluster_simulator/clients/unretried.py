@@ -1,52 +1,34 @@
-"""Clients that retry nothing, like etcd's. Until the first fault, no member may refuse them."""
+"""Clients that retry nothing, like etcd's. No member may refuse them unless a fault explains that."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import contextmanager
 
 import ngrpc
-from kvstore.pb import rpc_pb2 as pb
-from tests.support.kvstore.auth import PASSWORD
+from kvstore.client.connection import SESSION_KEY
+from tests.cluster_simulator.clients.plain_calls import plain_calls
+from tests.cluster_simulator.world.loop import now_s
 
-DEADLINE_S = 30
 BULK_WRITERS, BULK_BYTES = 8, 100_000
-
-
-@asynccontextmanager
-async def _caller(cluster, machine):
-    """Yield a function that calls a method, such as "KV/Put", with the fields of its request."""
-    login = []
-
-    def call(method, **fields):
-        name = method.partition("/")[2]
-        request, response = getattr(pb, f"{name}Request"), getattr(pb, f"{name}Response")
-        send = channel.unary_unary(f"/etcdserverpb.{method}", request.SerializeToString, response.FromString)
-        return send(request(**fields), timeout=DEADLINE_S, metadata=login)
-
-    async with ngrpc.insecure_channel(machine.endpoint) as channel:
-        if cluster.settings.has_users:
-            login.append(("token", (await call("Auth/Authenticate", name="root", password=PASSWORD)).token))
-        yield call
+TTL_S = 2
 
 
 @contextmanager
-def _judged(cluster, what):
+def _judged(cluster, what, *machines):
+    began_s = now_s()
     try:
         yield
     except ngrpc.AioRpcError as error:
+        failure = f"{' or '.join(each.name for each in machines)} has refused {what}: {error.details()}"
         # Behind a bulk load, replicas may take longer than the policy waits.
-        is_excused = cluster.troubles or (
-            "ack policy" in error.details() and "bulk" in cluster.settings.clients
-        )
-        assert is_excused, f"a healthy cluster has refused {what}: {error.details()}"
+        cluster.health.judge(failure, began_s, machines, is_late="ack policy" in error.details())
     else:
         cluster.counts[what] += 1
 
 
 def _voter(cluster):
-    voters, learners = cluster.settings.voters, cluster.settings.learners
-    return cluster.pick(cluster.machines[:voters] + cluster.machines[voters + learners :])
+    return cluster.pick(cluster.health.voters)
 
 
 async def _all(calls):
@@ -62,8 +44,8 @@ async def bulk(cluster):
 
     while True:
         await asyncio.sleep(cluster.random.uniform(0, 2))
-        with _judged(cluster, "bulk loads"):
-            async with _caller(cluster, _voter(cluster)) as call:
+        with _judged(cluster, "bulk loads", machine := _voter(cluster)), cluster.health.bulk_load():
+            async with plain_calls(cluster, machine) as call:
                 await _all(write(call, b"bulk/%d" % number) for number in range(BULK_WRITERS))
         await asyncio.sleep(cluster.random.uniform(5, 20))
 
@@ -77,8 +59,8 @@ async def bursts(cluster):
     )
     while True:
         burst = cluster.random.sample(requests, 2) * cluster.random.choice((20, 80, 120))
-        with _judged(cluster, "bursts"):
-            async with _caller(cluster, _voter(cluster)) as call:
+        with _judged(cluster, "bursts", machine := _voter(cluster)):
+            async with plain_calls(cluster, machine) as call:
                 await _all(call(method, **fields) for method, fields in burst)
         await asyncio.sleep(cluster.random.uniform(5, 30))
 
@@ -87,8 +69,9 @@ async def revisions(cluster):
     """Read at one member what another has just acknowledged, as etcd's STM does."""
     while True:
         value = cluster.random.randbytes(cluster.random.choice((10, 10, 20_000)))
-        with _judged(cluster, "reads at an acknowledged revision"):
-            async with _caller(cluster, _voter(cluster)) as one, _caller(cluster, _voter(cluster)) as other:
+        writer, reader = _voter(cluster), _voter(cluster)
+        with _judged(cluster, "reads at an acknowledged revision", writer, reader):
+            async with plain_calls(cluster, writer) as one, plain_calls(cluster, reader) as other:
                 revision = (await one("KV/Put", key=b"stm", value=value)).header.revision
                 try:
                     found = await other("KV/Range", key=b"stm", revision=revision, serializable=True)
@@ -97,3 +80,39 @@ async def revisions(cluster):
                     if "compacted" not in error.details():
                         raise
         await asyncio.sleep(cluster.random.uniform(0, 2))
+
+
+async def late_retries(cluster):
+    """Send a write in a session again much later, and to any member. It must get its first response."""
+
+    async def write(session):
+        applied_at = set()
+        for _ in range(3):
+            with _judged(cluster, "writes in a session", machine := _voter(cluster)):
+                async with plain_calls(cluster, machine) as call:
+                    response = await call("Sessions/Put", [(SESSION_KEY, session)], key=b"late")
+                    applied_at.add(response.header.revision)
+            assert len(applied_at) <= 1, f"a write was applied at each of {sorted(applied_at)}"
+            await asyncio.sleep(cluster.random.uniform(0, 15))
+
+    async with plain_calls(cluster, _voter(cluster)) as call:
+        opened = await call("Sessions/Open")
+    while True:
+        numbers = opened.header.cluster_id, opened.birth_index, cluster.random.getrandbits(64), 1
+        cluster.spawn_client(write("".join(f"{each:016x}" for each in numbers)))
+        await asyncio.sleep(cluster.random.uniform(0, 2))
+
+
+async def expiries(cluster):
+    """Let leases expire. Each must end in time (docs/reference/store.md)."""
+    limit_s = TTL_S + 1.1 + 4 * cluster.settings.round_trip_s
+    while True:
+        machine, began_s = _voter(cluster), now_s()
+        with _judged(cluster, "leases left to expire", machine):
+            async with plain_calls(cluster, machine) as call:
+                lease = (await call("Lease/LeaseGrant", TTL=TTL_S)).ID
+                await asyncio.sleep(limit_s)
+                if (await call("Lease/LeaseTimeToLive", ID=lease)).TTL >= 0:
+                    failure = f"the lease {lease:x} of {TTL_S} s has lasted for {limit_s:.2f} s"
+                    cluster.health.judge(failure, began_s, ())
+        await asyncio.sleep(cluster.random.uniform(0, 0.5))

@@ -1,9 +1,11 @@
-"""The disk of a simulated machine: real files, with a simulated speed and free space."""
+"""The disk of a simulated machine: real files, with a simulated speed, free space and page cache."""
 
 from __future__ import annotations
 
+import os
+import random
 import time
-from collections import deque
+from collections import defaultdict, deque
 
 from kvstore.storage.backpressure import LEVEL0_TABLES_USUAL
 from raft.runtime.worker import run_in
@@ -20,6 +22,30 @@ class Disk:
         self.path, self.job_s, self.free_bytes = path, JOB_S, FREE_BYTES
         self.boots = 0
         self.databases = []
+        self._unsynced = defaultdict(list)
+        """By inode, how to undo each write since the last sync: its offset, and the former bytes and size."""
+
+    def note_write(self, descriptor, offset, size):
+        before = os.fstat(descriptor)
+        former = os.pread(descriptor, size, offset) if offset < before.st_size else b""
+        self._unsynced[before.st_ino].append((offset, former, before.st_size))
+
+    def note_sync(self, descriptor):
+        self._unsynced.pop(os.fstat(descriptor).st_ino, None)
+
+    def lose_power(self):
+        """Undo the last of each file's unsynced writes, or all of them. Return how many were lost."""
+        self.boots, lost = self.boots + 1, 0
+        for path in sorted(self.path.rglob("*")):
+            if writes := self._unsynced.get(path.stat().st_ino):
+                with path.open("r+b") as file:
+                    for offset, former, size in reversed(writes[random.choice((0, len(writes) // 2)) :]):
+                        file.truncate(min(file.seek(0, os.SEEK_END), size))
+                        file.seek(offset)
+                        file.write(former)
+                        lost += 1
+        self._unsynced.clear()
+        return lost
 
     def wait_for_compactions(self):
         """Wait in real time for LevelDB's own thread, so that its speed has no effect on the run."""
@@ -30,19 +56,18 @@ class Disk:
                     break
                 time.sleep(0.001)
 
-    def holds(self, data):
-        """Return whether any file contains `data`, which must be random, so that it was not compressed."""
-        newest_log_first = sorted(self.path.glob("*/log/*"), reverse=True)
-        return any(
-            _contains(path, data) for paths in (newest_log_first, self.path.rglob("*")) for path in paths
-        )
+    def call_after_job(self, process, callback, began_s):
+        """Call `callback` once a job that began at `began_s` has taken `job_s`, which may change."""
+        left_s = began_s + self.job_s - process.loop.now_s
+        if left_s > 0:
+            again = self.call_after_job, process, callback, began_s
+            process.loop.call_later(min(left_s, POLL_S), *again, context=process.context)
+        else:
+            callback()
 
-
-def _contains(path, data):
-    try:
-        return data in path.read_bytes()
-    except (IsADirectoryError, FileNotFoundError):  # LevelDB's thread deletes the tables that it has merged
-        return False
+    @property
+    def is_slow(self):
+        return self.job_s > JOB_S
 
 
 class DiskWorker:
@@ -54,17 +79,16 @@ class DiskWorker:
     def submit(self, job, done):
         self._jobs.append((job, done))
         if len(self._jobs) == 1:
-            self._wait(self._process.loop.now_s)
+            self._begin()
 
     async def stop(self):
         await run_in(self, lambda: None)
 
-    def _wait(self, began_s):
+    def _begin(self):
+        self._process.disk.call_after_job(self._process, self._finish, self._process.loop.now_s)
+
+    def _finish(self):
         process = self._process
-        left_s = began_s + process.disk.job_s - process.loop.now_s
-        if left_s > 0:
-            process.loop.call_later(min(left_s, POLL_S), self._wait, began_s, context=process.context)
-            return
         job, done = self._jobs.popleft()
         try:
             process.call_soon(done, job(), None)
@@ -72,4 +96,4 @@ class DiskWorker:
             process.call_soon(done, None, error)
         process.disk.wait_for_compactions()
         if self._jobs:
-            self._wait(process.loop.now_s)
+            self._begin()

@@ -91,8 +91,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return task
 
     def run_in_executor(self, executor, function, *arguments):
-        """Run `function` in the next iteration, instead of in a thread."""
-        future = self.create_future()
+        """Run `function` in the next iteration, instead of in a thread. A slow disk delays it, since most
+        of what members do in threads is I/O."""
+        future, process = self.create_future(), PROCESS.get()
 
         def run():
             if not future.cancelled():
@@ -100,10 +101,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
                     future.set_result(function(*arguments))
                 except Exception as error:
                     future.set_exception(error)
-                if disk := PROCESS.get().disk:
-                    disk.wait_for_compactions()
+                if process.disk:
+                    process.disk.wait_for_compactions()
 
-        self.call_soon(run)
+        if process.disk and process.disk.is_slow:
+            process.disk.call_after_job(process, run, self.now_s)
+        else:
+            self.call_soon(run)
         return future
 
     def _run_once(self):

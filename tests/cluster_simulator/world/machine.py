@@ -37,6 +37,13 @@ def _parser():
     return parser
 
 
+def _contains(path, data):
+    try:
+        return data in path.read_bytes()
+    except (IsADirectoryError, FileNotFoundError):  # LevelDB's thread deletes the tables that it has merged
+        return False
+
+
 class Machine(Host):
     def __init__(self, world, name):
         self._world, self.name, self.address = world, name, address_of(name)
@@ -75,10 +82,15 @@ class Machine(Host):
             await until(lambda: process.is_dead, f"{self.name} stops", 60)
 
     def reset_clients(self):
-        """Reset the connections of the store's clients, as a load balancer may."""
+        """Reset the connections of all clients, as a load balancer may."""
         for each in [*self.process.resources]:
-            if isinstance(each, Endpoint) and each.port == 2379:
+            if isinstance(each, Endpoint) and each.port in (2379, 36789):
                 each.send(RESET)
+
+    def holds(self, data, patterns=("log/*", "state/*/*")):
+        """Return whether such a file of the data directory has `data`, which must not be compressible."""
+        paths = (path for each in patterns for path in sorted(self.data_dir.glob(each), reverse=True))
+        return any(_contains(path, data) for path in paths)
 
     def replace_disk(self):
         """Leave the member without a data directory."""

@@ -13,6 +13,7 @@ import os
 import pkgutil
 import random
 import socket
+import stat
 import sys
 import tempfile
 import time
@@ -22,7 +23,9 @@ from functools import cache
 from unittest import mock
 
 import bcrypt
+import grpc.aio
 
+import ngrpc
 from kvstore.storage import plyvel
 from ngrpc import forks
 from raft.storage import last_append
@@ -75,6 +78,23 @@ def _allocate(descriptor, offset, size):
         os.ftruncate(descriptor, offset + size)
 
 
+def _pwrite(descriptor, data, offset, pwrite=os.pwrite):
+    if disk := PROCESS.get().disk:
+        disk.note_write(descriptor, offset, len(data))
+    return pwrite(descriptor, data, offset)
+
+
+def _write(descriptor, data, write=os.write):
+    if (disk := PROCESS.get().disk) and stat.S_ISREG(os.fstat(descriptor).st_mode):
+        disk.note_write(descriptor, os.lseek(descriptor, 0, os.SEEK_CUR), len(data))
+    return write(descriptor, data)
+
+
+def _sync(descriptor):
+    if disk := PROCESS.get().disk:
+        disk.note_sync(descriptor)
+
+
 def _flock(descriptor, operation, flock=fcntl.flock):
     flock(descriptor, operation)
     locked = os.fstat(descriptor)
@@ -109,8 +129,10 @@ REPLACEMENTS = (
     (socket, "getaddrinfo", sockets.getaddrinfo),
     (os, "statvfs", _statvfs),
     (os, "posix_fallocate", _allocate),
-    (os, "fsync", lambda descriptor: None),
-    (os, "fdatasync", lambda descriptor: None),
+    (os, "pwrite", _pwrite),
+    (os, "write", _write),
+    (os, "fsync", _sync),
+    (os, "fdatasync", _sync),
     (fcntl, "flock", _flock),
     (plyvel, "DB", _open_database),
     (last_append, "_boot_id", lambda: b"%036d" % PROCESS.get().disk.boots),
@@ -173,6 +195,11 @@ def simulated_system(seed):
         kinds = Task, asyncio.Event, asyncio.Timeout, *map(pkgutil.resolve_name, KEPT_IN_SETS)
         for owner, name, replacement in (*REPLACEMENTS, *((kind, "__hash__", number_of) for kind in kinds)):
             stack.enter_context(mock.patch.object(owner, name, _either(getattr(owner, name), replacement)))
+        stack.enter_context(  # for clients that are written for grpcio
+            mock.patch.multiple(
+                grpc.aio, insecure_channel=ngrpc.insecure_channel, AioRpcError=ngrpc.AioRpcError
+            )
+        )
         stack.enter_context(mock.patch.dict(forks._sockets))  # or a socket keeps the whole run in memory
         stack.callback(random.setstate, random.getstate())
         random.seed(seed)

@@ -44,6 +44,7 @@ class World(logging.Handler):
         self.network = self.loop.network
         self.clients = Process(self.loop, "", "127.0.2.1")
         """The process of the script. It is close to all machines."""
+        self.client_hosts = [self.clients]
         self.machines, self.events = {}, []
         self.processes = {}
         """The main task of each process that was ever started."""
@@ -54,6 +55,11 @@ class World(logging.Handler):
         if name not in self.machines:
             self.machines[name] = Machine(self, name)
         return self.machines[name]
+
+    def add_client_host(self, name):
+        """Return one more process for clients, with links of its own."""
+        self.client_hosts.append(Process(self.loop, name, f"127.0.2.{len(self.client_hosts) + 1}"))
+        return self.client_hosts[-1]
 
     def note(self, text):
         if not self._outcome.done():
@@ -73,9 +79,9 @@ class World(logging.Handler):
         if not self._outcome.done():
             self._outcome.set_exception(error)
 
-    def spawn(self, work):
-        """Run `work` beside the script. Its error fails the run."""
-        task = self.clients.spawn(work)
+    def spawn(self, work, host=None):
+        """Run `work` beside the script, or on another client host. Its error fails the run."""
+        task = (host or self.clients).spawn(work)
         task.add_done_callback(
             lambda _: task.cancelled() or (task.exception() and self.fail(task.exception()))
         )

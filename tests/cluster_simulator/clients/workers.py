@@ -1,0 +1,140 @@
+"""The clients of the long runs (tests/soak), tuned for runs of a minute. A fault must explain each error."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+
+from kvstore.client import ClientError, Compare, Permission, PermissionDenied, Put, Txn
+from tests.cluster_simulator.clients.plain_calls import log_in
+from tests.cluster_simulator.health import ANY_MEMBER
+from tests.soak import watch_and_lock_clients as soak
+from tests.soak.watch_and_lock_judge import DATA, ELECTIONS, LOCKS
+from tests.support.kvstore.auth import PASSWORD
+
+
+class _Simulated(soak.Worker):
+    expected = "$^"
+    """A pattern in the errors that need no fault."""
+    locks, elections = LOCKS[:2], ELECTIONS[:1]
+
+    def __init__(self, cluster, told, machine=None):
+        """It uses only `machine`, if that is given."""
+        super().__init__([machine.endpoint] if machine else cluster.endpoints, told, cluster.random.random())
+        self.cluster, self._machine, self.connect = cluster, machine, cluster.client
+        self.rest_s = self.random.uniform(0.5, 1.5) * cluster.settings.rest_s
+        self.value_bytes = self.random.choice((600, 600, 2000, 5000))
+
+    def on_error(self, error, began_s):
+        super().on_error(error, began_s)
+        text = f"{type(error).__name__}: {error}"
+        if not re.search(self.expected, text):
+            failure = f"a {type(self).__name__} got {text}"
+            self.cluster.health.judge(failure, began_s, [self._machine or ANY_MEMBER])
+
+    def patience_s(self):
+        return self.random.uniform(0.5, 4) if self.random.random() < 0.6 else super().patience_s()
+
+
+class Writer(_Simulated, soak.Writer):
+    pass
+
+
+class Holder(_Simulated, soak.Holder):
+    """Often renews its lease when a leader is just about to end it."""
+
+    expected = "lease not found"
+
+    def pause_s(self, ttl_s):
+        if self.is_stopping:
+            return 0
+        return ttl_s + self.random.uniform(0, 1.2) if self.random.random() < 0.7 else super().pause_s(ttl_s)
+
+
+class Locker(_Simulated, soak.Locker):
+    expected = "^LockTimeout|^Unavailable: .*no answer within"
+
+
+class LongLocker(Locker):
+    """Holds a lock through outages, as long as it can, or dies."""
+
+    locks = LOCKS[2:]
+
+    async def hold(self, client, name, lock):
+        await asyncio.sleep(0 if self.is_stopping else self.random.uniform(0, 8))
+        if self.random.random() < 0.5:
+            lock.abandon()  # as if its process had been killed
+
+
+class Candidate(_Simulated, soak.Candidate):
+    expected = "DEADLINE_EXCEEDED|election: not leader"
+
+    async def work(self, client):
+        self.endpoints = [each.endpoint for each in self.cluster.health.voters]  # it calls one of them
+        await super().work(client)
+
+    async def wait_for_turn(self, rpc, *arguments):
+        rpc.token = await log_in(self.cluster, rpc.endpoint)
+        return await super().wait_for_turn(rpc, *arguments)
+
+
+class Guest(_Simulated):
+    """A user who may use one key for a while, and nothing else. Its member need not be the one that has
+    changed its permissions."""
+
+    _has_account = False
+
+    async def work(self, root):
+        if not self._has_account:
+            await self._create_account(root.auth)
+        # A new key each time, since a change of unknown outcome may still take effect.
+        key = DATA + b"guest/%x" % self.random.getrandbits(32)
+        async with self.connect(user="guest") as guest:
+            await root.auth.role_grant_permission("guests", Permission("readwrite", key))
+            await self.write(guest, key)
+            await self._check_denied(guest.get_prefix(DATA))
+            racing = asyncio.create_task(self._write_until_denied(guest, key))
+            try:
+                await asyncio.sleep(self.random.uniform(0, 0.5))
+                await root.auth.role_revoke_permission("guests", key)
+                last = await root.get(key)
+                await self._check_denied(guest.get(key))
+                await self._check_denied(guest.put(key))
+                await self._check_denied(
+                    guest.txn(Txn().when(Compare("MOD", key, "=", 0)).otherwise(Put(key)))
+                )
+            finally:
+                racing.cancel()
+                await asyncio.wait([racing])
+        assert await root.get(key) == last, f"{key} has changed after the permission was revoked"
+        await asyncio.sleep(self.random.uniform(0, 2))
+
+    async def _create_account(self, auth):
+        steps = (auth.user_add, "guest", PASSWORD), (auth.role_add, "guests")
+        for step, *arguments in (*steps, (auth.user_grant_role, "guest", "guests")):
+            try:
+                await step(*arguments)
+            except ClientError as error:
+                if "already exists" not in str(error):
+                    raise
+        self._has_account = True
+
+    async def _write_until_denied(self, guest, key):
+        with suppress(ClientError):
+            while True:
+                await self.write(guest, key)
+
+    async def _check_denied(self, call):
+        with suppress(PermissionDenied):
+            raise AssertionError(f"a user without the permission got {await call}")
+        self.told.counts["calls denied"] += 1
+
+
+WORKERS = {
+    "leases": (Holder,) * 3,
+    "locks": (Locker,) * 3,
+    "long locks": (LongLocker,) * 3,
+    "lock services": (Candidate,) * 3,
+    "guest": (Guest,),
+}
