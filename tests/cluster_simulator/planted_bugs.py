@@ -118,7 +118,9 @@ PLANTED_BUGS: Final = {
     "a write that is retried in its session is executed again": PlantedBug(
         Sessions, "are_new", lambda sessions, tags, index: True, "was applied at .* and at"
     ),
-    "a restart forgets the sessions": PlantedBug(Sessions, "record", _record_in_memory, "was applied at"),
+    "a restart forgets the sessions": PlantedBug(
+        Sessions, "record", _record_in_memory, "was applied at|differs"
+    ),
     # The client before it has given up waiting, and the holder is still there.
     "a waiter takes the lock after one deletion": PlantedBug(
         Lock, "_previous", _wait_once, "has it, and|had it|LeaseLost"

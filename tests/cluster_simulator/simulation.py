@@ -24,7 +24,7 @@ from tests.cluster_simulator.clients.acks import acked_writes
 from tests.cluster_simulator.clients.history import History
 from tests.cluster_simulator.clients.leader_reads import leader_reads
 from tests.cluster_simulator.clients.transactions import Transactions
-from tests.cluster_simulator.clients.unretried import bulk, bursts, expiries, late_retries, revisions
+from tests.cluster_simulator.clients.unretried import bulk, bursts, expiries, late_retries, revisions, steady
 from tests.cluster_simulator.clients.workers import WORKERS
 from tests.cluster_simulator.cluster import RECOVERY_S, Cluster, eventually
 from tests.cluster_simulator.faults import DISABLING, FAMILIES, inject, keep_injecting, lasting
@@ -50,7 +50,7 @@ async def _simulate(cluster):
     history, transactions, operator = History(cluster), Transactions(cluster), Operator(cluster)
     world.note("phase: healthy")
     world.spawn(cluster.health.observe())
-    probes = [world.spawn(each(cluster)) for each in (leader_reads, acked_writes)]
+    probes = [world.spawn(each(cluster)) for each in (leader_reads, acked_writes, steady)]
     with _under_load(cluster, transactions):
         await asyncio.gather(history.start(), asyncio.sleep(HEALTHY_S))
         world.note("phase: faults")

@@ -37,6 +37,17 @@ async def _all(calls):
             raise outcome
 
 
+async def steady(cluster):
+    """Write and read at one voter after the other. This notices refusals that a retry would hide."""
+    while True:
+        with _judged(cluster, "steady calls", machine := _voter(cluster)):
+            async with plain_calls(cluster, machine) as call:
+                for method in ("KV/Range", "KV/Put", "KV/Range") * 2:
+                    await call(method, key=b"steady")
+                    await asyncio.sleep(0.1)
+        await asyncio.sleep(0.5)
+
+
 async def bulk(cluster):
     async def write(call, key):
         for _ in range(2):
