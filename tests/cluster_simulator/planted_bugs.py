@@ -89,7 +89,7 @@ PLANTED_BUGS: Final = {
         ClusterService, "_retire", _know_no_evicted_member, "was retired"
     ),
     "damaged values are not repaired": PlantedBug(
-        StateRepair, "run", _do_nothing, "is damaged|serve every call"
+        StateRepair, "run", _do_nothing, "is damaged|serve every call|have the same data"
     ),
     # The member may be behind, or know nothing of a new leader.
     "a get does not wait for the log": PlantedBug(
