@@ -7,6 +7,8 @@ that opt in (`"results": true` in custom_data) have such references; elsewhere t
 
 A step has one payload for its action and its compensation. It may refer to the response of the action itself,
 which only the compensation gets; for the action it is null.
+
+A binary payload has no references, and the response of a gRPC method has no values to refer to.
 """
 
 from __future__ import annotations
@@ -20,6 +22,8 @@ from typing import Any, Final
 from coordinator.models.orders import sequential, steps_before
 from coordinator.transaction import Transaction
 from quorumlog._protocol import strict_json
+from quorumlog._protocol.grpc_calls import method_of
+from quorumlog._protocol.payloads import Payload
 
 MARK: Final = "$result"
 
@@ -35,13 +39,16 @@ class MissingResult(ValueError):
 
 
 def check(transaction: Transaction) -> None:
-    """Raise ValueError if a payload is not JSON, or refers to a step that may run later."""
+    """Raise ValueError if a payload is not JSON, or refers to a step that may run later or uses gRPC."""
     if not transaction.options.passes_results:
         return
     branches, options = transaction.branches, transaction.options
     orders = options.orders if options.concurrent else sequential(len(branches))
     bits = {branch.branch_id: 1 << step for step, branch in enumerate(branches)}
+    over_grpc = {branch.branch_id for branch in branches if method_of(branch.urls.get("action", ""))}
     for branch, earlier in zip(branches, steps_before(orders, len(branches)), strict=True):
+        if isinstance(branch.payload, bytes):
+            continue
         where = f"the payload of step {branch.branch_id}"
         try:
             strict_json.parse(branch.payload or "null")
@@ -54,6 +61,10 @@ def check(transaction: Transaction) -> None:
         for reference in _references(branch.payload):
             if not earlier & bits.get(_branch_id(reference), 0):
                 raise ValueError(f"{where} refers to {reference}, and no earlier step has that id")
+            if _branch_id(reference) in over_grpc:
+                raise ValueError(
+                    f"{where} refers to {reference}, but the result of a gRPC method is not kept"
+                )
 
 
 def is_referenced(transaction: Transaction, branch_id: str) -> bool:
@@ -65,9 +76,9 @@ def _referenced_branches(transaction: Transaction) -> set[str]:
     return {_branch_id(each) for branch in transaction.branches for each in _references(branch.payload)}
 
 
-def has_reference(payload: str) -> bool:
+def has_reference(payload: Payload) -> bool:
     """Return whether a payload refers to a result, for transactions that pass them on."""
-    return MARK in payload and next(_references(payload), None) is not None
+    return next(_references(payload), None) is not None
 
 
 def fill_in_results(
@@ -103,8 +114,8 @@ def fill_in_results(
     return _REFERENCE.sub(fill_in, payload) if values else payload
 
 
-def _references(payload: str) -> Iterator[str]:
-    if MARK in payload:
+def _references(payload: Payload) -> Iterator[str]:
+    if isinstance(payload, str) and MARK in payload:
         for found in _REFERENCE.finditer(payload):
             yield json.loads(found[1])
 

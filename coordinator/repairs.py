@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from coordinator.errors import Conflict, NotFound
+from coordinator.errors import BadRequest, Conflict, NotFound
 from coordinator.execution.outcomes import end_conflict
 from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACK
 from coordinator.transaction import Call, CallKey, CallStatus, Transaction
+from quorumlog._protocol.grpc_calls import method_of
 
 _COMPENSATIONS: Final = {"action": "compensate"}
 
@@ -35,6 +36,8 @@ def done(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None
 
 
 def redirect(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
+    if bool(method_of(url)) != bool(method_of(transaction.url(key))):
+        raise BadRequest(f"url: {key} cannot change between HTTP and gRPC, since its payload stays the same")
     transaction.redirects[key] = url
     call = transaction.calls.setdefault(key, Call())
     call.retry_at = call.failures = 0

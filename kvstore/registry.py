@@ -43,7 +43,7 @@ class ServiceInstance:
     def check(self) -> None:
         """Raise ValueError or TypeError if this cannot be registered."""
         check_name(self.name)
-        if not _is_address(self.address):
+        if not is_address(self.address):
             raise ValueError(f"address {self.address!r} is not HOST:PORT, e.g. 10.0.0.7:8080")
         if not all(isinstance(text, str) for label in self.labels.items() for text in label):
             raise TypeError("labels must be str, and so must their values")
@@ -90,7 +90,7 @@ def _instance_from(key: bytes, value: bytes) -> ServiceInstance | None:
     except (ValueError, RecursionError):
         return None
     address = fields.get("Addr") if isinstance(fields, dict) else None
-    if not _NAME.fullmatch(name) or not isinstance(address, str) or not _is_address(address):
+    if not _NAME.fullmatch(name) or not isinstance(address, str) or not is_address(address):
         return None
     labels = fields.get("Metadata")
     if not isinstance(labels, dict):  # in Go it may be anything
@@ -98,6 +98,7 @@ def _instance_from(key: bytes, value: bytes) -> ServiceInstance | None:
     return ServiceInstance(name, address, {k: v for k, v in labels.items() if isinstance(v, str)})
 
 
-def _is_address(text: str) -> bool:
+def is_address(text: str) -> bool:
+    """Return whether a text is HOST:PORT or [IPv6]:PORT."""
     found = _ADDRESS.fullmatch(text)
     return found is not None and 0 < int(found[2]) < 65536

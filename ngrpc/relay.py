@@ -45,13 +45,17 @@ class RelayServer:
         self.clients: dict[str, _Client] = {}
         """Those that are connected to grpcio, by the address from which it sees their calls."""
         self.sockets = local_sockets()
-        self._ports = Ports(settings, lambda: ProtocolDetector(self, lambda: _Client(self), http1))
+        self._http1 = http1
+        self._ports = Ports(settings, self.make_protocol)
         self._is_stopping = False
         self._server = make_server(interceptors=[CallGroups(), _Identifier(self.clients)])
         self._server.add_insecure_port(self.sockets.target)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._server, name)
+
+    def make_protocol(self) -> asyncio.Protocol:
+        return ProtocolDetector(self, lambda: _Client(self), self._http1)
 
     def add_insecure_port(self, address: str) -> int:
         return self._ports.bind(address, None)

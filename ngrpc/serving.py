@@ -126,7 +126,7 @@ class Server:
         self._generic_handlers: list[Any] = []
         self.known_handlers: dict[bytes | None, Any] = {}
         """A cache, by path, of the handlers that are the same for every call."""
-        self._ports = Ports(settings, self._make_protocol, self._make_room)
+        self._ports = Ports(settings, self.make_protocol, self._make_room)
         self.is_leaving = False
         """Whether the server is draining, so that clients should go elsewhere."""
         self._is_stopping = False
@@ -156,7 +156,8 @@ class Server:
     async def start(self) -> None:
         self._ports.listen()
 
-    def _make_protocol(self) -> asyncio.Protocol:
+    def make_protocol(self) -> asyncio.Protocol:
+        """Return the protocol for a new connection, for a caller that accepts connections itself."""
         if self.http1 is None:
             return ServerLink(self)
         return ProtocolDetector(self, lambda: ServerLink(self), self.http1)

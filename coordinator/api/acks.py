@@ -39,16 +39,17 @@ def behind_barrier(route: Route, barrier: AckBarrier) -> Route:
     handler, is_of_workers = route.handler, route.path in _OF_WORKERS
 
     async def handle(request: Request) -> Response:
-        is_refused = False
         try:
             response = await handler(request)
         except (Ongoing, AlreadyDecided, UndecidedAttempt) as error:  # only these tell a transaction's state
-            response, is_refused = answer_error(error, request.path), isinstance(error, AlreadyDecided)
+            request.failure, response = error, answer_error(error, request.path)
         ack = await barrier()
         if ack is None:
             return response
+        is_refused = isinstance(request.failure, AlreadyDecided)
         if not (is_refused or (ack.allows_calls if is_of_workers else ack.allows_success)):
-            response = answer_error(await unmet(ack, request), request.path)
+            request.failure = await unmet(ack, request)
+            response = answer_error(request.failure, request.path)
         return with_ack(response, ack)
 
     return route._replace(handler=handle)

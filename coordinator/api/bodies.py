@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple, TypeAlias
 
@@ -27,9 +27,11 @@ from coordinator.transaction import DEFAULT_OPTIONS, TWO_PHASE, Branch, Options,
 from kvstore.text.words import plain
 from quorumlog._protocol import fingerprints
 from quorumlog._protocol.commands import read_gid as read_gid
+from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.headers import check_headers
 from quorumlog._protocol.limits import REQUEST_BYTES_MAX as REQUEST_BYTES_MAX
 from quorumlog._protocol.payload_digests import calls_of_steps, read_digest
+from quorumlog._protocol.payloads import Payload, read_payload, write_payload
 
 STEPS_MAX: Final = 1_000
 URL_CHARACTERS_MAX: Final = 2_048
@@ -131,7 +133,18 @@ def read_branch(body: Fields, model: str, check_url: CheckUrl) -> Branch:
     urls = {op: read_url(body, name, check_url, call | {"op": op}) for op, name in names.items()}
     if model == "xa" and not urls[forward]:  # its database would hold the locks forever
         raise BadRequest("url is missing: the coordinator calls it to commit or roll back the branch")
-    return Branch(branch_id, urls, payload=body.text("data"))
+    return Branch(branch_id, urls, _payload(body.get("data"), body.path("data"), urls.values()))
+
+
+def _payload(value: object, where: str, urls: Iterable[str]) -> Payload:
+    """Return the payload for the calls to `urls`. `where` names it in error messages."""
+    payload = read_payload(value, where)
+    if payload and isinstance(payload, str) and any(map(method_of, urls)):
+        raise BadRequest(
+            f'{where} is text, but a gRPC method takes a protobuf message: in JSON, {{"base64": "CAM="}}.'
+            " A URL for HTTP begins with http:// or https://"
+        )
+    return payload
 
 
 def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: CheckUrl) -> list[Branch]:
@@ -144,15 +157,16 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
         raise BadRequest("steps is missing: a saga needs at least one")
     if len(steps) > STEPS_MAX:
         raise BadRequest(f"steps: {len(steps)} are more than {STEPS_MAX}")
-    payloads = body.texts("payloads")
+    payloads = body.items("payloads")
     if payloads and len(payloads) != len(steps):
         raise BadRequest(f"payloads: there are {len(payloads)} for {len(steps)} steps")
     found = _cached_steps(steps, model, check_url) or _read_steps(steps, call, check_url)
     branches = []
     for position, (branch_id, urls, check_back) in enumerate(found):
-        payload = payloads[position] if payloads else _step(steps, position).text("data")
-        if protocol and any(is_json_rpc(protocol, url) for url in urls.values()):
-            where = f"payloads[{position}]"
+        where = f"payloads[{position}]" if payloads else f"steps[{position}].data"
+        given = payloads[position] if payloads else _step(steps, position).get("data")
+        payload = _payload(given, where, urls.values())
+        if protocol == "json-rpc" and any(is_json_rpc(protocol, url) for url in urls.values()):
             Fields(parse(payload or "{}", where), where)  # the parameters of the call
         branches.append(Branch(branch_id, urls, payload, check_back))
     return branches
@@ -312,7 +326,7 @@ def check_limits(branches: Sequence[Branch]) -> None:
     """Raise BadRequest if there are too many steps, or if they are larger than a request may be."""
     if len(branches) > STEPS_MAX:
         raise BadRequest(f"steps: {len(branches)} are more than {STEPS_MAX}")
-    steps = [(*branch.urls.values(), branch.payload) for branch in branches]
+    steps = [(*branch.urls.values(), write_payload(branch.payload)) for branch in branches]
     size = len(json.dumps(steps, ensure_ascii=False).encode())
     if size > REQUEST_BYTES_MAX:
         raise BadRequest(f"steps and payloads have {size} bytes together, over {REQUEST_BYTES_MAX}")

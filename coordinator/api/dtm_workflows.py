@@ -32,6 +32,7 @@ from coordinator.scope import Scope
 from coordinator.storage import digests
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import Branch, CallKey, CallStatus, Status, Transaction
+from quorumlog._protocol.payloads import as_bytes
 from quorumlog._protocol.trace_context import read_trace
 
 _STATUSES: Final = {"succeed": CallStatus.SUCCEED, "failed": CallStatus.FAILED}
@@ -65,7 +66,7 @@ class DtmWorkflows:
                         "branch_id": step.key.branch_id,
                         "op": step.key.op,
                         "status": step.outcome.status.value,
-                        "bin_data": b64encode(step.outcome.data.encode()).decode(),
+                        "bin_data": b64encode(as_bytes(step.outcome.data)).decode(),
                     }
                     for step in steps
                 ],

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator import payloads
+from coordinator import grpc_steps, payloads
 from coordinator.api import bodies
 from coordinator.api.fields import Fields, parse_object
 from coordinator.api.spelling import misspelt_fields
@@ -25,6 +25,7 @@ def lint(request: bytes) -> list[str]:
         if transaction.model == "msg":
             bodies.check_new_message(transaction)
         payloads.check(transaction)
+        grpc_steps.check_metadata(transaction)
     except (BadRequest, ValueError) as error:
         return [str(error), *misspelt]
     return misspelt + probable_mistakes(body, transaction)

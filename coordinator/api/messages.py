@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from coordinator.api.fields import Fields
-from coordinator.errors import Denied
+from coordinator.errors import CoordinatorError, Denied
 from coordinator.scope import UNBOUND, Scope
 from ngrpc import http_messages
 from ngrpc.http_messages import JSON as JSON
@@ -26,6 +26,8 @@ class Request(http_messages.Request):
     """Whether `caller` is the name of a token, and not an address."""
     denial: Denied | None = None
     """For the audit log: a refusal that the handler reports in the body, under the status 200."""
+    failure: CoordinatorError | None = None
+    """For gRPC, which has statuses of its own: the error that the response reports."""
     fields: Fields | None = None
     """The body, once it has been parsed."""
     withdraw: Callable[[], Awaitable[bool]] | None = None

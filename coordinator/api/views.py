@@ -23,6 +23,7 @@ from coordinator.storage.topics import Topic
 from coordinator.storage.workflows import Step
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Options, Status, Transaction
 from coordinator.workflows import Whereabouts
+from quorumlog._protocol.payloads import Payload, as_bytes, as_text
 from quorumlog._protocol.redaction import MASK, redact, redact_url
 
 Json: TypeAlias = dict[str, object]
@@ -51,7 +52,7 @@ def rfc3339(unix_ms: int) -> str | None:
 class _Row(NamedTuple):
     key: CallKey
     url: str
-    payload: str
+    payload: Payload
     call: Call
 
 
@@ -125,7 +126,7 @@ def _dtm_branches(transaction: Transaction, found: Iterable[_Row]) -> list[Json]
         ended = rfc3339(call.ended_unix_ms)
         fields = {
             "url": url,
-            "bin_data": b64encode(payload.encode()).decode(),
+            "bin_data": b64encode(as_bytes(payload)).decode(),
             "finish_time": ended if call.status is CallStatus.SUCCEED else None,
             "rollback_time": ended if call.status is CallStatus.FAILED else None,
         }
@@ -198,7 +199,8 @@ def details(
             "ended": rfc3339(call.ended_unix_ms),
         }
         if with_payloads:
-            row["payload"] = payload
+            row["payload"] = as_text(payload)
+            row |= {"is_binary": True} if isinstance(payload, bytes) else {}
         calls.append(row)
     secrets = transaction.secrets()
     found: Json = {

@@ -185,7 +185,7 @@ class Calls:
     def _request(self, transaction: Transaction, key: CallKey, timeout_s: int) -> Request:
         branch = transaction.branch(key.branch_id)
         payload = branch.payload if branch else ""
-        if transaction.options.passes_results:
+        if transaction.options.passes_results and isinstance(payload, str):
             results, is_undone = transaction.results, key.op == "compensate"
             payload = fill_in_results(payload, results, own=key.branch_id, is_compensation=is_undone)
         digest = transaction.payload_digest

@@ -21,6 +21,7 @@ from coordinator.participants import names
 from coordinator.participants.rules import Rule, parse_rule, sensitive_network
 from coordinator.participants.target import (
     DEFAULT_PORTS,
+    NOT_A_URL,
     Address,
     Target,
     host_and_port,
@@ -56,6 +57,8 @@ def is_local(address: Address) -> bool:
 def parse_participant_url(url: str) -> Target:
     """Parse a URL. Raises ValueError if no coordinator can call it, whatever its rules."""
     target = parse_url(url)
+    if not target.path:
+        raise ValueError(NOT_A_URL)
     if target.service is not None and target.port != DEFAULT_PORTS[target.scheme]:
         raise ValueError(f"{target.host} takes no port: each instance of the service has its own")
     return target

@@ -1,4 +1,4 @@
-"""Calls participants over HTTP, with a timeout and a limit on the size of the response."""
+"""Calls participants over HTTP or gRPC, with a timeout and a limit on the size of the response."""
 
 from __future__ import annotations
 
@@ -7,12 +7,23 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from coordinator.participants import grpc_protocol
 from coordinator.participants.allowed import AllowList
+from coordinator.participants.channels import Channels
 from coordinator.participants.connections import Connections, NoConnection, NotHttp, Reply, Stale
-from coordinator.participants.protocol import Answer, Request, compose, is_json_rpc, judge, reason, redirect
+from coordinator.participants.protocol import (
+    Answer,
+    Meaning,
+    Request,
+    compose,
+    is_json_rpc,
+    judge,
+    reason,
+    redirect,
+)
 from coordinator.participants.retry_after import parse_retry_after
 from coordinator.participants.services import Find, Services, find_none
-from coordinator.participants.target import Target, parse_url
+from coordinator.participants.target import Address, Target, parse_url
 from coordinator.timeouts import Timeout, Timeouts
 from coordinator.transaction import Result
 from quorumlog._protocol.redaction import redact, secrets_of
@@ -27,7 +38,7 @@ REDIRECTS_MAX: Final = 3
 
 
 class Participants:
-    """The HTTP client for all calls to participants."""
+    """The client for all calls to participants."""
 
     def __init__(
         self,
@@ -50,11 +61,13 @@ class Participants:
     async def start(self) -> None:
         self._timeouts = Timeouts()
         self._connections = Connections(self._tls, ANSWER_BYTES_MAX)
+        self._channels = Channels()
 
     async def close(self) -> None:
-        """Close all connections. Calls in flight end as UNREACHABLE."""
+        """Close all connections. Calls in flight fail."""
         if self._connections is not None:
             self._connections.close()
+            await self._channels.close()
 
     async def call(self, request: Request) -> Answer:
         """Make one attempt. Every failure is returned as an answer; only CancelledError is raised."""
@@ -70,7 +83,7 @@ class Participants:
             with self._timeouts.within(request.timeout_s):
                 target = parse_url(request.url)
                 exchange = self._exchange if target.service is None else self._exchange_with_service
-                reply = await exchange(request, target, note_sending)
+                result, status, detail, body, retry_after_s = await exchange(request, target, note_sending)
         except TimeoutError:
             missing = "complete answer" if was_sent else "connection"
             result, detail = Result.TIMEOUT, f"no {missing} within {request.timeout_s:g} s"
@@ -81,9 +94,6 @@ class Participants:
             was_stale = isinstance(error, Stale)
         except ValueError as error:
             result, detail = Result.FORBIDDEN, str(error)
-        else:
-            result, detail, body = _meaning(request, reply)
-            status, retry_after_s = reply.status, _retry_after_s(reply)
         if detail:
             # A response may quote the request. Redact before truncating, which could split a credential.
             detail = _one_line(redact(detail, secrets_of(request.headers, [request.url])))
@@ -92,7 +102,7 @@ class Participants:
 
     async def _exchange_with_service(
         self, request: Request, target: Target, note_sending: Callable[[], None]
-    ) -> Reply:
+    ) -> Meaning:
         """Send the request to an instance of a registered service, and return the answer."""
         assert target.service is not None
         addresses = await self._services.in_turn(target.service)
@@ -113,18 +123,16 @@ class Participants:
                 failure = f"{address}: {error}"
         raise NoConnection(failure)
 
-    async def _exchange(self, request: Request, target: Target, note_sending: Callable[[], None]) -> Reply:
-        """Send the request, follow safe redirects, and return the last response."""
+    async def _exchange(self, request: Request, target: Target, note_sending: Callable[[], None]) -> Meaning:
+        """Send the request, follow safe redirects, and return the meaning of the last response."""
         assert self._connections is not None, "start() was not called"
+        if target.is_grpc:
+            return await self._exchange_over_grpc(request, target, note_sending)
         for _ in range(REDIRECTS_MAX + 1):
             message = compose(request, target, self._signing_keys())
-            try:
-                addresses = await self._allowed.resolve(target.host, target.port)
-            except OSError as error:
-                raise NoConnection(f"no connection: {error.strerror or error}") from error
             reply = await self._connections.exchange(
                 target.origin,
-                addresses,
+                await self._resolve(target),
                 message,
                 note_sending,
                 request.is_idempotent,
@@ -137,7 +145,24 @@ class Participants:
             if there is None:
                 break
             target = there
-        return reply
+        result, detail, body = _meaning(request, reply)
+        return Meaning(result, reply.status, detail, body, _retry_after_s(reply))
+
+    async def _exchange_over_grpc(
+        self, request: Request, target: Target, note_sending: Callable[[], None]
+    ) -> Meaning:
+        message, metadata = grpc_protocol.compose(request, target.path, self._signing_keys())
+        addresses = await self._resolve(target)
+        status = await self._channels.exchange(
+            target, addresses, message, metadata, request.timeout_s, note_sending
+        )
+        return grpc_protocol.meaning(status)
+
+    async def _resolve(self, target: Target) -> list[Address]:
+        try:
+            return await self._allowed.resolve(target.host, target.port)
+        except OSError as error:
+            raise NoConnection(f"no connection: {error.strerror or error}") from error
 
 
 def _meaning(request: Request, reply: Reply) -> tuple[Result, str, str]:

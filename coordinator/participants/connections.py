@@ -208,7 +208,7 @@ class Connections:
             self._tls = ssl.create_default_context()
             self._tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough
         try:
-            address = await _first_to_answer(addresses, origin.port)
+            address = await first_to_answer(addresses, origin.port)
             # Let the event loop create the socket. If we passed one in and the peer closed the connection at
             # once, both uvloop and Python would close its descriptor, which may be another file's by then.
             _, connection = await self.loop.create_connection(
@@ -219,7 +219,7 @@ class Connections:
                 server_hostname=origin.host if origin.is_tls else None,
             )
         except (OSError, RuntimeError) as error:  # uvloop raises RuntimeErrors, too
-            raise NoConnection(f"no connection: {_reason(error)}") from error
+            raise NoConnection(f"no connection: {why_not_connected(error)}") from error
         self._open.add(connection)
         try:
             self._check_open()
@@ -233,7 +233,7 @@ class Connections:
             raise NoConnection("this node is shutting down")
 
 
-async def _first_to_answer(addresses: Sequence[Address], port: int) -> Address:
+async def first_to_answer(addresses: Sequence[Address], port: int) -> Address:
     """Return the address that answers first. Raises OSError."""
     if len(addresses) == 1:
         return addresses[0]
@@ -252,7 +252,7 @@ async def _first_to_answer(addresses: Sequence[Address], port: int) -> Address:
         return ip_address(first.getpeername()[0])
 
 
-def _reason(error: Exception) -> str:
+def why_not_connected(error: Exception) -> str:
     """Return why connecting failed, as the operating system's error text if there is one."""
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
         return os.strerror(error.errno).lower()

@@ -14,14 +14,16 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qs, parse_qsl, quote, urljoin
 
 from coordinator.participants.target import Target, parse_url
 from coordinator.transaction import Result
 from quorumlog._protocol import fingerprints, payload_digests, redeliveries
 from quorumlog._protocol.answers import result_in
+from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.headers import check_headers, merged
+from quorumlog._protocol.payloads import Payload, as_bytes
 from quorumlog._protocol.signing import Keys, signature_headers
 
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
@@ -35,7 +37,7 @@ _DEFAULT_HEADERS: Final = {
 """The initiator of a transaction may override these."""
 _DEFAULT_LINES: Final = "".join(_DEFAULT_HEADERS.values())
 
-_RESULTS: Final = {"SUCCESS": Result.DONE, "FAILURE": Result.REFUSED, "ONGOING": Result.ONGOING}
+RESULTS: Final = {"SUCCESS": Result.DONE, "FAILURE": Result.REFUSED, "ONGOING": Result.ONGOING}
 _USUAL_ANSWERS: Final = ("", "{}", '{"dtm_result":"SUCCESS"}', '{"dtm_result": "SUCCESS"}')
 """The most common response bodies. They mean success without being searched."""
 _STATUSES: Final = {409: Result.REFUSED, 425: Result.ONGOING}
@@ -51,7 +53,7 @@ class Request:
     trans_type: str
     branch_id: str
     op: str
-    payload: str
+    payload: Payload
     headers: Mapping[str, str]
     timeout_s: float
     """The timeout for the whole call, from resolving the name to the last byte of the response."""
@@ -81,7 +83,7 @@ class Answer:
 
     result: Result
     status: int | None
-    """The HTTP status; None if there was no answer."""
+    """The HTTP status; None if there was no answer, or if it came over gRPC."""
     detail: str
     """A human-readable reason, if the call did not succeed."""
     duration_ms: int
@@ -97,9 +99,19 @@ class Answer:
     """A reused connection broke at once, so the request probably did not arrive. It was not sent again."""
 
 
+class Meaning(NamedTuple):
+    """The fields of an `Answer` that follow from the response."""
+
+    result: Result
+    status: int | None
+    detail: str = ""
+    body: str = ""
+    retry_after_s: float = 0.0
+
+
 def is_json_rpc(protocol: str, url: str) -> bool:
     """Return whether a URL is called by JSON-RPC."""
-    return protocol == "json-rpc" and "method" in url
+    return protocol == "json-rpc" and "method" in url and not method_of(url)
 
 
 def check_query(url: str, call: Mapping[str, str]) -> None:
@@ -120,7 +132,7 @@ def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
     """Return the HTTP request for a call to `target`, signed with `keys`. Raises ValueError."""
     path, headers, own_lines = target.path, request.headers, ""
     is_rpc = is_json_rpc(request.protocol, request.url)
-    body = _json_rpc_call(request, target) if is_rpc else request.payload.encode("utf-8", "surrogateescape")
+    body = _json_rpc_call(request, target) if is_rpc else as_bytes(request.payload)
     if keys or not is_rpc:  # JSON-RPC has the ids in its body, but `webhook-id` is made from the query
         call = f"gid={_quote(request.gid)}&"
         call += _call_parameters(request.trans_type, request.branch_id, request.op)
@@ -196,7 +208,7 @@ def _quote(text: str) -> str:
 
 
 def _json_rpc_call(request: Request, target: Target) -> bytes:
-    payload = request.payload.strip("\ufeff \t\r\n") or "{}"
+    payload = as_bytes(request.payload).decode().strip("\ufeff \t\r\n") or "{}"
     params = _parse_json(payload)
     if not isinstance(params, dict):
         raise ValueError("the payload of a JSON-RPC call must be a JSON object")
@@ -233,7 +245,7 @@ def judge(status: int, body: str, *, is_json_rpc: bool = False) -> Result:
 def _judge_text(text: str) -> Result:
     if text in _USUAL_ANSWERS:
         return Result.DONE
-    return _RESULTS.get(result_in(text), Result.BAD_ANSWER)
+    return RESULTS.get(result_in(text), Result.BAD_ANSWER)
 
 
 def _judge_json_rpc(body: str) -> Result:

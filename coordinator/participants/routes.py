@@ -2,6 +2,8 @@
 
 address   scheme, host and port: http://pay:80
 route     the address plus the path, with ids replaced by a star: http://pay:80/orders/*/take
+
+The route of a gRPC call is its method: grpc://pay:50051/bank.Bank/Pay
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import urlsplit
 
-from coordinator.participants.target import host_and_port, parse_url
+from coordinator.participants.target import parse_url
 
 _ID: Final = re.compile(r"(?<=/)([0-9]+|(?=[^/]*[0-9][^/]*[0-9])[^/]{8,})(?=/|$)")
 """A path segment that looks like an id: a number, or at least eight characters with two digits or more."""
@@ -34,5 +36,6 @@ def address_and_route(url: str) -> tuple[str, str]:
         target = parse_url(url)
     except ValueError:  # the call itself will report the error
         return "", ""
-    address = f"{target.scheme}://{host_and_port(target.host, target.port)}"
-    return address, address + _ID.sub("*", urlsplit(target.url).path)
+    if target.is_grpc:  # the name of a method has no ids
+        return target.server, target.url
+    return target.server, target.server + _ID.sub("*", urlsplit(target.url).path)

@@ -1,4 +1,7 @@
-"""Service discovery for URLs that name a registered service, such as http://pay.quorumlog.alt/take."""
+"""Service discovery for URLs that name a registered service, such as http://pay.quorumlog.alt/take.
+
+`coordinator.storage.registry` says where the instances are found.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,8 @@ from typing import TypeAlias
 from coordinator.participants.connections import NoConnection
 
 Find: TypeAlias = Callable[[str], Awaitable[Sequence[str]]]
-"""Returns the addresses (HOST:PORT) of the instances of a service. Raises OSError."""
+"""Returns the addresses (HOST:PORT) of the instances of a service, or grpcs://HOST:PORT for those that have
+registered with TLS. Raises OSError."""
 
 
 async def find_none(name: str) -> Sequence[str]:
@@ -34,7 +38,8 @@ class Services:
             raise NoConnection(f"the service {name} is not found: {error}") from error
         if not addresses:
             self._last.pop(name, None)
-            raise NoConnection(f"no instance of the service {name} is registered")
+            where = " in the coordinator's own store, which is the only registry that it asks" * ("/" in name)
+            raise NoConnection(f"no instance of the service {name} is registered{where}")
         start = bisect_right(addresses, self._last.get(name, "")) % len(addresses)
         self._last[name] = addresses[start]
         return addresses[start:] + addresses[:start]

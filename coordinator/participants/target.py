@@ -9,6 +9,8 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Final, NamedTuple, TypeAlias
 from urllib.parse import quote
 
+from quorumlog._protocol import grpc_calls
+
 Address: TypeAlias = IPv4Address | IPv6Address
 
 _URL: Final = re.compile(
@@ -18,12 +20,17 @@ _PORT: Final = re.compile(r":([0-9]{1,5})?$")
 _NAME: Final = re.compile(r"(?=.{1,253}$)[a-z0-9_]([a-z0-9_-]{0,62})(\.[a-z0-9_][a-z0-9_-]{0,62})*", re.ASCII)
 _NUMBER: Final = re.compile(r"(.*\.)?([0-9][0-9-]*|0x[0-9a-f]*)")
 """Some resolvers treat a name whose last label is numeric as an address. It is never a name in DNS."""
-DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+DEFAULT_PORTS: Final = {"http": 80, "https": 443, "grpc": 443, "grpcs": 443}
 _VISIBLE_ASCII: Final = "".join(map(chr, range(0x21, 0x7F)))
 
 SERVICE_SUFFIX: Final = ".quorumlog.alt"
 """Follows the name of a service that is registered in the store. DNS never has names that end in .alt
 (RFC 9476)."""
+
+NOT_A_URL: Final = (
+    "the url does not begin with http:// or https://, and is no gRPC method: HOST:PORT/SERVICE/METHOD,"
+    " perhaps after grpcs://, or a name of go-zero (etcd://) or Kratos (discovery://) in place of HOST:PORT"
+)
 
 
 class Origin(NamedTuple):
@@ -39,26 +46,31 @@ class Target:
     """The parts of a URL."""
 
     scheme: str
+    """http, https, grpc or grpcs."""
     host: str
-    """A name in lower case, or an address as `ipaddress` writes it."""
+    """A name in lower case, an address as `ipaddress` writes it, or a name of go-zero or Kratos."""
     port: int
     address: Address | None
     """None if the host is a name."""
+    server: str
+    """The normalized URL without its path."""
     url: str
     """The normalized URL. Path and query are unchanged, except that characters that HTTP does not
     allow are percent-encoded."""
     query: str
     path: str
-    """Path and query, as they appear in the request line."""
+    """Path and query, as they appear in the request line. For gRPC, the method; "" if there is none."""
     authority: str
     """The `Host` of a request: the port is missing if it is the default."""
     origin: Origin
     service: str | None
-    """The name of the registered service that the host stands for; None if it is an ordinary host."""
+    """The name of the registered service that the host stands for; None if it is an ordinary host.
+    That of go-zero is etcd:///KEY, and that of Kratos discovery:///NAME."""
+    is_grpc: bool
 
     def at(self, address: str) -> Target:
-        """Return this target with its host and port replaced by `address`. Raises ValueError."""
-        return parse_url(f"{self.scheme}://{address}{self.path}")
+        """Return this target at another HOST:PORT, which may bring its own scheme. Raises ValueError."""
+        return parse_url(f"{address if '://' in address else f'{self.scheme}://{address}'}{self.path}")
 
 
 def host_and_port(host: str, port: int) -> str:
@@ -71,32 +83,49 @@ def parse_url(url: str) -> Target:
     """Parse a URL. Raises ValueError if no participant can be called at it."""
     if any(character < " " or character == "\x7f" for character in url):
         raise ValueError("the url has a line break or another control character")
-    found = _URL.match(url)
+    if found := _URL.match(url):
+        query = quote((found["query"] or "")[1:], safe=_VISIBLE_ASCII)
+        path = quote(found["path"] or "/", safe=_VISIBLE_ASCII) + ("?" if query else "") + query
+        return _target(url, found["scheme"].lower(), found["authority"], path, query)
+    found = grpc_calls.URL.fullmatch(url)
     if found is None:
-        raise ValueError("the url does not begin with http:// or https://")
-    scheme = found["scheme"].lower()
-    port = _PORT.search(found["authority"])
-    is_password_cut = "@" in url and not port and ":" in found["authority"].rpartition("]")[2]  # by / ? or #
-    if "@" in found["authority"] or is_password_cut:
+        raise ValueError(NOT_A_URL)
+    method = found["method"] or ""
+    if found["registry"]:
+        return _named_target(f"{found['registry']}:///{found['name']}", method)
+    return _target(url, found["scheme"] or "grpc", found["bare"] or found["authority"], method, "")
+
+
+def _named_target(name: str, method: str) -> Target:
+    """Return a method of a service of go-zero or Kratos. It has no address until `Target.at`."""
+    port = DEFAULT_PORTS["grpc"]
+    origin = Origin(name, port, is_tls=False)
+    return Target("grpc", name, port, None, name, name + method, "", method, name, origin, name, is_grpc=True)
+
+
+def _target(url: str, scheme: str, authority: str, path: str, query: str) -> Target:
+    port = _PORT.search(authority)
+    is_password_cut = "@" in url and not port and ":" in authority.rpartition("]")[2]  # by / ? or #
+    if "@" in authority or is_password_cut:
         raise ValueError("the url has a user name before its host. Send credentials in branch_headers")
-    host = parse_host(found["authority"][: port.start()] if port else found["authority"])
+    host = parse_host(authority[: port.start()] if port else authority)
     number = int(port[1]) if port and port[1] else DEFAULT_PORTS[scheme]
     if not 0 < number < 65536:
         raise ValueError(f"there is no port {number}")
-    query = quote((found["query"] or "")[1:], safe=_VISIBLE_ASCII)
-    path = quote(found["path"] or "/", safe=_VISIBLE_ASCII) + ("?" if query else "") + query
     there = host_and_port(host, number)
     return Target(
         scheme=scheme,
         host=host,
         port=number,
         address=parse_address(host),
+        server=f"{scheme}://{there}",
         url=f"{scheme}://{there}{path}",
         query=query,
         path=path,
         authority=there.removesuffix(f":{DEFAULT_PORTS[scheme]}"),
-        origin=Origin(host, number, scheme == "https"),
+        origin=Origin(host, number, scheme in ("https", "grpcs")),
         service=host.removesuffix(SERVICE_SUFFIX) if host.endswith(SERVICE_SUFFIX) else None,
+        is_grpc=scheme.startswith("grpc"),
     )
 
 

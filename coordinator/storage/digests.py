@@ -13,6 +13,7 @@ from coordinator.transaction import (
     Transaction,
 )
 from quorumlog._protocol.identity import Identity, Match
+from quorumlog._protocol.payloads import write_payload
 
 DIGEST_CHARACTERS: Final = 16
 """Long enough that an accidental reuse of an id with other content does not go unnoticed."""
@@ -23,7 +24,9 @@ def digest(request: Transaction) -> str:
     request even after the subscribers of a topic have changed, or the transaction has been removed."""
     if not request.branches and request.model != "workflow":
         return ""
-    steps = [(branch.branch_id, [*branch.urls.values()], branch.payload) for branch in request.branches]
+    steps = [
+        (each.branch_id, [*each.urls.values()], write_payload(each.payload)) for each in request.branches
+    ]
     return sha256(encode([steps, _order(request)])).hexdigest()[:DIGEST_CHARACTERS]
 
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import json
 import re
+from base64 import b64decode
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from functools import lru_cache
@@ -42,9 +43,10 @@ from coordinator.transaction import (
     Transaction,
     TransactionOutcome,
 )
+from quorumlog._protocol.payloads import as_text
 from quorumlog._protocol.trace_context import TRACEPARENT, read_trace, trace_fields
 
-VERSION: Final = 6
+VERSION: Final = 8
 V_PLAIN: Final = 1
 """A state that holds all its calls. Release 0.2.0 can read only this version."""
 V_CALL_LOG: Final = 2
@@ -62,6 +64,9 @@ hand it to a worker without its steps."""
 V_CALLS: Final = 6
 """The same, with entries of `FORMAT_CALLS`. A node of release 0.4.0 would hand it to a worker that cannot
 read them, or cancel it after its point of no return."""
+V_GRPC: Final = 8
+"""An unfinished transaction with a gRPC method or a binary payload. It may have a call log. A node of release
+0.9.0 would fail to call the method, and would send an empty payload. (7 is the version of packing.)"""
 
 WORKFLOW: Final = "workflow"
 """The name under which the result of a whole workflow is stored, beside those of branches."""
@@ -159,11 +164,16 @@ def state_fields(
 
 def _version(transaction: Transaction) -> int:
     if transaction.model == "workflow":
-        if transaction.status.is_final or not transaction.has_journal:
+        if transaction.status.is_final:
             return V_WORKFLOW
-        return V_CALLS if transaction.has_calls else V_JOURNAL
-    is_over = transaction.status.is_final and not transaction.running()
-    return V_PLAIN if is_over or not _has_new_calls(transaction) else V_NEW_CALLS
+        if transaction.has_journal:
+            return V_CALLS if transaction.has_calls else V_JOURNAL
+        return V_GRPC if transaction.uses_grpc() else V_WORKFLOW
+    if transaction.status.is_final and not transaction.running():
+        return V_PLAIN
+    if transaction.cached(Transaction.uses_grpc):
+        return V_GRPC
+    return V_NEW_CALLS if _has_new_calls(transaction) else V_PLAIN
 
 
 def _has_new_calls(transaction: Transaction) -> bool:
@@ -228,6 +238,8 @@ def encode_request(transaction: Transaction) -> bytes:
 
 def branch_fields(branch: Branch) -> dict[str, Any]:
     fields = {"id": branch.branch_id, "urls": dict(branch.urls), "payload": branch.payload}
+    if isinstance(branch.payload, bytes):
+        fields |= {"payload": "", "base64": as_text(branch.payload)}
     return fields | {"check_back": branch.check_back} if branch.check_back else fields
 
 
@@ -346,8 +358,8 @@ def transaction_from(
         earlier_digest=state.get("earlier_digest", ""),
         attempt_digests=state.get("attempt_digests", {}),
         restored_unix_s=state.get("restored", 0),
-        has_journal=state["v"] >= V_JOURNAL,
-        has_calls=state["v"] >= V_CALLS,
+        has_journal=state["v"] in (V_JOURNAL, V_CALLS),
+        has_calls=state["v"] == V_CALLS,
         started_by=request.get("started_by", ""),
         service=request.get("service") or (_service_in_call(request) if state["model"] == "workflow" else ""),
         trace=read_trace(request) if TRACEPARENT in request else None,
@@ -391,7 +403,8 @@ def _options_from(fields: Mapping[str, Any]) -> Options:
 
 
 def branch_from(fields: Mapping[str, Any]) -> Branch:
-    return Branch(fields["id"], fields["urls"], fields["payload"], fields.get("check_back", ""))
+    payload = b64decode(fields["base64"]) if "base64" in fields else fields["payload"]
+    return Branch(fields["id"], fields["urls"], payload, fields.get("check_back", ""))
 
 
 def attempt_from(fields: Mapping[str, Any]) -> Attempt:

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV
 
+UNPACKED: Final = 6
 PACKED: Final = 7
 """The version from which transactions are packed. Their states keep their own versions."""
 
@@ -29,7 +30,7 @@ class Format(NamedTuple):
         return cls(fields.get("id", fields["cluster"]), "id" in fields, fields.get("restored", 0))
 
     def encode(self) -> bytes:
-        fields = {"version": encoding.VERSION, "cluster": self.cluster}
+        fields = {"version": UNPACKED, "cluster": self.cluster}
         if self.is_packed:
             fields = {"version": PACKED, "cluster": "of a later release", "id": self.cluster}
         if self.restored_unix_s:

@@ -17,6 +17,7 @@ from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.checked_kv import incomplete
 from coordinator.storage.encoding import (
     V_CALL_LOG,
+    V_GRPC,
     V_JOURNAL,
     V_PLAIN,
     V_WORKFLOW,
@@ -205,7 +206,7 @@ def _names_its_keys(state: Mapping[str, Any]) -> bool:
         return False
     if state["model"] in TWO_PHASE:
         return "branches" in state and not has_log(state)
-    return state["v"] in (V_PLAIN, V_WORKFLOW, V_JOURNAL)
+    return state["v"] in (V_PLAIN, V_WORKFLOW, V_JOURNAL, V_GRPC) and not has_log(state)
 
 
 def keys_named_by(gid: str, last: Mapping[str, Any], before: Item | None) -> list[str] | None:

@@ -1,22 +1,79 @@
-"""Service discovery: finds the registered instances of a service in the store of this process."""
+"""Service discovery: finds the registered instances of a service in the store of this process.
+
+name                 written by          keys                      values
+-------------------  ------------------  ------------------------  ---------------------------------------
+pay                  `kvstore.registry`  services/pay/ADDRESS      {"Addr": "HOST:PORT"}
+etcd:///pay.rpc      go-zero             pay.rpc/NUMBER            HOST:PORT
+discovery:///pay     Kratos              /microservices/pay/ID     {"endpoints": ["grpc://HOST:PORT"]}
+"""
 
 from __future__ import annotations
 
-from typing import Final
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple, TypeAlias
 
 from kvstore import ApiError, StateError, Store, split_stored
 from kvstore.key_ranges import prefix_range
-from kvstore.registry import instances_from, prefix_of
+from kvstore.registry import instances_from, is_address, prefix_of
 
 INSTANCES_MAX: Final = 1000
 """The most instances of a service that are read. Each call to the service reads all of them."""
 
+Items: TypeAlias = Iterable[tuple[bytes, bytes]]
+
+_KRATOS_ENDPOINT: Final = re.compile(r"grpc(?P<tls>s)?://(?P<address>[^/?]+)/?(?P<query>\?.*)?")
+
+
+class Layout(NamedTuple):
+    """Where the instances of a service are registered."""
+
+    start: bytes
+    end: bytes
+    read: Callable[[Items], list[str]]
+    """Returns the addresses in the keys and values of that range, and ignores unrelated data."""
+
+
+def layout_of(name: str) -> Layout:
+    registry, _, key = name.partition(":///")
+    if not key:
+        return Layout(*prefix_range(prefix_of(name)), _read_own)
+    if registry == "etcd":  # only keys that go on with a digit: whoever submits chooses the prefix
+        return Layout(f"{key}/0".encode(), f"{key}/:".encode(), _read_go_zero)
+    return Layout(*prefix_range(f"/microservices/{key}/".encode()), _read_kratos)
+
 
 async def addresses_of(store: Store, name: str) -> list[str]:
     """Return the addresses of the instances of a service, as this node knows them. Raises OSError."""
+    start, end, read = layout_of(name)
     try:
-        found = await store.scan(*prefix_range(prefix_of(name)), INSTANCES_MAX)
+        found = await store.scan(start, end, INSTANCES_MAX)
     except (ApiError, StateError) as error:
         raise OSError(str(error)) from error
-    instances = instances_from((key, split_stored(stored)[1]) for key, stored in found)
-    return [instance.address for instance in instances]
+    return read((key, split_stored(stored)[1]) for key, stored in found)
+
+
+def _read_own(items: Items) -> list[str]:
+    return [instance.address for instance in instances_from(items)]
+
+
+def _read_go_zero(items: Items) -> list[str]:
+    values = {value.decode(errors="replace") for key, value in items if key.partition(b"/")[2].isdigit()}
+    return sorted(filter(is_address, values))
+
+
+def _read_kratos(items: Items) -> list[str]:
+    return sorted({address for _, value in items for address in _grpc_endpoints(value)})
+
+
+def _grpc_endpoints(instance: bytes) -> Iterator[str]:
+    """Yield the addresses at which an instance of Kratos serves gRPC, with grpcs:// if that needs TLS."""
+    try:
+        endpoints = [_KRATOS_ENDPOINT.fullmatch(each) for each in json.loads(instance)["endpoints"]]
+    except (ValueError, RecursionError, KeyError, TypeError):
+        return
+    for found in filter(None, endpoints):
+        if is_address(found["address"]):
+            is_tls = found["tls"] or "isSecure=true" in (found["query"] or "")  # as older releases write it
+            yield f"grpcs://{found['address']}" if is_tls else found["address"]

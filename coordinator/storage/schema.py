@@ -8,6 +8,7 @@ here, or the coordinator ignores it.
 from __future__ import annotations
 
 import re
+from base64 import b64decode
 from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 from types import MappingProxyType
@@ -56,6 +57,13 @@ def _list(shape: Shape) -> Shape:
 
 def _map(shape: Shape) -> Shape:
     return lambda value: type(value) is dict and all(_fits(each, shape) for each in value.values())
+
+
+def _is_base64(value: object) -> bool:
+    try:
+        return type(value) is str and b64decode(value, validate=True) is not None
+    except ValueError:
+        return False
 
 
 def _pair(first: type, second: type) -> Shape:
@@ -132,7 +140,7 @@ _TOMBSTONE: Final = _object(
     stopped=bool,
     calls=lambda _: False,
 )
-_BRANCH: Final = _object({"id": str, "urls": _map(str), "payload": str}, check_back=str)
+_BRANCH: Final = _object({"id": str, "urls": _map(str), "payload": str}, check_back=str, base64=_is_base64)
 _REQUEST: Final = _object(
     {"branches": _list(_BRANCH)},
     **_all(str, "query_prepared custom_data protocol service started_by"),

@@ -13,6 +13,7 @@ from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Transaction
 from coordinator.workflows.requests import Workflows
 from coordinator.workflows.story import Records, Story, tell
+from quorumlog._protocol.payloads import as_text
 from quorumlog._protocol.redaction import MASK
 from quorumlog._protocol.rewinds import without_void
 from quorumlog._protocol.state import Run
@@ -98,7 +99,7 @@ async def as_shown(flows: Workflows, transaction: Transaction) -> Transaction:
 
 
 def _data_for_dtm(transaction: Transaction) -> str:
-    return transaction.branches[0].payload if transaction.branches else ""
+    return as_text(transaction.branches[0].payload) if transaction.branches else ""
 
 
 async def _text(kv: KV, key: str) -> str:

@@ -19,6 +19,7 @@ from coordinator.acks import AckBarrier, no_policy
 from coordinator.alerts import Alerts
 from coordinator.api import Settings, build_server, read_tokens
 from coordinator.api.access import Token
+from coordinator.api.dtm_grpc import GrpcServer
 from coordinator.api.server import HANDSHAKE_S_MAX, HANDSHAKES_MAX, Server, plaintext_refusal
 from coordinator.clock import Clock
 from coordinator.cluster import Observer
@@ -168,8 +169,12 @@ def _host_and_port(url: str) -> tuple[str, int]:
 
 
 @asynccontextmanager
-async def _listening(config: CoordinatorConfig, server: Server) -> AsyncIterator[None]:
+async def _listening(config: CoordinatorConfig, http: Server) -> AsyncIterator[None]:
     tls = None if config.tls is None else server_credentials(*config.tls)
+    if tls is not None:
+        tls.set_alpn_protocols(["http/1.1", "h2"])  # only clients of gRPC insist on HTTP/2
+    server = GrpcServer(http)
+    await server.start()
     listening = [
         asyncio.create_task(_listen(server, url, tls if is_https(url) else None))
         for url in config.listen_urls
@@ -183,7 +188,7 @@ async def _listening(config: CoordinatorConfig, server: Server) -> AsyncIterator
         await server.close(SHUTDOWN_S)
 
 
-async def _listen(server: Server, url: str, tls: ssl.SSLContext | None) -> None:
+async def _listen(server: GrpcServer, url: str, tls: ssl.SSLContext | None) -> None:
     """Listen on a port until cancelled. If it is taken, wait until it is free.
 
     Linux also uses DTM's port for outgoing connections. One of them may occupy it for a while, which must

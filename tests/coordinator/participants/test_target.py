@@ -19,6 +19,12 @@ from coordinator.participants.target import parse_url
         ("http://[FD00:0::1]:81/", "http://[fd00::1]:81/"),
         ("http://[::ffff:127.0.0.1]/", "http://127.0.0.1:80/"),
         ("http://[::ffff:7f00:1]/", "http://127.0.0.1:80/"),
+        ("Pay.Example:58081/busi.Busi/TransIn", "grpc://pay.example:58081/busi.Busi/TransIn"),
+        ("[FD00:0::1]:81/Busi/In", "grpc://[fd00::1]:81/Busi/In"),
+        ("grpcs://pay/Busi/In", "grpcs://pay:443/Busi/In"),
+        ("pay.quorumlog.alt/Busi/In", "grpc://pay.quorumlog.alt:443/Busi/In"),
+        ("etcd://10.0.0.1:2379,10.0.0.2:2379/pay.rpc/pay.Pay/In", "etcd:///pay.rpc/pay.Pay/In"),
+        ("discovery:///Pay/api.pay.v1.Pay/In", "discovery:///Pay/api.pay.v1.Pay/In"),
     ],
 )
 def test_a_url_is_normalized(url, expected):
@@ -40,7 +46,14 @@ def test_what_http_cannot_carry_is_encoded():
     ("url", "reason"),
     [
         ("", "http://"),
-        ("pay.example:58081/busi.Busi/TransIn", "http://"),
+        ("pay.example:58081/pay", "http://"),
+        ("pay.example/busi.Busi/TransIn", "HOST:PORT"),
+        ("consul://127.0.0.1:8500/pay/busi.Busi/TransIn", "no gRPC method"),
+        ("dns:///pay:1/busi.Busi/TransIn", "no gRPC method"),
+        ("etcd://me:secret@10.0.0.1/pay.rpc/busi.Busi/TransIn", "no gRPC method"),
+        ("me:secret@pay:1/busi.Busi/TransIn", "branch_headers"),
+        ("0x7f.1:1/busi.Busi/TransIn", "192.0.2.1"),
+        ("unix:/run/pay/busi.Busi/TransIn", "no gRPC method"),
         ("file:///etc/passwd", "http://"),
         ("gopher://pay", "http://"),
         (" http://pay", "http://"),

@@ -22,3 +22,27 @@ async def test_instances_in_the_store(tmp_path):
     store.close()
     with pytest.raises(OSError, match="server stopped"):
         await addresses_of(store, "pay")
+
+
+async def test_instances_of_go_zero_and_kratos(tmp_path):
+    store = Store(str(tmp_path / "state"))
+    replica = LocalReplica(store)
+    for key, value in {
+        "pay.rpc/7587880000000000001": "10.0.0.1:8080",
+        "pay.rpc/7587880000000000002": "10.0.0.1:8080",  # restarted before its lease has expired
+        "pay.rpc/3": "not an address",
+        "pay.rpc/4/backup": "10.0.0.4:1",
+        "pay.rpc/database": "10.0.0.5:5432",
+        "pay.rpc2/1": "10.0.0.6:1",
+        "/microservices/pay/a": '{"name": "pay", "endpoints": ["http://10.0.1.1:80", "grpc://10.0.1.1:90"]}',
+        "/microservices/pay/b": '{"endpoints": ["grpc://10.0.1.2:90?isSecure=false", "grpcs://10.0.1.3:90"]}',
+        "/microservices/pay/c": '{"endpoints": ["grpc://10.0.1.4:90?isSecure=true", "grpc://nothing"]}',
+        "/microservices/pay/d": '{"endpoints": [1]}',
+        "/microservices/pay/e": "[",
+        "/microservices/payments/a": '{"endpoints": ["grpc://10.0.1.5:90"]}',
+    }.items():
+        await replica.propose(command_of(Put(key.encode(), value.encode()).to_request()), timeout_s=1)
+    assert await addresses_of(store, "etcd:///pay.rpc") == ["10.0.0.1:8080"]
+    kratos = ["10.0.1.1:90", "10.0.1.2:90", "grpcs://10.0.1.3:90", "grpcs://10.0.1.4:90"]
+    assert await addresses_of(store, "discovery:///pay") == kratos
+    store.close()

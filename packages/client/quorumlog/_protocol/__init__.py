@@ -17,6 +17,8 @@ dictionary:
 What else both sides use:
 
     answers         what the response of a participant means
+    grpc_calls      the URLs, metadata and statuses of calls to gRPC methods
+    payloads        text or bytes, and how JSON carries them
     refusals        the verdict of a barrier in such a response
     identity        tells a retry from another use of the same id
     payload_digests the hashes by which it compares payloads

@@ -154,6 +154,8 @@ FORMAT_REDELIVERIES: Final = 5
 """It has no new entries. A node or worker that knows it sends the parameters of `redeliveries.py`."""
 FORMAT_ATTEMPTS: Final = 6
 """It has no new entries. A node that knows it notes repeated prepares in the transaction that they find."""
+FORMAT_GRPC: Final = FORMAT_ATTEMPTS
+"""The same release has brought calls to gRPC methods, and binary payloads."""
 FORMAT: Final = FORMAT_ATTEMPTS
 """The newest that this release knows."""
 

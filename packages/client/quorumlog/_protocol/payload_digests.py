@@ -6,6 +6,8 @@ Payloads are compared as JSON, without what may differ in a retry or must not be
     timestamps    dates with a time of day, as in ISO 8601 or HTTP, and Unix times from 2017 to 2049
     hosts         that of a participant's URL
 
+Every byte of a binary payload counts.
+
 Services keep these digests for months, and compare them with those of later releases. So the rules are fixed.
 """
 
@@ -20,6 +22,8 @@ from urllib.parse import parse_qsl
 
 from .errors import BadRequest
 from .fields import Fields
+from .grpc_calls import method_of
+from .payloads import Payload
 from .redaction import is_credential_name, is_secret_name, redact_url
 
 PARAMETER: Final = "quorumlog_digest"
@@ -50,20 +54,22 @@ _counting_names: Final[set[str]] = set()
 """A cache of field names that are not left out. Testing a name takes ten times as long as parsing it."""
 
 
-def payload_digest(gid: str, calls: Iterable[tuple[str, str]]) -> str:
+def payload_digest(gid: str, calls: Iterable[tuple[str, Payload]]) -> str:
     """Return the digest of a request. Each call is a URL or a function's name, and a payload."""
     parts = [gid, *(text for target, payload in calls for text in (_target(target), _comparable(payload)))]
     return blake2s(_to_json(parts).encode(), digest_size=4).hexdigest()
 
 
-def calls_of_steps(urls: Iterable[str], payloads: Sequence[str]) -> Iterator[tuple[str, str]]:
+def calls_of_steps(urls: Iterable[str], payloads: Sequence[Payload]) -> Iterator[tuple[str, Payload]]:
     """Yield the calls of a saga or message. Large payloads count in full, as while the id is known."""
     is_large = sum(map(len, payloads)) > PARSED_CHARACTERS_MAX
     for url, payload in zip(urls, payloads, strict=True):
-        yield url, sha256(payload.encode(errors="surrogatepass")).hexdigest() if is_large else payload
+        if is_large and isinstance(payload, str):
+            payload = sha256(payload.encode(errors="surrogatepass")).hexdigest()
+        yield method_of(url) or url, payload
 
 
-def branch_digest(gid: str, payload: str) -> str:
+def branch_digest(gid: str, payload: Payload) -> str:
     """Return the digest of a TCC branch. It has no URL, since the coordinator does not know that of a try."""
     return payload_digest(gid, [("", payload)])
 
@@ -76,7 +82,7 @@ def read_given(fields: Fields, name: str) -> str:
     return digest
 
 
-def read_digest(fields: Fields, gid: str, calls: Iterable[tuple[str, str]]) -> str:
+def read_digest(fields: Fields, gid: str, calls: Iterable[tuple[str, Payload]]) -> str:
     """Return the digest that the sender of a request has given, or else compute it. Raises BadRequest."""
     digest = read_given(fields, FIELD)
     if digest or "fingerprint" in fields.names:  # only an earlier library starts a workflow with that alone
@@ -96,7 +102,9 @@ def _target(url: str) -> str:
     return path + _without_timestamps(sorted(pair for pair in parse_qsl(query) if not is_left_out(pair[0])))
 
 
-def _comparable(payload: str) -> str:
+def _comparable(payload: Payload) -> str:
+    if isinstance(payload, bytes):
+        return sha256(payload).hexdigest()
     try:
         text = _without_timestamps(_from_json(payload))
     except (ValueError, RecursionError):  # not JSON, so nothing says where a credential ends

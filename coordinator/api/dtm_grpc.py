@@ -1,0 +1,255 @@
+"""DTM's API over gRPC: the service `dtmgimp.Dtm`.
+
+Each call becomes the corresponding request of the HTTP API. So it passes the same validation, roles, audit
+log and ack policy, and is carried out even if its client leaves. The status of the response becomes that of
+gRPC, and its headers become trailers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from base64 import b64decode
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, NoReturn
+from urllib.parse import quote, urlencode
+
+from google.protobuf.message import DecodeError, Message
+
+import ngrpc
+from coordinator.api.answers import InternalError, TooLarge, status_of
+from coordinator.api.bodies import REQUEST_BYTES_MAX
+from coordinator.api.dtm import BASE
+from coordinator.api.fields import Fields, parse
+from coordinator.api.messages import Handler, Request, Response
+from coordinator.api.server import BODIES_BYTES_MAX, CONNECTIONS_MAX, Server
+from coordinator.errors import BadRequest, CoordinatorError, TooMany
+from coordinator.pb import dtm_pb2 as pb
+from coordinator.storage.encoding import encode
+from quorumlog._protocol.payloads import write_payload
+
+logger = logging.getLogger(__name__)
+
+SERVICE: Final = "dtmgimp.Dtm"
+CALLS_MAX: Final = CONNECTIONS_MAX
+"""Calls in progress, including those whose clients have left. Over HTTP, each would take a connection."""
+
+_APPLIED: Final = "quorumlog-applied"
+_CODES: Final = {
+    400: "INVALID_ARGUMENT",
+    401: "UNAUTHENTICATED",
+    403: "PERMISSION_DENIED",
+    404: "NOT_FOUND",
+    409: "ABORTED",
+    413: "RESOURCE_EXHAUSTED",
+    423: "UNAVAILABLE",
+    425: "FAILED_PRECONDITION",
+    429: "RESOURCE_EXHAUSTED",
+    503: "UNAVAILABLE",
+}
+"""By HTTP status. DTM's clients take ABORTED for "failed" and FAILED_PRECONDITION for "still running", so
+nothing else may have these."""
+
+
+# --- requests -----------------------------------------------------------------------------------------------
+
+
+def _transaction(given: pb.Transaction) -> dict[str, Any]:
+    steps = Fields({"steps": parse(given.steps or "null", "steps")}, "").items("steps")
+    urls = dict(enumerate(step.values() if isinstance(step, dict) else () for step in steps))
+    fields: dict[str, Any] = {
+        "gid": given.gid,
+        "trans_type": given.trans_type,
+        "protocol": "grpc",
+        "steps": steps,
+        "payloads": [_payload(data, urls.get(position, ())) for position, data in enumerate(given.payloads)],
+        "custom_data": given.custom_data,
+        "query_prepared": given.query_prepared,
+        "req_extra": dict(given.req_extra),
+        "rollback_reason": given.rollback_reason,
+    }
+    for option, value in given.options.ListFields():
+        if isinstance(value, int):
+            fields[option.name] = value
+        else:
+            fields[option.name] = dict(value) if isinstance(value, Mapping) else list(value)
+    return fields
+
+
+def _branch(given: pb.Branch) -> dict[str, Any]:
+    if given.trans_type == "workflow":
+        data: object = given.data.decode("utf-8", "surrogateescape")
+    else:
+        data = _payload(given.data, given.fields.values())
+    ids = {"gid": given.gid, "trans_type": given.trans_type, "branch_id": given.branch_id}
+    return {"op": given.op, **given.fields, **ids, "data": data}
+
+
+def _payload(data: bytes, urls: Iterable[object]) -> object:
+    """Return a payload as text if it is UTF-8 and only for HTTP, so that it can have results, for example."""
+    if all(not url or str(url).lower().startswith(("http://", "https://")) for url in urls):
+        with suppress(UnicodeDecodeError):
+            return data.decode()
+    return write_payload(data)
+
+
+def _post(name: str) -> Callable[[Any], Request]:
+    return lambda _: Request("POST", f"{BASE}/{name}")
+
+
+def _subscription(name: str, given: pb.Subscription) -> Request:
+    query = urlencode({"topic": given.topic, "url": given.url, "remark": given.remark})
+    return Request("GET", f"{BASE}/{name}", query)
+
+
+def _topic_deletion(given: pb.Subscription) -> Request:
+    if not given.topic:
+        raise BadRequest("topic is missing")
+    return Request("DELETE", f"{BASE}/topic/{quote(given.topic, safe='')}")
+
+
+# --- responses ----------------------------------------------------------------------------------------------
+
+
+def _gid(fields: Mapping[str, Any]) -> Message:
+    return pb.Gid(gid=fields["gid"])
+
+
+def _progresses(fields: Mapping[str, Any]) -> Message:
+    steps = [step | {"bin_data": b64decode(step["bin_data"])} for step in fields["progresses"]]
+    return pb.Progresses(transaction=fields["transaction"], progresses=steps)
+
+
+class _Method(NamedTuple):
+    request_type: type[Message]
+    head: Callable[[Any], Request]
+    """Returns the HTTP request, without headers and body."""
+    body: Callable[[Any], dict[str, Any]] | None = None
+    response: Callable[[Mapping[str, Any]], Message] | None = None
+    """Converts the JSON of a success. None if the response is empty."""
+
+
+_METHODS: Final = {
+    "NewGid": _Method(pb.Gid, lambda _: Request("GET", f"{BASE}/newGid"), None, _gid),
+    "Prepare": _Method(pb.Transaction, _post("prepare"), _transaction),
+    "Submit": _Method(pb.Transaction, _post("submit"), _transaction),
+    "Abort": _Method(pb.Transaction, _post("abort"), _transaction),
+    "RegisterBranch": _Method(pb.Branch, _post("registerBranch"), _branch),
+    "PrepareWorkflow": _Method(pb.Transaction, _post("prepareWorkflow"), _transaction, _progresses),
+    "Subscribe": _Method(pb.Subscription, partial(_subscription, "subscribe")),
+    "Unsubscribe": _Method(pb.Subscription, partial(_subscription, "unsubscribe")),
+    "DeleteTopic": _Method(pb.Subscription, _topic_deletion),
+}
+
+
+class GrpcServer:
+    """Adds gRPC to the ports of the HTTP server. Call this object to get the protocol for a connection."""
+
+    def __init__(self, http: Server) -> None:
+        self._http = http
+        self._running: set[asyncio.Task[Response]] = set()
+        methods = {
+            name: ngrpc.unary_unary_rpc_method_handler(partial(self._serve, method))
+            for name, method in _METHODS.items()
+        }
+        self._server = ngrpc.server(
+            handlers=[ngrpc.method_handlers_generic_handler(SERVICE, methods)],
+            options=[
+                ("grpc.max_receive_message_length", REQUEST_BYTES_MAX),
+                ("ngrpc.max_connections", CONNECTIONS_MAX),
+                # A connection's protocol is unknown until its first request, for which HTTP waits this long.
+                ("grpc.server_handshake_timeout_ms", int(http.settings.idle_s_max * 1000)),
+            ],
+            http1=http,
+            refusal_metadata=((_APPLIED, "no"),),
+        )
+
+    def __call__(self) -> asyncio.Protocol:
+        return self._server.make_protocol()
+
+    async def start(self) -> None:
+        await self._server.start()
+
+    async def close(self, timeout_s: float) -> None:
+        """Close all connections of both protocols. Requests in flight get `timeout_s` to finish."""
+        await asyncio.gather(self._server.stop(timeout_s), self._http.close(timeout_s))
+        for task in self._running:
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
+
+    async def _serve(self, method: _Method, data: bytes, context: ngrpc.ServerContext) -> bytes:
+        try:
+            request, handler = self._admit(method, data, context)
+        except CoordinatorError as error:
+            await _fail(context, error, {})
+        task = asyncio.create_task(self._carry_out(request, handler))
+        self._running.add(task)
+        self._http.bodies_bytes += len(request.body)
+        task.add_done_callback(partial(self._release, len(request.body)))
+        response = await asyncio.shield(task)
+        if request.failure is not None:
+            await _fail(context, request.failure, response.headers)
+        if response.headers:
+            context.set_trailing_metadata(tuple(response.headers.items()))
+        if method.response is None:
+            return b""
+        assert isinstance(response.body, bytes)
+        return method.response(json.loads(response.body)).SerializeToString()
+
+    def _admit(self, method: _Method, data: bytes, context: ngrpc.ServerContext) -> tuple[Request, Handler]:
+        """Return the HTTP request for a call, and its handler. Raises CoordinatorError."""
+        try:
+            message = method.request_type.FromString(data)
+        except DecodeError:
+            raise BadRequest("the request is not the protobuf message that this method takes") from None
+        request = method.head(message)
+        _add_sender(request, context)
+        handler = self._http.begin(request)
+        if len(self._running) >= CALLS_MAX or self._http.bodies_bytes + len(data) > BODIES_BYTES_MAX:
+            raise TooMany("too many requests are being answered")
+        if method.body is not None:
+            fields = method.body(message)
+            request.fields, request.body = Fields(fields, ""), encode(fields)
+            if len(request.body) > REQUEST_BYTES_MAX:  # it is stored in about this form
+                raise TooLarge(
+                    f"the request has more than {REQUEST_BYTES_MAX} bytes as JSON, with payloads in base64"
+                )
+        return request, handler
+
+    async def _carry_out(self, request: Request, handler: Handler) -> Response:
+        """Return the response. If the request has failed, also set its `failure`."""
+        try:
+            return await handler(request)
+        except CoordinatorError as error:
+            request.failure = error
+        except Exception:
+            logger.exception("internal error while handling %s %s", request.method, request.path)
+            request.failure = InternalError("internal error: see the log of this node")
+        return Response(b"", status_of(request.failure))
+
+    def _release(self, body_bytes: int, task: asyncio.Task[Response]) -> None:
+        self._running.discard(task)
+        self._http.bodies_bytes -= body_bytes
+
+
+def _add_sender(request: Request, context: ngrpc.ServerContext) -> None:
+    """Set the headers of a request, and the address of its client."""
+    headers: dict[str, str] = {}
+    repeated = []
+    for name, value in context.invocation_metadata() or ():
+        if isinstance(value, str) and name in headers:
+            repeated.append((name, value))
+        elif isinstance(value, str):
+            headers[name] = value
+    request.headers, request.repeated_headers = headers, repeated
+    request.remote = context.peer().partition(":")[2].rpartition(":")[0].strip("[]")  # of ipv4:HOST:PORT
+
+
+async def _fail(
+    context: ngrpc.ServerContext, error: CoordinatorError, trailers: Mapping[str, str]
+) -> NoReturn:
+    code = ngrpc.StatusCode[_CODES.get(status_of(error), "INTERNAL")]
+    await context.abort(code, str(error), (*trailers.items(), (_APPLIED, error.applied)))

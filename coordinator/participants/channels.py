@@ -1,0 +1,186 @@
+"""A gRPC client with a pool of channels, made for calls to participants.
+
+A channel leads to one IP address, which the allow list has permitted. Calls to that address share it.
+
+gRPC reports a failed dial and a broken call alike, as UNAVAILABLE. So a call first waits for its connection,
+and only a failure until then counts as not sent. After that, gRPC repeats a call only if the server has
+stated that it did not begin it.
+
+A channel on which a call has timed out takes no more calls, since its connection may be dead without any sign
+of that. It is closed when its last call has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+import ngrpc
+from coordinator.participants.connections import NoConnection, first_to_answer, why_not_connected
+from coordinator.participants.target import Address, Origin, Target, host_and_port
+from quorumlog._protocol.grpc_calls import Metadata
+
+RESPONSE_BYTES_MAX: Final = 4 << 20
+"""The default of gRPC, and so of DTM. The status follows the response, so that must be received in full."""
+IDLE_CHANNELS_MAX: Final = 64
+"""Beyond this many channels, opening one closes idle ones. Admission control limits those in use."""
+IDLE_CHANNEL_S: Final = 30.0
+"""A channel without calls is closed after at most twice this time."""
+DEADLINE_MARGIN_S: Final = 0.1
+"""The deadline that the participant is told is this much later than the timeout, so that one always fires
+first."""
+
+_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX),
+    ("grpc.primary_user_agent", "quorumlog"),
+    # Where grpcio stands in for ngrpc: a proxy would bypass the allow list, and a new channel must not
+    # inherit the reconnect backoff of another.
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.use_local_subchannel_pool", 1),
+)
+
+
+class Status(NamedTuple):
+    """How a call has ended."""
+
+    code: str
+    """The name of the status code, such as OK."""
+    details: str = ""
+    pushback: str = ""
+    """The trailer `grpc-retry-pushback-ms`, with which a server asks for a backoff."""
+
+
+@dataclass(slots=True, eq=False)
+class _Entry:
+    key: tuple[Origin, Address]
+    channel: ngrpc.Channel
+    calls: int = 0
+    was_used: bool = True
+    """Whether a call has begun since the last sweep."""
+
+
+class Channels:
+    """The pool of channels."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._current: dict[tuple[Origin, Address], _Entry] = {}
+        """The channels that take new calls."""
+        self._open: set[_Entry] = set()
+        self._closing: set[asyncio.Task[None]] = set()
+        self._sweep: asyncio.TimerHandle | None = None
+        self._is_closed = False
+
+    async def exchange(
+        self,
+        target: Target,
+        addresses: Sequence[Address],
+        message: bytes,
+        metadata: Metadata,
+        timeout_s: float,
+        before_sending: Callable[[], None],
+    ) -> Status:
+        """Call a method at one of the addresses of `target`. The caller enforces `timeout_s`.
+
+        `before_sending` is called once there is a connection. Raises NoConnection, but only before that.
+        """
+        entry = self._find(target.origin, addresses) or await self._add(target, addresses)
+        entry.calls, entry.was_used, call = entry.calls + 1, True, None
+        try:
+            if not entry.channel.is_ready:
+                await _connect(entry.channel)
+            before_sending()
+            method = entry.channel.unary_unary(target.path)
+            call = method(message, timeout=timeout_s + DEADLINE_MARGIN_S, metadata=tuple(metadata))
+            code = (await call.code()).name
+            if code == "OK":
+                return Status(code)
+            trailers = {name: value for name, value in await call.trailing_metadata() or ()}
+            return Status(code, await call.details() or "", trailers.get("grpc-retry-pushback-ms", ""))
+        except BaseException:
+            self._retire(entry)
+            if call is not None:
+                call.cancel()
+            raise
+        finally:
+            entry.calls -= 1
+            if self._current.get(entry.key) is not entry:
+                self._retire(entry)
+
+    async def close(self) -> None:
+        """Close every channel. Calls in flight end as CANCELLED."""
+        self._is_closed = True
+        if self._sweep is not None:
+            self._sweep.cancel()
+        self._current.clear()
+        for entry in [*self._open]:
+            self._close(entry)
+        await asyncio.gather(*self._closing)
+
+    def _find(self, origin: Origin, addresses: Sequence[Address]) -> _Entry | None:
+        for address in addresses:
+            if entry := self._current.get((origin, address)):
+                return entry
+        return None
+
+    async def _add(self, target: Target, addresses: Sequence[Address]) -> _Entry:
+        origin = target.origin
+        try:
+            address = await first_to_answer(addresses, origin.port)
+        except OSError as error:
+            raise NoConnection(f"no connection: {why_not_connected(error)}") from error
+        if self._is_closed:
+            raise NoConnection("this node is shutting down")
+        if entry := self._find(origin, addresses):  # another call was faster
+            return entry
+        excess = len(self._current) + 1 - IDLE_CHANNELS_MAX
+        for idle in [each for each in self._current.values() if not each.calls][: max(excess, 0)]:
+            self._retire(idle)
+        entry = self._current[origin, address] = _Entry((origin, address), self._channel(target, address))
+        self._open.add(entry)
+        self._sweep = self._sweep or self._loop.call_later(IDLE_CHANNEL_S, self._close_idle)
+        return entry
+
+    def _channel(self, target: Target, address: Address) -> ngrpc.Channel:
+        where = host_and_port(str(address), target.port)
+        options = [*_OPTIONS, ("grpc.default_authority", target.authority)]
+        if not target.origin.is_tls:
+            return ngrpc.insecure_channel(where, options)
+        options.append(("grpc.ssl_target_name_override", target.host))
+        return ngrpc.secure_channel(where, self._credentials, options)
+
+    @cached_property
+    def _credentials(self) -> Any:
+        """The system's CAs, as for https. grpcio would use a list of its own."""
+        return ngrpc.channel_credentials((ngrpc.WHY_GRPCIO and ssl.get_default_verify_paths().cafile) or "")
+
+    def _close_idle(self) -> None:
+        for entry in [*self._current.values()]:
+            if not (entry.calls or entry.was_used):
+                self._retire(entry)
+            entry.was_used = False
+        self._sweep = self._loop.call_later(IDLE_CHANNEL_S, self._close_idle) if self._current else None
+
+    def _retire(self, entry: _Entry) -> None:
+        """Begin no more calls on a channel, and close it if it has none."""
+        if self._current.get(entry.key) is entry:
+            del self._current[entry.key]
+        if not entry.calls and entry in self._open:
+            self._close(entry)
+
+    def _close(self, entry: _Entry) -> None:
+        self._open.remove(entry)
+        closing = self._loop.create_task(entry.channel.close())
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
+
+
+async def _connect(channel: ngrpc.Channel) -> None:
+    try:
+        await channel.channel_ready()
+    except (OSError, RuntimeError) as error:  # uvloop raises RuntimeErrors, too
+        raise NoConnection(f"no gRPC connection: {why_not_connected(error) or 'no answer'}") from error

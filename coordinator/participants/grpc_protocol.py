@@ -1,0 +1,56 @@
+"""Turns a request into the call of a gRPC method, and its status into a result.
+
+`quorumlog._protocol.grpc_calls` has the rules, which the library shares. The response message is ignored.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordinator.participants.channels import Status
+from coordinator.participants.protocol import RESULTS, Meaning, Request
+from coordinator.participants.retry_after import RETRY_AFTER_S_MAX
+from coordinator.pb.dtm_pb2 import WorkflowData
+from coordinator.transaction import Result
+from quorumlog._protocol import fingerprints, payload_digests
+from quorumlog._protocol.answers import NEVER_CAME
+from quorumlog._protocol.grpc_calls import Metadata, describe, to_metadata, verdict
+from quorumlog._protocol.payloads import as_bytes
+from quorumlog._protocol.signing import Keys
+
+_DONE: Final = Meaning(Result.DONE, None)
+_FAILURES: Final = {"UNAVAILABLE": Result.UNREACHABLE, "DEADLINE_EXCEEDED": Result.TIMEOUT}
+
+
+def compose(request: Request, method: str, keys: Keys) -> tuple[bytes, Metadata]:
+    """Return the message and the metadata of a call, signed with `keys`. Raises ValueError."""
+    message = as_bytes(request.payload)
+    if request.trans_type == "workflow":
+        message = WorkflowData(data=message).SerializeToString()
+    params = {
+        "gid": request.gid,
+        "trans_type": request.trans_type,
+        "branch_id": request.branch_id,
+        "op": request.op,
+        "dtm": "",  # only an initiator names the coordinator
+    }
+    if request.digest:
+        params[payload_digests.PARAMETER] = request.digest
+    if request.fingerprint_hash:
+        params[fingerprints.PARAMETER] = request.fingerprint_hash
+    params.update(request.more_parameters or ())
+    metadata = to_metadata(method, params, request.headers, message, keys)
+    metadata += (("x-quorumlog-epoch", str(request.epoch)), ("x-quorumlog-attempt", str(request.attempt)))
+    return message, metadata
+
+
+def meaning(status: Status) -> Meaning:
+    """Return what the status of a call means."""
+    code, details, pushback = status
+    if code == "OK":
+        return _DONE
+    if (code, details) == ("NOT_FOUND", NEVER_CAME):
+        return Meaning(Result.BAD_ANSWER, 404, NEVER_CAME)  # as a check-back says it over HTTP
+    result = RESULTS.get(verdict(code, details)) or _FAILURES.get(code, Result.BAD_ANSWER)
+    retry_after_s = min(float(pushback) / 1000, RETRY_AFTER_S_MAX) if pushback.isdecimal() else 0.0
+    return Meaning(result, None, describe(code, details), "", retry_after_s)

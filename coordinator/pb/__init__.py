@@ -1,0 +1,1 @@
+"""Modules that `proto/generate` writes from `proto/coordinator/pb`."""

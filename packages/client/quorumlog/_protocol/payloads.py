@@ -1,0 +1,40 @@
+"""The payload of a call: text, which is usually JSON, or bytes, such as a protobuf message.
+
+In a request to the coordinator, bytes are written as `{"base64": "CAM="}` in place of the string. A release
+that knows only text rejects that, whereas it would ignore an additional field.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from contextlib import suppress
+from typing import TypeAlias
+
+from .errors import BadRequest
+
+Payload: TypeAlias = str | bytes
+
+
+def as_bytes(payload: Payload) -> bytes:
+    """Return a payload as it is sent. DTM's workflows keep binary data as text, with `surrogateescape`."""
+    return payload.encode("utf-8", "surrogateescape") if isinstance(payload, str) else payload
+
+
+def as_text(payload: Payload) -> str:
+    """Return text unchanged, and bytes in base64."""
+    return payload if isinstance(payload, str) else b64encode(payload).decode()
+
+
+def write_payload(payload: Payload) -> str | dict[str, str]:
+    """Return the JSON value for a payload in a request."""
+    return payload if isinstance(payload, str) else {"base64": as_text(payload)}
+
+
+def read_payload(value: object, where: str) -> Payload:
+    """Reverse `write_payload`. null is empty text. Raises BadRequest, which calls the value `where`."""
+    if value is None or isinstance(value, str):
+        return value or ""
+    if isinstance(value, dict) and value.keys() == {"base64"}:
+        with suppress(TypeError, ValueError):
+            return b64decode(value["base64"], validate=True)
+    raise BadRequest(f'{where} must be a string, or bytes in the form {{"base64": "CAM="}}')

@@ -1,0 +1,321 @@
+"""DTM's gRPC service, called with plain grpcio, and the rules for transactions with gRPC methods."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from base64 import b64encode
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import aiohttp
+import grpc
+import pytest
+from aiohttp.test_utils import TestServer
+from grpc import StatusCode
+
+from coordinator import repairs
+from coordinator.api import bodies
+from coordinator.api import dtm as dtm_over_http
+from coordinator.api.lint import lint
+from coordinator.errors import BadRequest
+from coordinator.storage import encoding, keys
+from coordinator.transaction import CallKey, Status
+from kvstore import Store
+from quorumlog._protocol.entries import FORMAT, FORMAT_REDELIVERIES
+from tests.support.coordinator.acks import DEGRADED, UNMET
+from tests.support.coordinator.guarded import TOKENS
+from tests.support.coordinator.over_grpc import Recorder, serving
+from tests.support.coordinator.real import Shop, coordinator_on
+from tests.support.coordinator.serving import SETTINGS
+from tests.support.grpc_protos import dtm, dtm_services, request_of
+
+BINARY = bytes(range(256))
+METHOD = "127.0.0.1:1/t.Test/Do"
+HTTP = "http://127.0.0.1:1/do"
+
+
+class Node:
+    """A real coordinator, its port, and a participant."""
+
+    ack = None
+
+    async def barrier(self):
+        await self.gate.wait()
+        return self.ack
+
+    @asynccontextmanager
+    async def running(self, directory, settings=SETTINGS):
+        store, self.gate = Store(str(directory / "state")), asyncio.Event()
+        self.gate.set()
+        try:
+            async with (
+                Recorder().running() as self.service,
+                coordinator_on(store, self.barrier) as self.coordinator,
+                serving(self.coordinator, settings) as self.address,
+                grpc.aio.insecure_channel(self.address) as self.channel,
+            ):
+                self.stub = dtm_services.DtmStub(self.channel)
+                yield self
+        finally:
+            store.close()
+
+    async def version(self, gid):
+        return encoding.decode((await self.coordinator.kv.get(keys.state_key(gid))).value)["v"]
+
+    async def get(self, path):
+        async with aiohttp.request("GET", f"http://{self.address}{path}") as response:
+            return await response.json()
+
+
+@pytest.fixture
+async def node(tmp_path):
+    async with Node().running(tmp_path) as node:
+        yield node
+
+
+def saga(*steps, gid="g", payloads=None, **fields):
+    """Each step is the URL of its action and of its compensation."""
+    request = request_of({"gid": gid, "trans_type": "saga", **fields})
+    request.steps = json.dumps([{"action": action, "compensate": compensate} for action, compensate in steps])
+    request.payloads.extend(payloads or [b""] * len(steps))
+    return request
+
+
+async def failure(call):
+    """Return the code, the message and the trailers of a call that fails."""
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await call
+    return caught.value.code(), caught.value.details(), dict(tuple(caught.value.trailing_metadata()))
+
+
+async def test_a_saga_with_both_protocols(node):
+    shop, do = Shop(), node.service.url()
+    async with TestServer(shop.app) as server:
+        http = str(server.make_url("/do"))
+        gid = (await node.stub.NewGid(dtm.Empty())).id
+        request = saga((do, do), (http, http), gid=gid, payloads=[BINARY, b'{"a": 1}'], wait_result=True)
+        parent = f"00-{'1' * 32}-{'2' * 16}-01"
+        for _ in range(2):  # a retry changes nothing
+            await node.stub.Submit(request, metadata=[("traceparent", parent)])
+    received = await node.service.next()
+    assert (received.message, received.metadata["traceparent"]) == (BINARY, parent)
+    assert [call.body for call in shop.calls] == ['{"a": 1}'] and node.service.calls.empty()
+    shown = await node.get(f"/v1/transactions/{gid}?payloads=true")
+    assert [(call["payload"], call.get("is_binary")) for call in shown["calls"][1::2]] == [
+        (b64encode(BINARY).decode(), True),
+        ('{"a": 1}', None),
+    ]
+    assert (await node.get(f"/api/dtmsvr/query?gid={gid}"))["branches"][0]["bin_data"] == b64encode(
+        BINARY
+    ).decode()
+    request.payloads[0] = BINARY[1:]
+    assert (await failure(node.stub.Submit(request)))[:2] == (
+        StatusCode.ABORTED,
+        f"there is another transaction with the id {gid}",
+    )
+
+
+async def test_a_saga_that_is_refused_or_still_running(node, monkeypatch):
+    url = node.service.url
+    request = saga((url("ABORTED"), url("Undo")), payloads=[b"no money"], wait_result=True)
+    assert await failure(node.stub.Submit(request)) == (
+        StatusCode.ABORTED,
+        "no money",
+        {"quorumlog-applied": "yes"},
+    )
+    assert [(await node.service.next()).metadata["dtm-op"] for _ in range(2)] == ["action", "compensate"]
+    monkeypatch.setattr(dtm_over_http, "WAIT_S", 0.01)
+    code, text, _ = await failure(
+        node.stub.Submit(saga((url("FAILED_PRECONDITION"), ""), gid="h", wait_result=True))
+    )
+    assert (code, text) == (
+        StatusCode.FAILED_PRECONDITION,
+        "the transaction is still running: it is submitted",
+    )
+    assert await node.version("h") == encoding.V_GRPC, "so that an older node leaves it alone"
+    with pytest.raises(BadRequest, match="between HTTP and gRPC"):
+        repairs.redirect(await node.coordinator.get("h"), CallKey("01", "action"), 0, HTTP)
+
+
+@pytest.mark.parametrize(
+    ("model", "decision", "op"),
+    [("tcc", "Submit", "confirm"), ("tcc", "Abort", "cancel"), ("xa", "Submit", "commit")],
+)
+async def test_two_phases(node, model, decision, op):
+    request, url = request_of({"gid": "g", "trans_type": model}), node.service.url
+    urls = {"url": url("commit")} if model == "xa" else {name: url(name) for name in ("confirm", "cancel")}
+    await node.stub.Prepare(request)
+    for _ in range(2):
+        await node.stub.RegisterBranch(dtm.Branch(id="g", type=model, branch="01", data=urls, payload=BINARY))
+    await getattr(node.stub, decision)(request)
+    received = await node.service.next()
+    assert (received.method, received.metadata["dtm-op"], received.message) == (op, op, BINARY)
+
+
+@pytest.mark.slow
+async def test_a_message_to_a_topic_after_its_check_back(node):
+    url, topic = node.service.url, "orders/é"
+    await node.stub.Subscribe(dtm.Topic(name=topic, url=url("Notify")))
+    request = dtm.Request(id="g", type="msg", check_back=url("Ask"), payloads=[BINARY])
+    request.steps, request.options.timeout_to_fail = json.dumps([{"action": f"topic://{topic}"}]), 1
+    await node.stub.Prepare(request)
+    asked, notified = await node.service.next(), await node.service.next()
+    assert (asked.message, asked.metadata["dtm-branch_id"], asked.metadata["dtm-op"]) == (b"", "00", "msg")
+    assert (notified.method, notified.message) == ("Notify", BINARY)
+    await node.stub.Unsubscribe(dtm.Topic(name=topic, url=url("Notify")))
+    assert [each.urls for each in await node.coordinator.topics()] == [{}]
+    await node.stub.DeleteTopic(dtm.Topic(name=topic))
+    assert (await failure(node.stub.DeleteTopic(dtm.Topic(name=topic))))[0] is StatusCode.NOT_FOUND
+
+
+@pytest.mark.slow
+async def test_a_workflow_is_resumed_with_its_binary_steps(node):
+    custom = json.dumps({"name": "order", "data": b64encode(b"\xff\x00").decode()})
+    request = dtm.Request(id="w", type="workflow", custom=custom, check_back=node.service.url("Execute"))
+    request.options.retry_interval = 1
+    assert (await node.stub.PrepareWorkflow(request)).state.status == "prepared"
+    outcome = {"op": "action", "status": "succeed"}
+    await node.stub.RegisterBranch(
+        dtm.Branch(id="w", type="workflow", branch="01", data=outcome, payload=BINARY)
+    )
+    resumed = await node.service.next()
+    assert (resumed.metadata["dtm-op"], resumed.message) == ("order", b"\x0a\x02\xff\x00")
+    [step] = (await node.stub.PrepareWorkflow(request)).steps
+    assert (step.branch, step.op, step.status, step.data) == ("01", "action", "succeed", BINARY)
+    for path in ("/v1/transactions/w?payloads=true", "/v1/transactions/w/story", "/api/dtmsvr/query?gid=w"):
+        assert not {"error", "message"} & (await node.get(path)).keys()
+    request.extras.update(status="succeed", result="b2s=")
+    await node.stub.Submit(request)
+    state = (await node.stub.PrepareWorkflow(request)).state
+    assert (state.status, state.result) == ("succeed", "b2s=")
+
+
+async def test_bad_requests(node):
+    broken, passing = saga((METHOD, "")), saga((METHOD, ""))
+    broken.steps = "[{"
+    passing.options.passthrough.append("token")
+    results = {"custom_data": '{"results": true}', "payloads": [b"\x08", b'{"$result": "01"}']}
+    for request, code, said in [
+        (broken, StatusCode.INVALID_ARGUMENT, "steps is not JSON"),
+        (passing, StatusCode.INVALID_ARGUMENT, "passthrough_headers is not supported"),
+        (saga(("forbidden:1/t.Test/Do", "")), StatusCode.INVALID_ARGUMENT, "is not allowed"),
+        (saga((METHOD, ""), retry_limit=-1), StatusCode.INVALID_ARGUMENT, "retry_limit"),
+        (saga((METHOD, ""), gid="é"), StatusCode.INVALID_ARGUMENT, "must be ASCII"),
+        (saga((METHOD, ""), branch_headers={"DTM-op": "x"}), StatusCode.INVALID_ARGUMENT, "DTM-op cannot"),
+        (saga((METHOD, ""), branch_headers={"name": "é"}), StatusCode.INVALID_ARGUMENT, "printable ASCII"),
+        (saga((METHOD, ""), (HTTP, ""), **results), StatusCode.INVALID_ARGUMENT, "result of a gRPC method"),
+        (saga((METHOD, ""), payloads=[bytes(800_000)]), StatusCode.RESOURCE_EXHAUSTED, "1048576"),
+        (saga((METHOD, ""), payloads=[bytes(2_000_000)]), StatusCode.RESOURCE_EXHAUSTED, "1048576"),
+    ]:
+        found, text, _ = await failure(node.stub.Submit(request))
+        assert found is code and said in text, text
+    assert await node.coordinator.get("g") is None
+    for method, code in (("Submit", StatusCode.INVALID_ARGUMENT), ("Query", StatusCode.UNIMPLEMENTED)):
+        assert (await failure(node.channel.unary_unary(f"/dtmgimp.Dtm/{method}")(b"\xff")))[0] is code
+
+
+async def test_the_largest_payload_arrives(node):
+    payload = BINARY * 3_000
+    assert len(payload) * 4 / 3 > 0.97 * bodies.REQUEST_BYTES_MAX
+    await node.stub.Submit(saga((node.service.url(), ""), payloads=[payload], wait_result=True))
+    assert (await node.service.next()).message == payload
+
+
+@pytest.mark.parametrize(
+    ("payload", "said"),
+    [
+        ({"base64": "CAM="}, ""),
+        ("", ""),
+        ("{}", "takes a protobuf message"),
+        ({"base64": "C"}, "must be a string"),
+    ],
+)
+def test_payloads_in_json(payload, said):
+    found = lint(
+        json.dumps({"trans_type": "saga", "steps": [{"action": METHOD}], "payloads": [payload]}).encode()
+    )
+    assert said in found[0] if said else not found
+
+
+async def test_roles_and_the_audit_log(tmp_path, caplog):
+    def token(name):
+        return [("authorization", f"Bearer secret {name}")]
+
+    async with Node().running(tmp_path, replace(SETTINGS, tokens=[*TOKENS.values()])) as node:
+        request, topic = request_of({"gid": "g", "trans_type": "tcc"}), dtm.Topic(name="t", url=METHOD)
+        with caplog.at_level(logging.WARNING, "quorumlog.audit"):
+            assert (await failure(node.stub.Prepare(request)))[0] is StatusCode.UNAUTHENTICATED
+            await node.stub.Prepare(request, metadata=token("shop submit"))
+            for call in (
+                node.stub.Abort(request, metadata=token("billing submit")),
+                node.stub.Subscribe(topic, metadata=token("unbound submit")),
+                node.stub.Submit(request, metadata=[*token("shop submit"), ("x-quorumlog-epoch", "1")]),
+            ):
+                assert (await failure(call))[0] is StatusCode.PERMISSION_DENIED
+            await node.stub.Subscribe(topic, metadata=token("unbound operate"))
+    assert len(caplog.messages) == 5
+    assert caplog.messages[-1].endswith(
+        "subscribe from 127.0.0.1 with the token of unbound operate: 200 topic='t'"
+    )
+
+
+async def test_an_unmet_ack_policy_is_neither_success_nor_failure(node):
+    node.ack = UNMET
+    code, text, trailers = await failure(node.stub.Submit(saga(("", ""))))
+    assert (code, trailers["quorumlog-applied"], trailers["quorumlog-ack-met"]) == (
+        StatusCode.UNAVAILABLE,
+        "yes",
+        "no",
+    )
+    assert "ack policy unmet" in text
+    code, _, trailers = await failure(node.stub.Prepare(request_of({"gid": "t", "trans_type": "tcc"})))
+    assert (code, trailers["quorumlog-applied"]) == (StatusCode.UNAVAILABLE, "no")
+    node.ack = DEGRADED
+    assert (await node.stub.Submit(saga(("", ""))).trailing_metadata())["quorumlog-ack-state"] == "degraded"
+
+
+async def test_a_request_is_carried_out_after_its_client_has_left(node, monkeypatch):
+    entered, left, create = asyncio.Event(), asyncio.Event(), node.coordinator._create
+
+    async def create_later(*args):
+        entered.set()
+        await left.wait()
+        return await create(*args)
+
+    monkeypatch.setattr(node.coordinator, "_create", create_later)
+    call = node.stub.Submit(saga((node.service.url(), "")))
+    await entered.wait()
+    call.cancel()
+    await node.stub.NewGid(dtm.Empty())  # on the same connection, so the server has seen the cancellation
+    left.set()
+    assert (await node.service.next()).metadata["dtm-gid"] == "g"
+
+
+async def test_grpc_is_refused_while_an_older_node_could_execute_it(node):
+    tools, tcc = node.coordinator.workflows.tools, request_of({"gid": "t", "trans_type": "tcc"})
+    object.__setattr__(tools, "journal_format", lambda: FORMAT_REDELIVERIES)
+    await node.stub.Prepare(tcc)
+    await node.stub.Submit(saga((HTTP, HTTP), gid="over-http", payloads=[b"{}"]))
+    calls = [
+        lambda: node.stub.Submit(saga((METHOD, ""))),
+        lambda: node.stub.Submit(saga((HTTP, ""), gid="binary", payloads=[b"\xff"])),
+        lambda: node.stub.RegisterBranch(
+            dtm.Branch(id="t", type="tcc", branch="01", data={"cancel": METHOD})
+        ),
+        lambda: node.stub.Subscribe(dtm.Topic(name="t", url=METHOD)),
+        lambda: node.stub.PrepareWorkflow(dtm.Request(id="w", type="workflow", check_back=METHOD)),
+    ]
+    for call in calls:
+        code, text, trailers = await failure(call())
+        assert (code, trailers) == (
+            StatusCode.UNAVAILABLE,
+            {"quorumlog-applied": "no"},
+        ) and "upgraded" in text
+    assert [await node.version(gid) for gid in ("t", "over-http")] == [encoding.V_PLAIN] * 2
+    object.__setattr__(tools, "journal_format", lambda: FORMAT)
+    for call in calls:
+        await call()
+    assert [await node.version(gid) for gid in ("g", "binary", "t", "w")] == [encoding.V_GRPC] * 4
+    assert (await node.coordinator.get("w")).status is Status.PREPARED
