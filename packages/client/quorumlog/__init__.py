@@ -1,8 +1,8 @@
 """Distributed transactions for Python services: begin them, and take part in them.
 
 * To begin one, pass a `Saga`, a `Tcc`, an `Xa` or a `Message` to a `Coordinator`.
-* To take part, decorate a request handler with `flask_participant`, or the same for aiohttp, Django or
-  FastAPI. It runs behind a `Barrier`, which makes it idempotent. It raises `Refused` to reject the work.
+* To take part, decorate a request handler with `flask_participant`, or the same for aiohttp, Django, FastAPI
+  or grpcio. It runs behind a `Barrier`, which makes it idempotent. It raises `Refused` to reject the work.
 * With a secret in QUORUMLOG_SIGNING_SECRET, the library signs its calls and verifies those that it gets.
   `sign_call` and `verify_call` do the same for your own code.
 * `Workflows` runs durable functions, which resume after a crash. `WorkflowClient` starts them from elsewhere.
@@ -54,6 +54,9 @@ if TYPE_CHECKING:
         flask_check_back,
         flask_participant,
         flask_reservations,
+        grpc_check_back,
+        grpc_participant,
+        grpc_signature_interceptor,
     )
     from .initiator import Coordinator, Found, SyncCoordinator, run_sync
     from .outcomes import Outcome, outcomes
@@ -127,6 +130,9 @@ __all__ = [
     "flask_reservations",
     "forget",
     "from_json",
+    "grpc_check_back",
+    "grpc_participant",
+    "grpc_signature_interceptor",
     "outbox",
     "outcomes",
     "reservations",

@@ -23,6 +23,7 @@ from ._protocol.signing import Keys, signature_headers
 from ._protocol.trace_context import TraceContext, with_trace
 from .acks import read_ack
 from .errors import OutcomeUnknown, TransactionError, Unavailable
+from .grpc_client import GrpcClient
 from .http import HttpClient, Reply
 from .io import BlockingIo, Io, run
 from .routing import CHECK_TIMEOUT_S, Node, Router
@@ -156,6 +157,7 @@ class Nodes:
         self._http = HttpClient(io, tls)
         self._participants = HttpClient(io)
         """Participants are not verified by the coordinator's CA, and do not see the client certificate."""
+        self.grpc_participants = GrpcClient(io)
         self._tls_failures: dict[str, str] = {}
         """Why the latest handshake failed, by URL, for nodes whose TLS does not match this client's."""
         self._is_outage_logged = False
@@ -167,6 +169,7 @@ class Nodes:
     async def close(self) -> None:
         await self._http.close()
         await self._participants.close()
+        self.grpc_participants.close()
 
     @property
     def api(self) -> str:

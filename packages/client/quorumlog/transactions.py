@@ -13,7 +13,9 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Self
 
 from ._protocol import fingerprints
+from ._protocol.grpc_calls import method_of
 from ._protocol.payload_digests import calls_of_steps, payload_digest
+from ._protocol.payloads import Payload, write_payload
 from .values import to_json
 
 
@@ -25,6 +27,16 @@ def new_gid() -> str:
 def to_payload(value: Any) -> str:
     """Return the JSON body of a call. None becomes `{}`, since a call without a body would be a GET."""
     return to_json({} if value is None else value, "the payload")
+
+
+def payload_for(url: str, value: Any) -> Payload:
+    """Like `to_payload`, but serialize a protobuf message. A gRPC method also takes bytes, and None."""
+    if hasattr(type(value), "SerializeToString"):
+        serialized: bytes = value.SerializeToString(deterministic=True)  # a retry must have the same bytes
+        return serialized
+    if method_of(url) and (value is None or isinstance(value, bytes)):
+        return value or b""
+    return to_payload(value)
 
 
 @dataclass(kw_only=True)
@@ -41,7 +53,7 @@ class Transaction:
     branch_headers: Mapping[str, str] = field(default_factory=dict, repr=False)  # they may be credentials
     fingerprint: str | None = field(default=None, repr=False)
     _steps: list[dict[str, str]] = field(default_factory=list, init=False, repr=False)  # URLs may be secret
-    _payloads: list[str] = field(default_factory=list, init=False)
+    _payloads: list[Payload] = field(default_factory=list, init=False)
 
     def __post_init__(self) -> None:
         self._fingerprint_hash()  # raises for an invalid one
@@ -55,7 +67,7 @@ class Transaction:
             "gid": self.gid,
             "trans_type": self.KIND,
             "steps": self._steps,
-            "payloads": self._payloads,
+            "payloads": [*map(write_payload, self._payloads)],
             "tags": [self.tags] if isinstance(self.tags, str) else list(self.tags),
             "timeout_to_fail": self.timeout_to_fail_s,
             "request_timeout": self.request_timeout_s,
@@ -112,11 +124,12 @@ class Saga(Transaction):
         """Add a step, and return the saga.
 
         Args:
-            action: The URL that does the work. Status 409 refuses, and rolls the saga back.
+            action: The URL that does the work, or a gRPC method: `HOST:PORT/package.Service/Method`. Status
+                409 or ABORTED refuses, and rolls the saga back.
             compensate: The URL that reverses the action. By default there is none, and the action's effect
                 survives a rollback.
             payload: The body of both calls. Any JSON value, model or dataclass. The default, None, is sent as
-                `{}`.
+                `{}`. For gRPC: a protobuf message or its bytes, and by default an empty message.
             after: In a concurrent saga, the indexes (from 0) of earlier steps that must succeed first. None
                 by default.
             check_back: A URL that reports the outcome of a call, for a service that is not idempotent. The
@@ -132,7 +145,7 @@ class Saga(Transaction):
             raise ValueError("`after` is for a concurrent saga: the steps of any other are done in order")
         if not all(0 <= earlier < number for earlier in after):
             raise ValueError(f"step {number} can wait for earlier steps only, not for {list(after)}")
-        self._payloads.append(to_payload(payload))
+        self._payloads.append(payload_for(action, payload))
         step = {"action": action, "compensate": compensate}
         self._steps.append(step | ({"check_back": check_back} if check_back else {}))
         if after:
@@ -145,7 +158,7 @@ class Saga(Transaction):
         Args:
             action: The URL to call. Status 409 rolls the saga back.
             payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
-                `{}`.
+                `{}`. For gRPC, as in `step`.
 
         Returns:
             The saga.
@@ -153,7 +166,7 @@ class Saga(Transaction):
         Raises:
             ValueError: The payload is not JSON.
         """
-        self._payloads.append(to_payload(payload))
+        self._payloads.append(payload_for(action, payload))
         self._steps.append({"check": action})
         return self
 
@@ -166,14 +179,14 @@ class Saga(Transaction):
         Args:
             action: The URL to call.
             payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
-                `{}`.
+                `{}`. For gRPC, as in `step`.
             instead: A fallback URL to call if `action` refuses or fails three times, or "" to give up then.
                 The default, None, retries `action` forever.
 
         Raises:
             ValueError: The payload is not JSON.
         """
-        self._payloads.append(to_payload(payload))
+        self._payloads.append(payload_for(action, payload))
         self._steps.append({"then": action} if instead is None else {"then": action, "instead": instead})
         return self
 
@@ -264,12 +277,12 @@ class Message(Transaction):
         Args:
             action: The URL to call, or `topic://NAME` for all subscribers of a topic.
             payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
-                `{}`.
+                `{}`. For a gRPC method, or a topic to which those subscribe: a protobuf message.
 
         Raises:
             ValueError: The payload is not JSON.
         """
-        self._payloads.append(to_payload(payload))
+        self._payloads.append(payload_for(action, payload))
         self._steps.append({"action": action})
         return self
 

@@ -7,20 +7,25 @@ coordinator runs the second phase.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from itertools import count
 from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
 
-from ._protocol import fingerprints, payload_digests
+from ._protocol import fingerprints, grpc_calls, payload_digests
 from ._protocol.answers import verdict
 from ._protocol.headers import given_headers
+from ._protocol.payloads import Payload, as_bytes, write_payload
 from ._protocol.redaction import redact, redact_url, secrets_of
 from ._protocol.redeliveries import RESTORED_PARAMETER
 from ._protocol.signing import Keys
 from .acks import Ack
 from .errors import RollingBack
+from .grpc_client import check_direct
+from .http import Reply
 from .io import run_outside_loop
 from .nodes import Nodes, content_of, message_of
-from .transactions import Tcc, Xa, to_payload
+from .transactions import Tcc, Xa, payload_for
 from .values import InvalidValue, from_json
 
 TRY_TIMEOUT_S: Final = 8
@@ -44,6 +49,44 @@ class PendingBranch(NamedTuple):
         return f"{redact_url(self.url)}: {self.text}"
 
 
+class _Vote(NamedTuple):
+    """The response of a participant."""
+
+    result: str
+    """SUCCESS, FAILURE, or anything else if the outcome is unknown."""
+    text: str
+    """The reason, unless it is a success."""
+    read: Callable[[Any], Any]
+    """Returns the response as a value of a type. Raises InvalidValue."""
+
+
+def _content_for(url: str, payload: Any) -> Payload:
+    """Return the payload of a first phase. Raises ValueError if the call cannot be made."""
+    content = payload_for(url, payload)
+    if grpc_calls.method_of(url):
+        check_direct(url)
+        if isinstance(content, str):
+            raise ValueError("the payload of a gRPC method must be a protobuf message, bytes or None")
+    elif isinstance(content, bytes):
+        raise ValueError("the payload is a protobuf message, but the URL is no gRPC method")
+    return content
+
+
+def _read_json(reply: Reply, returns: Any) -> Any:
+    return content_of(reply) if returns is Any else from_json(reply.text or "null", returns)
+
+
+def _read_message(data: bytes, returns: Any) -> Any:
+    if returns in (Any, bytes):
+        return data
+    from google.protobuf.message import DecodeError
+
+    try:
+        return returns.FromString(data)
+    except DecodeError:
+        raise InvalidValue(f"not a {returns.__name__}") from None
+
+
 class FirstPhase:
     """Numbers the branches of one transaction, and tracks their votes."""
 
@@ -65,27 +108,45 @@ class FirstPhase:
         self.pending[branch_id] = PendingBranch(url)
         return {"gid": self._transaction.gid, "trans_type": self._transaction.KIND, "branch_id": branch_id}
 
-    async def _request_vote(self, url: str, params: Mapping[str, str], content: str, returns: Any) -> Any:
+    async def _request_vote(self, url: str, params: Mapping[str, str], content: Payload, returns: Any) -> Any:
         """Call a participant once, and return its response. Raises RollingBack unless it votes yes."""
         branch_id = params["branch_id"]
         if self._restored_unix_s:
             params = {**params, RESTORED_PARAMETER: str(self._restored_unix_s)}
         timeout_s = self._transaction.request_timeout_s or TRY_TIMEOUT_S
-        reply = await self._nodes.call(url, params, content, timeout_s, self._keys, self._headers)
-        result = verdict(reply.status, reply.text)
-        if result != "SUCCESS":
+        ask = self._ask_over_grpc if grpc_calls.method_of(url) else self._ask_over_http
+        vote = await ask(url, params, content, timeout_s)
+        if vote.result != "SUCCESS":
             secrets = secrets_of(self._headers, (url, params.get("phase2_url", "")))
-            text = redact(message_of(reply), secrets) or f"HTTP {reply.status}"
-            refusal = PendingBranch(url, text, is_refused=result == "FAILURE")
+            refusal = PendingBranch(url, redact(vote.text, secrets), is_refused=vote.result == "FAILURE")
             self.pending[branch_id] = refusal
             raise RollingBack(self._transaction.gid, refusal.reason)
         try:
-            answer = content_of(reply) if returns is Any else from_json(reply.text or "null", returns)
+            answer = vote.read(returns)
         except InvalidValue as error:
             refusal = self.pending[branch_id] = PendingBranch(url, f"its response is {error}")
             raise RollingBack(self._transaction.gid, refusal.reason) from None
         del self.pending[branch_id]
         return answer
+
+    async def _ask_over_http(
+        self, url: str, params: Mapping[str, str], content: Payload, timeout_s: float
+    ) -> _Vote:
+        assert isinstance(content, str)
+        reply = await self._nodes.call(url, params, content, timeout_s, self._keys, self._headers)
+        result = verdict(reply.status, reply.text)
+        text = "" if result == "SUCCESS" else message_of(reply) or f"HTTP {reply.status}"
+        return _Vote(result, text, partial(_read_json, reply))
+
+    async def _ask_over_grpc(
+        self, url: str, params: Mapping[str, str], content: Payload, timeout_s: float
+    ) -> _Vote:
+        params = {**params, "dtm": urlsplit(self._nodes.api).netloc}  # where DTM's clients register branches
+        code, details, message = await self._nodes.grpc_participants.call(
+            url, params, as_bytes(content), timeout_s, self._keys, self._headers
+        )
+        text = grpc_calls.describe(code, details)
+        return _Vote(grpc_calls.verdict(code, details), text, partial(_read_message, message))
 
 
 class Tries(FirstPhase):
@@ -119,21 +180,22 @@ class Tries(FirstPhase):
                 the calls apart.
             cancel_url: Releases the reservation. Defaults to `try_url`.
             payload: The body of all three calls. Any JSON value, model or dataclass. The default, None, is
-                sent as `{}`.
-            returns: The type to which the response is converted, such as a dataclass. By default, JSON.
+                sent as `{}`. For gRPC methods: a protobuf message or its bytes.
+            returns: The type to which the response is converted, such as a dataclass. By default, JSON. For
+                gRPC: the class of a protobuf message, and by default bytes.
 
         Raises:
             RollingBack: The participant refused, failed or timed out, or its response does not match
                 `returns`. All branches will be cancelled.
             TransactionError: The branch could not be registered with the coordinator.
         """
-        content = to_payload(payload)
+        content = _content_for(try_url, payload)
         branch = self._new_branch(try_url)
         urls = {
             "confirm": try_url if confirm_url is None else confirm_url,
             "cancel": try_url if cancel_url is None else cancel_url,
         }
-        await self._register(branch | {"data": content} | urls)
+        await self._register(branch | {"data": write_payload(content)} | urls)
         digest = payload_digests.branch_digest(self._transaction.gid, content)
         params = branch | {"op": "try", payload_digests.PARAMETER: digest}
         if fingerprint_hash := self._transaction._fingerprint_hash():
@@ -153,16 +215,18 @@ class Branches(FirstPhase):
         Args:
             url: Does the work and prepares it. It is called once, without retries.
             payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
-                `{}`.
+                `{}`. For a gRPC method: a protobuf message or its bytes.
             decision_url: Where the coordinator sends the commit or rollback. Defaults to `url`.
-            returns: The type to which the response is converted, such as a dataclass. By default, JSON.
+            returns: The type to which the response is converted, such as a dataclass. By default, JSON. For
+                gRPC: the class of a protobuf message, and by default bytes.
 
         Raises:
             RollingBack: The participant refused, failed or timed out, or its response does not match
                 `returns`. All branches will be rolled back.
         """
         params = {"op": "action", "dtm": self._nodes.api, "phase2_url": decision_url or url}
-        return await self._request_vote(url, self._new_branch(url) | params, to_payload(payload), returns)
+        content = _content_for(url, payload)
+        return await self._request_vote(url, self._new_branch(url) | params, content, returns)
 
 
 class SyncTries:
@@ -193,8 +257,9 @@ class SyncTries:
                 the calls apart.
             cancel_url: Releases the reservation. Defaults to `try_url`.
             payload: The body of all three calls. Any JSON value, model or dataclass. The default, None, is
-                sent as `{}`.
-            returns: The type to which the response is converted, such as a dataclass. By default, JSON.
+                sent as `{}`. For gRPC methods: a protobuf message or its bytes.
+            returns: The type to which the response is converted, such as a dataclass. By default, JSON. For
+                gRPC: the class of a protobuf message, and by default bytes.
 
         Raises:
             RollingBack: The participant refused, failed or timed out, or its response does not match
@@ -221,9 +286,10 @@ class SyncBranches:
         Args:
             url: Does the work and prepares it. It is called once, without retries.
             payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
-                `{}`.
+                `{}`. For a gRPC method: a protobuf message or its bytes.
             decision_url: Where the coordinator sends the commit or rollback. Defaults to `url`.
-            returns: The type to which the response is converted, such as a dataclass. By default, JSON.
+            returns: The type to which the response is converted, such as a dataclass. By default, JSON. For
+                gRPC: the class of a protobuf message, and by default bytes.
 
         Raises:
             RollingBack: The participant refused, failed or timed out, or its response does not match

@@ -47,7 +47,7 @@ class Call:
     body: bytes
     head: Callable[[], tuple[str, str, Mapping[str, str]]]
     """Returns the method, the decoded path and the headers. Only a service with a secret needs them."""
-    bind: Callable[[Function], tuple[Roles, dict[str, Any]]]
+    bind: Callable[[Function], tuple[Roles, dict[str, Any]]] = lambda function: function.bind({})
     """Returns the roles of a function's parameters, and the values that the framework supplies."""
     read_exception: Callable[[Exception], tuple[int, str] | None] = lambda error: None
     """Returns the status and text of one of the framework's HTTP exceptions, and None for any other."""
@@ -136,16 +136,14 @@ def participant(
     connect: Source, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets, Function], View]
 ) -> Callable[[Participant], View]:
     """Return the decorator of a participant. `adapt` makes the view of a framework."""
-    _check(connect, secrets)
+    check_settings(connect, secrets)
 
     def decorate(work: Participant) -> View:
         caller = sys._getframe(1)
         check_order(work, {**caller.f_globals, **caller.f_locals})
         function = Function(work, caller.f_locals)
         view = adapt(lambda call, connect: call.run(function, connect), connect, secrets, function)
-        # Frameworks need these. `functools.wraps` would also show them the parameters of the function.
-        for name in ("__module__", "__name__", "__qualname__", "__doc__"):
-            setattr(view, name, getattr(work, name, None) or getattr(view, name))
+        copy_names(work, view)
         if inspect.isfunction(work):  # some decorators only set an attribute, as `login_not_required` does
             for name in vars(work).keys() - vars(view).keys() - {"__wrapped__", "__signature__"}:
                 setattr(view, name, getattr(work, name))
@@ -154,9 +152,15 @@ def participant(
     return decorate
 
 
+def copy_names(work: Participant, view: Callable[..., Any]) -> None:
+    """Name a view after its function. `functools.wraps` would also show frameworks its parameters."""
+    for name in ("__module__", "__name__", "__qualname__", "__doc__"):
+        setattr(view, name, getattr(work, name, None) or getattr(view, name))
+
+
 def check_back(connect: Source, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets], View]) -> View:
     """Return the view that answers check-backs."""
-    _check(connect, secrets)
+    check_settings(connect, secrets)
     view = adapt(lambda call, connect: answer_check_back(connect, call.query), connect, secrets)
     view.__name__ = view.__qualname__ = "check_back"
     return view
@@ -166,7 +170,7 @@ def reservations(
     connect: Source, column: Column, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets], View]
 ) -> View:
     """Return the view that reserves amounts from a column."""
-    _check(connect, secrets)
+    check_settings(connect, secrets)
     view = adapt(
         lambda call, connect: answer_reservation(connect, column, call.query, call.body), connect, secrets
     )
@@ -174,7 +178,7 @@ def reservations(
     return view
 
 
-def _check(connect: Source, secrets: Secrets) -> None:
+def check_settings(connect: Source, secrets: Secrets) -> None:
     """Report a wrong database or a malformed secret when the service starts, and not at its first call."""
     check_source(connect)
     configured_keys(secrets)

@@ -110,6 +110,8 @@ def _steps_of(saga: Saga) -> Callable[[Run], Any]:
     steps = [*zip(wire["steps"], wire["payloads"], strict=True)]
     if any("then" in step for step, _ in steps) or saga.passes_results:
         raise ValueError("only the steps of a saga can be tested, without `then` and `passes_results`")
+    if not all(isinstance(payload, str) for _, payload in steps):
+        raise ValueError("only steps over HTTP with JSON payloads can be tested, and no gRPC methods")
 
     async def run_saga(run: Run) -> None:
         for step, payload in steps:

@@ -1,0 +1,287 @@
+"""Participants and check-backs for grpcio, with or without asyncio.
+
+A method's response is recorded by the barrier as a JSON string, in base64. A duplicate gets these bytes, and
+a call without a recorded response an empty message. The type of the response is not known here, so both are
+sent as the unknown fields of an `Empty`, which protobuf writes out unchanged.
+
+A signature covers the method's path and the request as it was sent. A method sees neither, so an interceptor
+passes them on.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+from base64 import b64decode
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from typing import Any, Final, NoReturn
+
+from .._protocol.grpc_calls import from_metadata
+from .._protocol.payloads import as_text
+from .._protocol.signing import Secrets, needs_verification, reject
+from ..databases import Source
+from ..errors import NotVerified, Refused
+from ..responses import Response, answer_call, answer_check_back, unauthorized
+from .calls import Call, check_settings, copy_names
+
+DETAILS_CHARACTERS_MAX: Final = 600
+"""Clients accept 8 KiB of trailers, in which a character takes up to twelve bytes."""
+
+_CODES: Final = {400: "INVALID_ARGUMENT", 401: "UNAUTHENTICATED", 404: "NOT_FOUND", 409: "ABORTED"}
+"""By HTTP status. Any other is UNAVAILABLE."""
+_SIGNATURE: Final = "webhook-signature"
+_RECEIVED: Final[ContextVar[tuple[str, bytes]]] = ContextVar("received")
+"""The path and the request of the signed call that is being handled."""
+
+
+def grpc_participant(
+    connect: Source, *, signing_secret: Secrets = None
+) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return a decorator that turns a unary method of a grpcio servicer into a participant.
+
+        class Stock(StockServicer):
+            @grpc_participant(connect)
+            def Take(self, cursor, request, context): ...
+
+    Before its request, the method gets a cursor, connection or session in an open transaction. It must
+    neither commit nor roll back. It returns its response, of up to 48,000 bytes, or None for an empty one. It
+    may raise `Refused` to reject the work (ABORTED); after any other exception the coordinator retries. A
+    `Barrier` makes it idempotent, and needs the table of `create_table`.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
+            `django.db.connection`. With an asynchronous one, define the method with `async def`, and use
+            `grpc.aio`; otherwise it runs in a thread of either kind of server.
+        signing_secret: One or more secrets with which calls must be signed. Others get UNAUTHENTICATED. The
+            server then needs `grpc_signature_interceptor`. Defaults to the environment variable
+            QUORUMLOG_SIGNING_SECRET, if it is set.
+
+    Raises:
+        TypeError: `connect` cannot give each call its own connection.
+        ValueError: A secret is empty or malformed.
+    """
+    check_settings(connect, signing_secret)
+
+    def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
+        method = _method(work, connect, signing_secret, inspect.iscoroutinefunction(work))
+        copy_names(work, method)
+        return method
+
+    return decorate
+
+
+def grpc_check_back(
+    connect: Source, *, asynchronous: bool = False, signing_secret: Secrets = None
+) -> Callable[..., Any]:
+    """Return a method for a grpcio servicer that answers check-backs.
+
+        class Shop(ShopServicer):
+            CheckBack = grpc_check_back(connect)
+
+    Name it as the `check_back` of a `Message` or a saga step. It reports from the barrier's table whether the
+    local transaction committed, or how an earlier call ended. Its request and its response are empty.
+
+    Args:
+        connect: The service's database: a function that opens a connection, such as `lambda:
+            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
+            `django.db.connection`.
+        asynchronous: Return an `async def` method for `grpc.aio`, as an asynchronous database requires. Off
+            by default.
+        signing_secret: One or more secrets with which calls must be signed, as for `grpc_participant`.
+            Defaults to the environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
+
+    Raises:
+        TypeError: `connect` cannot give each call its own connection.
+        ValueError: A secret is empty or malformed.
+    """
+    check_settings(connect, signing_secret)
+    return _method(None, connect, signing_secret, asynchronous)
+
+
+def grpc_signature_interceptor() -> Any:
+    """Return the interceptor that a server of `grpc` or `grpc.aio` needs to verify signed calls.
+
+        server = grpc.server(threads, interceptors=[grpc_signature_interceptor()])
+
+    It gives `grpc_participant` and `grpc_check_back` the bytes that were signed, and rejects nothing itself.
+    """
+    import grpc.aio
+
+    class Interceptor(grpc.ServerInterceptor, grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
+        def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
+            handler = continuation(handler_call_details)
+            if not inspect.isawaitable(handler):
+                return _recording(handler, handler_call_details)
+
+            async def intercept() -> Any:
+                return _recording(await handler, handler_call_details)
+
+            return intercept()
+
+    return Interceptor()
+
+
+def _recording(handler: Any, details: Any) -> Any:
+    """Return a handler for one call, which sets `_RECEIVED` while it runs."""
+    import grpc
+
+    is_signed = any(name == _SIGNATURE for name, _ in details.invocation_metadata or ())
+    if not (is_signed and handler and handler.unary_unary):
+        return handler
+    received = details.method, b""
+
+    def deserialize(data: bytes) -> Any:
+        nonlocal received
+        received = details.method, data
+        return handler.request_deserializer(data) if handler.request_deserializer else data
+
+    def handle(request: Any, context: Any) -> Any:
+        token = _RECEIVED.set(received)
+        try:
+            return handler.unary_unary(request, context)
+        finally:
+            _RECEIVED.reset(token)  # the thread goes on to other calls
+
+    async def handle_on_loop(request: Any, context: Any) -> Any:
+        _RECEIVED.set(received)  # each call has its own task
+        return await handler.unary_unary(request, context)
+
+    behaviour = handle_on_loop if inspect.iscoroutinefunction(handler.unary_unary) else handle
+    return grpc.unary_unary_rpc_method_handler(behaviour, deserialize, handler.response_serializer)
+
+
+def _method(
+    work: Callable[..., Any] | None, connect: Source, secrets: Secrets, is_async: bool
+) -> Callable[..., Any]:
+    """Return the method that runs `work`, or that answers check-backs if that is None."""
+
+    def method(*args: Any) -> Any:
+        invocation = _Invocation(work, *args)
+        try:
+            return invocation.finish(invocation.call(secrets).respond(invocation.answer, connect, secrets))
+        except (_Aborted, NotVerified) as error:
+            return invocation.fail(error)
+
+    async def method_on_loop(*args: Any) -> Any:
+        invocation = _Invocation(work, *args)
+        try:
+            call = invocation.call(secrets)
+            return invocation.finish(await call.respond_on_loop(invocation.answer, connect, secrets))
+        except (_Aborted, NotVerified) as error:
+            return invocation.fail(error)
+
+    return method_on_loop if is_async else method
+
+
+class _Aborted(Exception):
+    """The work has chosen a status other than OK and ABORTED. The arguments are its code and message."""
+
+
+class _Context:
+    """The context that the work gets. It holds a status back until the barrier has recorded the outcome, so
+    that work which reports an error is never committed."""
+
+    def __init__(self, context: Any) -> None:
+        self._context = context
+        self._code: Any = None
+        self._details = ""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    def set_code(self, code: Any) -> None:
+        self._code = code
+
+    def set_details(self, details: str) -> None:
+        self._details = details
+
+    def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
+        if trailing_metadata:
+            self._context.set_trailing_metadata(trailing_metadata)
+        if code.name == "ABORTED":
+            raise Refused(details or self._details)
+        raise _Aborted("UNKNOWN" if code.name == "OK" else code.name, details or self._details)
+
+    def abort_with_status(self, status: Any) -> NoReturn:
+        self.abort(status.code, status.details, status.trailing_metadata)
+
+    def raise_for_status(self) -> None:
+        if self._code is not None and self._code.name != "OK":
+            self.abort(self._code)
+
+
+class _Invocation:
+    """One call of a method."""
+
+    def __init__(self, work: Callable[..., Any] | None, *args: Any) -> None:
+        """`args` are the servicer, if there is one, the request, and the context."""
+        self._work = work
+        *self._servicer, self._request, self._context = args
+        self._responses: dict[str, Any] = {}
+        """What the work has returned, by its recorded form."""
+
+    def call(self, secrets: Secrets) -> Call:
+        """Return the call in the terms of HTTP. Raises NotVerified."""
+        query: Mapping[str, Any]
+        query, headers = from_metadata(self._context.invocation_metadata() or ())
+        path, data = _RECEIVED.get(("", b""))
+        if not path and _SIGNATURE in headers and needs_verification(query, secrets):
+            query = reject(query, "this service has a signing secret, but no grpc_signature_interceptor()")
+        return Call(query, data, lambda: ("POST", path, headers))
+
+    def answer(self, call: Call, connect: Source) -> Any:
+        """Return the `Response`, or an awaitable of it."""
+        if self._work is None:
+            return answer_check_back(connect, call.query)
+        return answer_call(connect, self._run, call.query, b"")
+
+    def _run(self, handle: Any, _: Any) -> Any:
+        assert self._work is not None
+        context = _Context(self._context)
+        response = self._work(*self._servicer, handle, self._request, context)
+        if not inspect.isawaitable(response):
+            return self._record(response, context)
+
+        async def finish() -> str:
+            return self._record(await response, context)
+
+        return finish()
+
+    def _record(self, response: Any, context: _Context) -> str:
+        context.raise_for_status()
+        if response is None:
+            return ""
+        if not hasattr(response, "SerializeToString"):
+            raise TypeError(f"a gRPC participant returns a message or None, not {type(response).__name__}")
+        recorded = as_text(response.SerializeToString())
+        self._responses[recorded] = response
+        return recorded
+
+    def finish(self, response: Response) -> Any:
+        """Set the status that stands for an HTTP response, and return the message to send."""
+        content = json.loads(response.body)
+        if response.status != 200:
+            return self._end(_CODES.get(response.status, "UNAVAILABLE"), str(content["message"]))
+        recorded = content if self._work and content else ""
+        return self._responses[recorded] if recorded in self._responses else _message(b64decode(recorded))
+
+    def fail(self, error: _Aborted | NotVerified) -> Any:
+        return self._end(*error.args) if isinstance(error, _Aborted) else self.finish(unauthorized(error))
+
+    def _end(self, code: str, details: str) -> Any:
+        import grpc
+
+        if (code, details) == ("ABORTED", "ONGOING"):  # would mean that it is still running
+            details += "."
+        # Not `abort`, which in a thread of grpc.aio returns instead of raising.
+        self._context.set_code(grpc.StatusCode[code])
+        self._context.set_details(details[:DETAILS_CHARACTERS_MAX])
+        return _message(b"")
+
+
+def _message(data: bytes) -> Any:
+    from google.protobuf.empty_pb2 import Empty
+
+    return Empty.FromString(data)

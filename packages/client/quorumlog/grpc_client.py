@@ -1,0 +1,102 @@
+"""Calls the gRPC methods of participants, for the first phase of TCC and XA. It imports grpcio on first use.
+
+Programs with and without an event loop both use grpcio's blocking channels, and wait for a call's future.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Mapping
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from ._protocol.grpc_calls import URL, to_metadata
+from ._protocol.signing import Keys
+from ._protocol.trace_context import with_trace
+from .io import Io
+from .tracing import current_trace
+
+CHANNELS_MAX: Final = 100
+"""Each has a connection. Beyond this many, the pool starts anew."""
+
+_OPTIONS: Final = (("grpc.use_local_subchannel_pool", 1),)
+"""A new channel must not inherit the reconnect backoff of the one that it replaces."""
+_WAIT_MARGIN_S: Final = 5.0
+"""grpcio enforces the timeout. The wait for its result ends only if that should fail."""
+
+
+class GrpcReply(NamedTuple):
+    code: str
+    """The name of the status code, such as OK."""
+    details: str
+    message: bytes = b""
+
+
+def check_direct(url: str) -> None:
+    """Raise ValueError if the URL of a gRPC method names a registered service instead of an address."""
+    if url.startswith(("etcd://", "discovery://")) or ".quorumlog.alt/" in url:
+        raise ValueError(
+            "the initiator calls a try or an XA branch itself, and resolves no service names: give HOST:PORT"
+        )
+
+
+class GrpcClient:
+    """A pool of channels. It is thread-safe. grpcio closes a channel once nothing refers to it."""
+
+    def __init__(self, io: Io) -> None:
+        self._io = io
+        self._channels: dict[tuple[str, bool], Any] = {}
+
+    def close(self) -> None:
+        channels, self._channels = self._channels, {}
+        for channel in channels.values():
+            channel.close()
+
+    async def call(
+        self,
+        url: str,
+        params: Mapping[str, str],
+        message: bytes,
+        timeout_s: float,
+        keys: Keys,
+        headers: Mapping[str, str],
+    ) -> GrpcReply:
+        """Call a method once. Raises ValueError before anything is sent, and ImportError without grpcio."""
+        found = URL.fullmatch(url)
+        assert found is not None
+        server = found["bare"] or found["authority"], found["scheme"] == "grpcs"
+        metadata = to_metadata(found["method"], params, with_trace(headers, current_trace()), message, keys)
+        method = self._channel(*server).unary_unary(found["method"])
+        call = method.future(message, timeout=timeout_s, metadata=metadata)
+        ended: Future[None] = Future()
+        ended.set_running_or_notify_cancel()
+        call.add_done_callback(lambda _: ended.set_result(None))
+        try:
+            await self._io.result(ended, self._io.now() + timeout_s + _WAIT_MARGIN_S)
+        finally:
+            call.cancel()
+        code = call.code().name
+        if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):  # the next call dials again, without a backoff
+            self._channels.pop(server, None)
+        return GrpcReply(code, call.details() or "", call.result() if code == "OK" else b"")
+
+    def _channel(self, address: str, is_tls: bool) -> Any:
+        if (channel := self._channels.get((address, is_tls))) is not None:
+            return channel
+        import grpc
+
+        if is_tls:
+            channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(_system_cas()), _OPTIONS)
+        else:
+            channel = grpc.insecure_channel(address, _OPTIONS)
+        if len(self._channels) >= CHANNELS_MAX:
+            self._channels = {}
+        self._channels[address, is_tls] = channel
+        return channel
+
+
+def _system_cas() -> bytes | None:
+    """Return the CAs that https trusts. grpcio would use a list of its own."""
+    path = ssl.get_default_verify_paths().cafile
+    return Path(path).read_bytes() if path else None

@@ -1,0 +1,258 @@
+"""Participants and initiators on grpcio, with and without asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+
+import grpc
+import pytest
+from grpc import StatusCode
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from coordinator.participants import AllowList, Participants, Request
+from coordinator.transaction import Result
+from kvstore import Store
+from quorumlog import (
+    Coordinator,
+    Message,
+    Refused,
+    Rejected,
+    RolledBack,
+    RollingBack,
+    Saga,
+    SyncCoordinator,
+    grpc_check_back,
+    grpc_participant,
+    grpc_signature_interceptor,
+)
+from quorumlog._protocol.signing import configured_keys
+from tests.library.bank import START
+from tests.support.coordinator.over_grpc import Recorder, serving
+from tests.support.coordinator.real import coordinator_on
+from tests.support.coordinator.serving import SETTINGS
+from tests.support.grpc_protos import bank as pb
+from tests.support.grpc_protos import bank_services
+from tests.support.ports import free_port
+from tests.support.signing_secrets import OTHER, SECRET
+
+KINDS = ("threads", "aio", "aio with threads")
+ENDINGS = {
+    1: lambda context: context.abort(StatusCode.ABORTED, "aborted"),
+    2: lambda context: context.abort(StatusCode.NOT_FOUND, "no such account"),
+    3: lambda context: context.set_code(StatusCode.PERMISSION_DENIED),
+    4: lambda context: 1 / 0,
+}
+"""By the account of a request: how its work ends after it has changed the balance."""
+
+
+def change_of(request, context):
+    op = dict(context.invocation_metadata())["dtm-op"]
+    return {"compensate": 1, "cancel": 1, "confirm": 0}.get(op, -1) * sum(request.amounts)
+
+
+def receipt(balance, request, context):
+    if balance < 0:
+        raise Refused("not enough money")
+    for account in request.accounts:
+        ENDINGS[account](context)
+    return pb.Receipt(balance=balance)
+
+
+@asynccontextmanager
+async def service(kind, connect, tmp_path, *, interceptors=(), secret=None):
+    """Yield the address of the bank."""
+    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'bank.db'}")
+
+    class Blocking(bank_services.BankServicer):
+        CheckBack = grpc_check_back(connect, signing_secret=secret)
+
+        @grpc_participant(connect, signing_secret=secret)
+        def Move(self, cursor, request, context):
+            cursor.execute("UPDATE account SET balance = balance + ?", [change_of(request, context)])
+            return receipt(cursor.execute("SELECT balance FROM account").fetchone()[0], request, context)
+
+    class Asynchronous(bank_services.BankServicer):
+        CheckBack = grpc_check_back(engine, asynchronous=True, signing_secret=secret)
+
+        @grpc_participant(engine, signing_secret=secret)
+        async def Move(self, connection, request, context):
+            change = {"change": change_of(request, context)}
+            await connection.execute(text("UPDATE account SET balance = balance + :change"), change)
+            return receipt(await connection.scalar(text("SELECT balance FROM account")), request, context)
+
+    with ThreadPoolExecutor(4) as threads:
+        server = (grpc.server if kind == "threads" else grpc.aio.server)(threads, interceptors=interceptors)
+        bank_services.add_BankServicer_to_server(Asynchronous() if kind == "aio" else Blocking(), server)
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start() if kind == "threads" else await server.start()
+        try:
+            yield address
+        finally:
+            await (asyncio.to_thread(server.stop(0).wait) if kind == "threads" else server.stop(0))
+            await engine.dispose()
+
+
+@pytest.fixture
+async def urls(tmp_path):
+    """Those of a real coordinator."""
+    store = Store(str(tmp_path / "state"))
+    async with coordinator_on(store) as coordinator, serving(coordinator, SETTINGS) as address:
+        yield f"http://{address}"
+    store.close()
+
+
+async def call(address, gid, op, amount=30, account=None, method="Move"):
+    """Return the balance in the response, or the code and the message of an error."""
+    metadata = [("dtm-gid", gid), ("dtm-trans_type", "saga"), ("dtm-branch_id", "01"), ("dtm-op", op)]
+    async with grpc.aio.insecure_channel(address) as channel:
+        request = pb.Moves(amounts=[amount], accounts=[account] if account else [])
+        try:
+            return (
+                await getattr(bank_services.BankStub(channel), method)(request, metadata=metadata)
+            ).balance
+        except grpc.aio.AioRpcError as error:
+            return error.code().name, error.details()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_the_barrier(kind, bank, tmp_path):
+    async with service(kind, bank.connect, tmp_path) as address:
+        assert [await call(address, "a", "action") for _ in range(2)] == [START - 30] * 2
+        assert await call(address, "a", "action", method="CheckBack") == 0
+        assert [await call(address, "a", "compensate") for _ in range(2)] == [START] * 2
+        assert await call(address, "b", "action", method="CheckBack") == ("NOT_FOUND", "never came")
+        assert await call(address, "b", "compensate") == 0
+        assert await call(address, "b", "action") == ("ABORTED", "too late, after compensate")
+        assert await call(address, "c", "action", START + 1) == ("ABORTED", "not enough money")
+        assert await call(address, "c", "action") == ("ABORTED", "not enough money")
+        assert await call(address, "", "action") == ("INVALID_ARGUMENT", "gid is missing")
+    assert bank.balance() == START
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_work_that_reports_an_error_is_not_committed(kind, bank, tmp_path):
+    async with service(kind, bank.connect, tmp_path) as address:
+        codes = [(await call(address, f"g{account}", "action", account=account))[0] for account in ENDINGS]
+        assert (codes, bank.balance()) == (["ABORTED", "NOT_FOUND", "PERMISSION_DENIED", "UNKNOWN"], START)
+        assert await call(address, "g1", "action") == ("ABORTED", "aborted"), "the refusal is recorded"
+        assert await call(address, "g2", "action") == START - 30
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_signed_calls(kind, bank, tmp_path):
+    async def answer(address, secret, op="action", method="Move"):
+        participants = Participants(AllowList(["127.0.0.1"]), signing_keys=lambda: configured_keys(secret))
+        await participants.start()
+        payload = b"\x10\x02\x10\x04"  # not packed, so serializing it again would give other bytes
+        request = Request(f"{address}/bank.Bank/{method}", "g", "saga", "01", op, payload, {}, 20, 1, 1)
+        request.more_parameters = {"quorumlog_can_look_up": "1"}
+        try:
+            found = await participants.call(request)
+        finally:
+            await participants.close()
+        return found.detail or found.result
+
+    interceptors = [grpc_signature_interceptor()]
+    async with service(kind, bank.connect, tmp_path, interceptors=interceptors, secret=SECRET) as address:
+        assert "UNAUTHENTICATED: the call's signature is wrong" in await answer(address, OTHER)
+        assert "UNAUTHENTICATED: the call is not signed" in await answer(address, None)
+        assert "not signed" in await answer(address, None, method="CheckBack")
+        assert bank.balance() == START
+        assert (
+            await answer(address, SECRET) is await answer(address, SECRET, method="CheckBack") is Result.DONE
+        )
+    async with service(kind, bank.connect, tmp_path, secret=SECRET) as address:
+        assert "no grpc_signature_interceptor()" in await answer(address, SECRET, "compensate")
+    assert bank.balance() == START - 3
+
+
+async def test_an_initiator_with_protobuf_messages(bank, tmp_path, urls):
+    async with service("aio", bank.connect, tmp_path) as address, Coordinator(urls) as coordinator:
+        move = f"{address}/bank.Bank/Move"
+        saga = Saga().step(move, compensate=move, payload=pb.Moves(amounts=[30])).check(move)
+        await coordinator.run(saga)
+        assert bank.balance() == START - 30
+        saga = Saga().step(move, compensate=move, payload=pb.Moves(amounts=[30]).SerializeToString())
+        with pytest.raises(RolledBack, match="not enough money"):
+            await coordinator.run(saga.step(move, payload=pb.Moves(amounts=[START])))
+        assert bank.balance() == START - 30
+        with pytest.raises(Rejected, match="takes a protobuf message"):
+            await coordinator.run(Saga().step(move, payload={"amount": 1}))
+        message = Message(check_back=f"{address}/bank.Bank/CheckBack").step(
+            move, payload=pb.Moves(amounts=[1])
+        )
+        await coordinator.send(message, bank.connect, lambda cursor: None)
+        await coordinator.run(message)
+        assert bank.balance() == START - 31
+
+
+async def test_tries(bank, tmp_path, urls):
+    def reserve(url, amount):
+        with SyncCoordinator(urls, signing_secret=SECRET) as blocking, blocking.tcc() as tries:
+            return tries.call(url, confirm_url="", cancel_url="", payload=pb.Moves(amounts=[amount]))
+
+    interceptors = [grpc_signature_interceptor()]
+    async with (
+        service("threads", bank.connect, tmp_path, interceptors=interceptors, secret=SECRET) as address,
+        Coordinator(urls, signing_secret=SECRET) as coordinator,
+    ):
+        move = f"{address}/bank.Bank/Move"
+        async with coordinator.tcc() as tries:
+            response = await tries.call(move, "", "", pb.Moves(amounts=[30]), returns=pb.Receipt)
+        assert response == pb.Receipt(balance=START - 30)
+        assert pb.Receipt.FromString(await asyncio.to_thread(reserve, move, 30)).balance == START - 60
+        for url, error, said in [
+            (move, RollingBack, ": not enough money$"),
+            (f"127.0.0.1:{free_port()}/bank.Bank/Move", RollingBack, "Move: gRPC UNAVAILABLE"),
+            ("etcd:///bank/bank.Bank/Move", ValueError, "resolves no service names"),
+            (f"http://{address}/move", ValueError, "no gRPC method"),
+        ]:
+            with pytest.raises(error, match=said):
+                await asyncio.to_thread(reserve, url, START)
+
+
+async def test_a_branch_of_xa_learns_where_to_register(urls):
+    async with (
+        Recorder().running() as recorder,
+        Coordinator(urls) as coordinator,
+        coordinator.xa() as branches,
+    ):
+        await branches.call(recorder.url())
+        metadata = (await recorder.next()).metadata
+        assert (metadata["dtm-dtm"], metadata["dtm-phase2_url"]) == (
+            urls.removeprefix("http://"),
+            recorder.url(),
+        )
+
+
+def test_the_host_of_a_method_does_not_count_for_the_digest():
+    def digest(url, payload):
+        return Message(gid="g", check_back="").step(url, payload=payload)._digest()
+
+    assert digest("a:1/B/Move", b"token 1") == digest("etcd:///b/B/Move", b"token 1")
+    assert (
+        len(
+            {
+                digest("a:1/B/Move", b"token 1"),
+                digest("a:1/B/Move", b"token 2"),
+                digest("a:1/B/Pay", b"token 1"),
+            }
+        )
+        == 3
+    )
+
+
+@pytest.mark.slow
+def test_the_library_works_without_grpcio():
+    code = (
+        "import sys; sys.modules['grpc'] = sys.modules['google'] = None\n"
+        "from quorumlog import *\n"
+        "SyncCoordinator().close(); print(Saga().step('a:1/B/Move', payload=b'1').to_wire()['payloads'])"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    assert done.stdout == "[{'base64': 'MQ=='}]\n", done.stderr
