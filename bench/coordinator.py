@@ -4,6 +4,7 @@
     python bench/coordinator.py                             # sagas; 1, 32 and 256 in flight
     python bench/coordinator.py --base ../old --rounds 3    # also the nodes of another checkout
     python bench/coordinator.py --etcd --rounds 3           # also the coordinator on three members of etcd
+    python bench/coordinator.py --grpc --rounds 3           # also sagas over gRPC, with a gRPC participant
     python bench/coordinator.py --aged --nodes 1 --rounds 5 # also on a store that is full of old transactions
     python bench/coordinator.py --dbos ../dbos/bin/python   # also DBOS on PostgreSQL
     python bench/coordinator.py --model workflow --dbos ../dbos/bin/python    # durable functions of both
@@ -55,6 +56,7 @@ from bench.transaction_systems import (
     WORKFLOW,
     Coordinators,
     CoordinatorsOnEtcd,
+    CoordinatorsOverGrpc,
     Dbos,
     DurableFunctions,
     Participant,
@@ -178,6 +180,7 @@ def _parser() -> argparse.ArgumentParser:
         "--base", type=_checkout, metavar="CHECKOUT", help="also measure the nodes of this checkout"
     )
     parser.add_argument("--etcd", action="store_true", help="also measure `quorumlog coordinator` on etcd")
+    parser.add_argument("--grpc", action="store_true", help="also measure sagas over gRPC")
     parser.add_argument("--aged", action="store_true", help="also measure nodes whose store is filled first")
     parser.add_argument(
         "--finished",
@@ -230,6 +233,8 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
         parser.error(f"--steps needs --model {WORKFLOW} alone")
     if options.etcd and (WORKFLOW in options.model or options.target != "all"):
         parser.error(f"--etcd works with neither --model {WORKFLOW} nor --target leader")
+    if options.grpc and options.model != ["saga"]:
+        parser.error("--grpc needs --model saga alone")
     if options.aged and WORKFLOW in options.model:
         parser.error(f"--aged does not work with --model {WORKFLOW}")
     if bool(options.restate) != bool(options.restate_server):
@@ -256,6 +261,9 @@ def _systems(
         if options.base:
             base = ("base", options.base, directory / f"{model}-base", participant, options.nodes)
             systems.append(Coordinators(*base, target=options.target))
+        if options.grpc:
+            over_grpc = ("over gRPC", ROOT, directory / f"{model}-grpc", participant, options.nodes)
+            systems.append(CoordinatorsOverGrpc(*over_grpc, target=options.target))
         if options.etcd:
             on_etcd = ("on etcd", ROOT, directory / f"{model}-etcd", participant, options.nodes)
             systems.append(CoordinatorsOnEtcd(*on_etcd, target=options.target))

@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from itertools import count, islice
+from itertools import count, cycle, islice
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 import uvloop
 
-from bench import ROOT
+import ngrpc
+from bench import ROOT, grpc_participant
 from bench.application import Application, Load
+from coordinator.pb import dtm_pb2
 from quorumlog_cli.bench.conditions import commit
 from quorumlog_cli.bench.cpu import cpu_s
-from quorumlog_cli.bench.transactions import MODELS, Client, keep_in_flight
+from quorumlog_cli.bench.transactions import GID, MODELS, SCATTER, Client, Failed, Outcome, keep_in_flight
 from tests.support.cluster import coordinators
 from tests.support.cluster.cluster import ClusterError, LocalCluster, etcd_version
 from tests.support.servers import Postgres
@@ -43,9 +47,9 @@ class Participant(NamedTuple):
 
 
 @contextmanager
-def idle_participant() -> Iterator[Participant]:
+def idle_participant(module: str = "quorumlog_cli.bench.idle_participant") -> Iterator[Participant]:
     """Run a service that does nothing."""
-    command = [sys.executable, "-m", "quorumlog_cli.bench.idle_participant"]
+    command = [sys.executable, "-m", module]
     with subprocess.Popen(
         command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -180,15 +184,57 @@ class Coordinators(Nodes):
         ports = self._cluster.ports
         if self._target == "leader":
             ports = [ports[await self._cluster.leader()]]
+        return (await self._load(ports, islice(self._numbers, load.transactions), load)).summary()
+
+    async def _load(self, ports: Sequence[int], numbers: Iterator[int], load: Load) -> Outcome:
         client = Client(MODELS[load.model](f"http://127.0.0.1:{self._participant.port}"))
         await client.connect(ports, self._participant.port, load.in_flight)
-        numbers = islice(self._numbers, load.transactions)
         outcome = await keep_in_flight(load.in_flight, client.run, numbers, load.seconds)
         client.close()
-        return outcome.summary()
+        return outcome
 
     def _times(self) -> dict[str, float]:
         return super()._times() | {"generator": time.process_time()}
+
+
+class CoordinatorsOverGrpc(Coordinators):
+    """Nodes that get their sagas over gRPC, and call a gRPC participant."""
+
+    remarks = "as over HTTP. Each saga is submitted over gRPC, and both steps are gRPC methods"
+
+    def open(self) -> None:
+        self._participant = self._opened.enter_context(idle_participant(grpc_participant.__name__))
+        super().open()
+
+    async def _load(self, ports: Sequence[int], numbers: Iterator[int], load: Load) -> Outcome:
+        service = f"127.0.0.1:{self._participant.port}/{grpc_participant.SERVICE}"
+        saga = dtm_pb2.Transaction(
+            gid=GID.decode(),
+            trans_type="saga",
+            options=dtm_pb2.Options(wait_result=True),
+            steps=json.dumps([{"action": f"{service}/Do", "compensate": f"{service}/Undo"}] * STEPS),
+            payloads=[b"\x08\x01"] * STEPS,
+        ).SerializeToString()
+        channels = [ngrpc.insecure_channel(f"127.0.0.1:{port}") for port in ports]
+        methods = cycle(channel.unary_unary("/dtmgimp.Dtm/Submit") for channel in channels)
+        idle = deque(
+            islice(methods, max(load.in_flight, len(ports)))
+        )  # spread as the connections of HTTP are
+
+        async def run(number: int) -> None:
+            request, submit = saga.replace(GID, b"%016x" % (number * SCATTER % 2**64)), idle.popleft()
+            try:
+                while (code := await (call := submit(request)).code()).name != "OK":
+                    if code.name != "FAILED_PRECONDITION":  # it is still running
+                        raise Failed(f"{code.name}: {(await call.details())[:100]}")
+            finally:
+                idle.append(submit)
+
+        try:
+            return await keep_in_flight(load.in_flight, run, numbers, load.seconds)
+        finally:
+            for channel in channels:
+                await channel.close()
 
 
 class CoordinatorsOnEtcd(Coordinators):

@@ -52,9 +52,12 @@ def _header(key: str, value: str | bytes) -> tuple[bytes, bytes]:
     if key.endswith("-bin"):
         data = value.encode() if isinstance(value, str) else value
         return name, binascii.b2a_base64(data, newline=False).rstrip(b"=")
-    if not isinstance(value, str | bytes | bytearray):
+    if isinstance(value, str):
+        text = value
+    elif isinstance(value, bytes | bytearray):
+        text = value.decode("latin-1")
+    else:
         raise TypeError(f"the value of the metadata {key!r} must be a str, not {type(value).__name__}")
-    text = value if isinstance(value, str) else value.decode("latin-1")
     if not (text.isascii() and text.isprintable()):
         raise ValueError(f"the value of the metadata {key!r} is not printable ASCII")
     return name, text.encode()
