@@ -192,6 +192,7 @@ class GrpcServer:
         response = await asyncio.shield(task)
         if request.failure is not None:
             await _fail(context, request.failure, response.headers)
+        assert response.status == 200, "these routes raise their errors, or set `failure`"
         if response.headers:
             context.set_trailing_metadata(tuple(response.headers.items()))
         if method.response is None:

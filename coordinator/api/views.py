@@ -199,8 +199,7 @@ def details(
             "ended": rfc3339(call.ended_unix_ms),
         }
         if with_payloads:
-            row["payload"] = as_text(payload)
-            row |= {"is_binary": True} if isinstance(payload, bytes) else {}
+            row |= {"payload": as_text(payload), "is_binary": isinstance(payload, bytes)}
         calls.append(row)
     secrets = transaction.secrets()
     found: Json = {

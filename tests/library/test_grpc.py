@@ -40,7 +40,7 @@ from tests.support.grpc_protos import bank_services
 from tests.support.ports import free_port
 from tests.support.signing_secrets import OTHER, SECRET
 
-KINDS = ("threads", "aio", "aio with threads")
+KINDS = ("threads", "aio", pytest.param("aio with threads", marks=pytest.mark.slow))
 ENDINGS = {
     1: lambda context: context.abort(StatusCode.ABORTED, "aborted"),
     2: lambda context: context.abort(StatusCode.NOT_FOUND, "no such account"),

@@ -103,9 +103,9 @@ async def test_a_saga_with_both_protocols(node):
     assert (received.message, received.metadata["traceparent"]) == (BINARY, parent)
     assert [call.body for call in shop.calls] == ['{"a": 1}'] and node.service.calls.empty()
     shown = await node.get(f"/v1/transactions/{gid}?payloads=true")
-    assert [(call["payload"], call.get("is_binary")) for call in shown["calls"][1::2]] == [
+    assert [(call["payload"], call["is_binary"]) for call in shown["calls"][1::2]] == [
         (b64encode(BINARY).decode(), True),
-        ('{"a": 1}', None),
+        ('{"a": 1}', False),
     ]
     assert (await node.get(f"/api/dtmsvr/query?gid={gid}"))["branches"][0]["bin_data"] == b64encode(
         BINARY

@@ -7,10 +7,10 @@ that knows only text rejects that, whereas it would ignore an additional field.
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from contextlib import suppress
 from typing import TypeAlias
 
 from .errors import BadRequest
+from .fields import Fields
 
 Payload: TypeAlias = str | bytes
 
@@ -32,9 +32,11 @@ def write_payload(payload: Payload) -> str | dict[str, str]:
 
 def read_payload(value: object, where: str) -> Payload:
     """Reverse `write_payload`. null is empty text. Raises BadRequest, which calls the value `where`."""
-    if value is None or isinstance(value, str):
-        return value or ""
-    if isinstance(value, dict) and value.keys() == {"base64"}:
-        with suppress(TypeError, ValueError):
-            return b64decode(value["base64"], validate=True)
-    raise BadRequest(f'{where} must be a string, or bytes in the form {{"base64": "CAM="}}')
+    if isinstance(value, str):
+        return value
+    if not (isinstance(value, dict) and value.keys() == {"base64"}):
+        return Fields({where: value}, "").text(where)
+    try:
+        return b64decode(value["base64"], validate=True)
+    except (TypeError, ValueError):
+        raise BadRequest(f"{where}.base64 must be a string in base64") from None
