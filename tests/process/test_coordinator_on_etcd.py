@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import grpc
 import pytest
 from aiohttp.test_utils import TestServer
 
@@ -29,8 +30,10 @@ from tests.support.cluster.cluster import (
     wait_until,
 )
 from tests.support.cluster.coordinators import CoordinatorsOnEtcd
+from tests.support.coordinator.over_grpc import Recorder
 from tests.support.coordinator.real import Shop
 from tests.support.etcd import ETCDCTL
+from tests.support.grpc_protos import dtm_services, request_of
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
@@ -235,6 +238,20 @@ async def test_participants_are_found_by_name_and_etcd_is_never_called(etcd: Loc
         await client.put("services/shop/1", json.dumps({"Addr": f"127.0.0.1:{service.port}"}))
         assert (await submit(cluster, "named", "http://shop.quorumlog.alt/pay"))[0] == 200
         assert await shop.paths(1) == ["/pay"]
+
+
+async def test_names_of_go_zero_and_kratos_over_grpc(etcd: LocalCluster) -> None:
+    async with started(etcd) as cluster, Client(etcd.endpoints) as client, Recorder().running() as service:
+        address = f"127.0.0.1:{service.port}"
+        await client.put("pay.rpc/7587", address)
+        await client.put("/microservices/pay/a", json.dumps({"endpoints": [f"grpc://{address}"]}))
+        steps = [
+            {"action": f"{name}/t.Test/Do"} for name in ("etcd://127.0.0.1:1/pay.rpc", "discovery:///pay")
+        ]
+        saga = {"gid": "g", "trans_type": "saga", "steps": steps, "payloads": [{"base64": "/w=="}] * 2}
+        async with grpc.aio.insecure_channel(cluster.urls[0].removeprefix("http://")) as channel:
+            await dtm_services.DtmStub(channel).Submit(request_of(saga))
+        assert [(await service.next()).message for _ in steps] == [b"\xff"] * 2
 
 
 async def test_after_a_restore_of_etcd_it_exits_and_starts_paused(etcd: LocalCluster, tmp_path: Path) -> None:

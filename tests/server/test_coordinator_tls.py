@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import aiohttp
+import grpc
 import pytest
 
 from quorumlog import (
@@ -30,6 +31,7 @@ from quorumlog_server.coordinator import service as serving
 from raft import ConfigError
 from tests.support.certificates import make_authority, make_certificate
 from tests.support.cluster.cluster import run
+from tests.support.grpc_protos import dtm, dtm_services
 from tests.support.members import config_for, running
 from tests.support.outbox_producer import until
 from tests.support.ports import free_port
@@ -68,6 +70,27 @@ async def member(*flags: str) -> AsyncIterator[tuple[str, str]]:
         async with Coordinator(plain) as client:
             await client.find("ready")
         yield secure, plain
+
+
+@pytest.mark.slow
+async def test_only_clients_of_grpc_get_http2() -> None:
+    async with member("--trusted-ca-file", "ca.crt") as (url, _):
+        address, pem = (
+            url.removeprefix("https://"),
+            [Path(OWN[name]).read_bytes() for name in ("cacert", "key", "cert")],
+        )
+        async with grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(*pem)) as channel:
+            assert (await dtm_services.DtmStub(channel).NewGid(dtm.Empty())).id
+        async with grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(pem[0])) as channel:
+            assert (
+                await dtm_services.DtmStub(channel).NewGid(dtm.Empty()).code() is grpc.StatusCode.UNAVAILABLE
+            )
+        browser = ssl.create_default_context(cafile="ca.crt")
+        browser.load_cert_chain("client.crt", "client.key")
+        browser.set_alpn_protocols(["h2", "http/1.1"])
+        _, writer = await asyncio.open_connection(*address.split(":"), ssl=browser)
+        assert writer.get_extra_info("ssl_object").selected_alpn_protocol() == "http/1.1"
+        writer.transport.abort()
 
 
 async def test_the_library_connects_or_says_why_not(caplog, monkeypatch) -> None:

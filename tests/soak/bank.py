@@ -14,6 +14,7 @@ be complete. No message, no reservation and no prepared transaction may be left.
 
     python -m tests.soak.bank                      half an hour, with SQLite
     python -m tests.soak.bank --minutes 1 --seed 7
+    python -m tests.soak.bank --grpc               with participants and initiators on plain grpcio
     python -m tests.soak.bank --databases postgres,mariadb
     python -m tests.soak.bank --databases mysql,mysql    after tests/install-servers
     python -m tests.soak.bank --store etcd               after tests/install-servers
@@ -62,6 +63,7 @@ from tests.coordinator.bank import audit, ledger, transfers
 from tests.coordinator.bank.audit import Entry, Order, Report
 from tests.coordinator.bank.ledger import Effect
 from tests.coordinator.bank.transfers import Step
+from tests.soak.bank_over_grpc import METHOD, Initiators
 from tests.soak.bank_service import ACCOUNTS, RESERVE, SQLITE, TRANSFER, create_tables, opener, sent
 from tests.soak.common import MB, Memory, parser_of, run, say
 from tests.support.cluster.cluster import ETCD_VARIABLE, ClusterError, LocalCluster, wait_until
@@ -90,18 +92,27 @@ class Bank:
     """The service of one bank, and its database."""
 
     def __init__(
-        self, cluster: Coordinators, directory: Path, number: int, kind: str, misbehaves_until: float
+        self,
+        cluster: Coordinators,
+        directory: Path,
+        number: int,
+        kind: str,
+        misbehaves_until: float,
+        *,
+        serves_grpc: bool,
     ) -> None:
         self.server = None if kind == SQLITE else KINDS[kind]()
         place = str(self.server.directory if self.server else directory / f"bank{number}.db")
         self.connect = opener(kind, place)
         create_tables(self.connect)  # not in the service, whose database may be killed while it starts
-        port = free_port()
+        port, grpc_port = free_port(), free_port()
+        self.method = f"127.0.0.1:{grpc_port}{METHOD}"
         self.url = f"http://127.0.0.1:{port}/"
         self._cluster = cluster
         self._log = directory / f"bank{number}.log"
         arguments = (kind, place, str(port), ",".join(cluster.urls), str(misbehaves_until))
         self._command = [sys.executable, "-m", "tests.soak.bank_service", *arguments]
+        self._command += ["--grpc-port", str(grpc_port)] * serves_grpc
         self.start()
 
     def start(self) -> None:
@@ -123,8 +134,10 @@ class Bank:
 class Load:
     """Starts transactions on all nodes, and records the answers."""
 
-    def __init__(self, coordinators: list[str], banks: list[Bank], seed: int) -> None:
+    def __init__(self, coordinators: list[str], banks: list[Bank], seed: int, *, uses_grpc: bool) -> None:
         self._coordinators = coordinators
+        self._random = random.Random(seed)
+        self.orders: dict[str, Order] = {}
         self._banks = {bank.url: bank for bank in banks}
         self._initiators: dict[str, Callable[[Coordinator, str], Awaitable[None]]] = {
             "saga": self._saga,
@@ -135,11 +148,11 @@ class Load:
             "workflow": self._workflow,
             **({"XA": self._xa} if all(bank.server for bank in banks) else {}),
         }
+        if uses_grpc:
+            self._initiators = Initiators(coordinators, banks, self._random, self.orders).by_model()
         self.successes = dict.fromkeys([*self._initiators, "outbox"], 0)
         """How often a client was told of success, by model."""
-        self._random = random.Random(seed)
         self._numbers = count(1)
-        self.orders: dict[str, Order] = {}
         self.ends: Counter[str] = Counter()
         """The results that clients were told."""
         self.is_over = False
@@ -452,7 +465,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
         cluster.start()
         banks = []
         for number, kind in enumerate(arguments.databases):
-            bank = Bank(cluster, directory, number, kind, time.time() + seconds)
+            bank = Bank(cluster, directory, number, kind, time.time() + seconds, serves_grpc=arguments.grpc)
             banks.append(bank)
             stack.callback(bank.kill)
             if bank.server:
@@ -460,7 +473,8 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
                 stack.callback(bank.server.kill)
         await cluster.wait_healthy()
         memory = [Memory.of(member).total for member in cluster.members]
-        load, faults = Load(cluster.urls, banks, seed), Faults(cluster, banks, seed)
+        load = Load(cluster.urls, banks, seed, uses_grpc=arguments.grpc)
+        faults = Faults(cluster, banks, seed)
         async with _reports(load, faults), asyncio.TaskGroup() as tasks:
             tasks.create_task(load.run())
             await wait_until(
@@ -511,6 +525,7 @@ def main() -> int:
     parser.add_argument(
         "--store", choices=("quorumlog", "etcd"), default="quorumlog", help="(default: %(default)s)"
     )
+    parser.add_argument("--grpc", action="store_true", help="begin transactions over gRPC, with gRPC steps")
     arguments = parser.parse_args()
     for kind in arguments.databases:
         if kind != SQLITE and (kind not in KINDS or KINDS[kind].program is None):

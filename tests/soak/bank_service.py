@@ -18,6 +18,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any, TypeAlias
 
+import grpc
 from aiohttp import web
 
 from quorumlog import (
@@ -33,6 +34,8 @@ from quorumlog import (
 from tests.coordinator.bank import ledger
 from tests.coordinator.bank.audit import Sent
 from tests.coordinator.bank.ledger import Connection, Effect, Move
+from tests.soak.bank_over_grpc import Servicer
+from tests.support.grpc_protos import bank_services
 from tests.support.servers import KINDS
 
 Serve: TypeAlias = Callable[[], Awaitable[web.StreamResponse]]
@@ -99,7 +102,7 @@ class Service:
         if epoch := headers.get("X-Quorumlog-Epoch"):
             attempt = headers["X-Quorumlog-Attempt"]
             call = Sent(query["gid"], int(epoch), query["branch_id"], query["op"], int(attempt))
-            await asyncio.to_thread(self._note, call)
+            await asyncio.to_thread(self.note, call)
         if time.time() < self._misbehaves_until and random.random() < 0.2:
             return await random.choice(MISBEHAVIOURS)(request, serve)
         return await serve()
@@ -110,7 +113,7 @@ class Service:
             return response.status, response.body
         return ledger.answer(self._connect, query, body)
 
-    def _note(self, call: Sent) -> None:
+    def note(self, call: Sent) -> None:
         with closing(self._connect()) as connection:
             ledger.execute(connection.cursor(), "INSERT INTO sent VALUES (?, ?, ?, ?, ?)", *call)
             connection.commit()
@@ -250,10 +253,17 @@ def main() -> None:
     parser.add_argument(
         "misbehaves_until", type=float, help="the Unix time at which it begins to work correctly"
     )
+    parser.add_argument("--grpc-port", type=int, help="also serve gRPC there")
     arguments = parser.parse_args()
     os.environ["QUORUMLOG_COORDINATOR"] = arguments.coordinator
     connect = opener(arguments.kind, arguments.place)
     service, worker = Service(connect, arguments.misbehaves_until), Worker(connect, f"bank-{arguments.port}")
+    if arguments.grpc_port:
+        server = grpc.server(ThreadPoolExecutor(THREADS))
+        servicer = Servicer(connect, service.note, arguments.misbehaves_until)
+        bank_services.add_BankServicer_to_server(servicer, server)
+        server.add_insecure_port(f"127.0.0.1:{arguments.grpc_port}")
+        server.start()
     app = web.Application()
     app.router.add_route("*", "/", service.handle)
     app.router.add_route("*", RESERVE, service.handle)

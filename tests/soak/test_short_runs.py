@@ -108,6 +108,16 @@ async def test_no_money_is_lost_while_nodes_and_banks_fail(tmp_path: Path, datab
     )
 
 
+@pytest.mark.parametrize("databases", ["sqlite,sqlite,sqlite", "postgres,postgres"])
+async def test_no_money_is_lost_over_grpc(tmp_path: Path, databases: str) -> None:
+    if "postgres" in databases and KINDS["postgres"].program is None:
+        pytest.skip("postgres is not installed")
+    arguments = "--minutes", "0.33", "--grpc", "--databases", databases
+    figures = await run_briefly(tmp_path, "tests.soak.bank", *arguments)
+    assert figures["killed"]["nodes"] and figures["killed"]["banks"]
+    assert figures["initiators were told: it succeeded"] and not figures["internal errors"]
+
+
 @pytest.mark.skipif(not bank.ETCD.exists(), reason="needs tests/install-servers")
 async def test_no_money_is_lost_with_the_coordinator_on_etcd(tmp_path: Path) -> None:
     figures = await run_briefly(tmp_path, "tests.soak.bank", "--minutes", "0.33", "--store", "etcd")
