@@ -380,9 +380,10 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "listen-coordinator-urls",
             "",
-            "where this member serves the coordinator's HTTP API, which is compatible with the transaction "
-            "manager DTM. https URLs use --cert-file and --key-file; `none` disables the coordinator "
-            "(default: http://localhost:36789 if clients are served at port 2379, otherwise none)",
+            "where this member serves the coordinator's HTTP and gRPC APIs, which are compatible with the "
+            "transaction manager DTM. https URLs use --cert-file and --key-file; `none` disables the "
+            "coordinator (default: http://localhost:36789 if clients are served at port 2379, otherwise "
+            "none)",
             "URLS",
         ),
         Option(

@@ -53,7 +53,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "listen-coordinator-urls",
             COORDINATOR_URL,
-            "where this process serves the coordinator's HTTP API and web page",
+            "where this process serves the coordinator's HTTP and gRPC APIs, and its web page",
             "URLS",
         ),
         _OF_SERVE["participant-allow"],
