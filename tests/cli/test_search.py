@@ -1,9 +1,8 @@
 """The order of a search, its budget and its summary, with runs that are made up."""
 
 import asyncio
-import itertools
 import shlex
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -12,7 +11,15 @@ from quorumlog_cli.testing import Inconclusive
 from quorumlog_cli.testing.requests import Request
 from quorumlog_cli.testing.search import late, pytest_runs
 from quorumlog_cli.testing.search import search as module
-from quorumlog_cli.testing.search.cases import ENDED_TOO_SOON, KINDS, Case, Event, cases_at, keys_of
+from quorumlog_cli.testing.search.cases import (
+    DEFAULT_KINDS,
+    ENDED_TOO_SOON,
+    KINDS,
+    Case,
+    Event,
+    cases_at,
+    keys_of,
+)
 from quorumlog_cli.testing.search.events import Hidden
 from quorumlog_cli.testing.search.search import Options, Run, Search
 from tests.support.kvstore.helpers import until
@@ -24,7 +31,10 @@ EVENTS = [Event(PUT, {b"": 1}), Event(PUT, {b"": 2}, lease_ttl_s=2)]
 def searched(
     errors=None, *, events=EVENTS, size=3, is_injected=True, keeps_going=False, fields=None, **options
 ):
-    """Return the search, its result and its cases. `errors` has what each run raises: 1 is the first case."""
+    """Return the search, its result and its cases. `errors` has what each run raises: 1 is the first case.
+
+    Each run takes a second.
+    """
     cases = []
 
     def run(case, stalls_s):
@@ -32,16 +42,17 @@ def searched(
         at = events[case.number - 1] if case and is_injected else None
         return Run(None, case, events, at, (errors or {}).get(len(cases) - 2), size, **fields or {})
 
-    search = Search(Options(**options), run)
-    return search, search.everywhere(keeps_going=keeps_going), cases
+    with patch.object(module, "time", Mock(monotonic=lambda: len(cases))):
+        search = Search(Options(**options), run)
+        return search, search.everywhere(keeps_going=keeps_going), cases
 
 
-def test_each_fault_at_each_request_and_the_quick_ones_first():
+def test_each_fault_at_each_request_and_the_kinds_in_turn():
     search, result, cases = searched()
     assert cases == [
         *(None, None),
-        *("put:1:lost-response", "put:2:lost-response", "put:1:lost-request", "put:2:lost-request"),
-        *("put:2:late-request", "put:1:isolated-leader", "put:2:isolated-leader"),
+        *("put:1:lost-response", "put:1:lost-request", "put:2:late-request", "put:1:isolated-leader"),
+        *("put:2:lost-response", "put:2:lost-request", "put:2:isolated-leader"),
     ]
     assert result.case is None and not search.shortfall()
     count, left_out, not_tried, partitions = search.summary(names_cases=True)
@@ -66,14 +77,15 @@ def test_all_faults_each_where_it_suits_and_the_summary_names_the_others():
 @pytest.mark.parametrize("is_repeatable", [True, False])
 def test_a_failure_ends_the_search_and_is_compared_with_a_run_without_faults(is_repeatable):
     search, result, cases = searched({2: KeyError(), 3: None if is_repeatable else KeyError()})
-    assert cases[3:] == ["put:2:lost-response", None]
+    assert cases[3:] == ["put:1:lost-request", None]
     assert (search.failures, search.unrepeatable) == (([result], None) if is_repeatable else ([], result))
 
 
 def test_a_search_that_keeps_going_lists_all_failures_until_the_test_cannot_be_repeated():
     search, result, cases = searched(dict.fromkeys([1, 4, 6, 7], KeyError()), keeps_going=True)
-    assert [str(run.case) for run in search.failures] == ["put:1:lost-response", "put:1:lost-request"]
-    assert result is search.failures[0] and search.unrepeatable and cases[-2:] == ["put:2:lost-request", None]
+    assert [str(run.case) for run in search.failures] == ["put:1:lost-response", "put:2:late-request"]
+    assert result is search.failures[0] and search.unrepeatable
+    assert cases[-2:] == ["put:1:isolated-leader", None]
 
 
 @pytest.mark.parametrize("is_stall_enough", [True, False])
@@ -100,17 +112,17 @@ def test_hidden_writes_are_always_counted_but_fail_no_test_with_the_default_faul
 
 def test_raises_allows_an_error_only_after_a_fault_and_never_an_assertion():
     search, result, _ = searched({1: OSError(), 2: AssertionError()}, raises=Exception)
-    assert result.case.number == 2
+    assert result.case.kind == "lost request"
     assert "1 ended early with OSError, which `raises` allows" in search.summary(names_cases=False)
     assert searched({-1: OSError()}, raises=OSError)[2] == [None]
     assert searched({1: OSError()}, raises=OSError, is_injected=False)[1].error
 
 
-def test_the_budget_bounds_the_runs(monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(module.time, "monotonic", itertools.count().__next__)
-        search, _, cases = searched(budget_s=2)
-    assert len(cases) == 4 and "left out 5 cases: raise budget_s" in search.shortfall()
+@pytest.mark.parametrize(("budget_s", "count"), [(1, 5), (8.5, 7)])
+def test_the_budget_bounds_the_runs_once_each_kind_was_tried(budget_s, count):
+    search, _, cases = searched(budget_s=budget_s, partitions=True)
+    assert len(cases[2:]) == count and f"left out {13 - count} cases: raise budget_s" in search.shortfall()
+    assert {Case.parse(case).kind for case in cases[2:]} == {*DEFAULT_KINDS, "partition"}
 
 
 @pytest.mark.parametrize(

@@ -18,18 +18,18 @@ Kind: TypeAlias = Literal[
     "lost renewal",
     "late action",
     "lost action",
-    "partition",
     "compacted watch",
     "expired lease",
     "late request",
     "slow request",
     "abandoned write",
     "isolated leader",
+    "partition",
 ]
 Source: TypeAlias = Literal["request", "renewal", "watch event", "call"]
 
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
-"""In the order of the search. The first four take no time."""
+"""In the order of each turn of the search. The first four take no time, and a partition takes the most."""
 DEFAULT_KINDS: Final[tuple[Kind, ...]] = ("lost response", "lost request", "late request", "isolated leader")
 """The others cause errors that a correct program may pass on, so a test must ask for them."""
 ACTION_KINDS: Final[tuple[Kind, ...]] = ("late action", "lost action")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
@@ -163,11 +163,10 @@ class Search(Generic[Report]):
             kinds=options.kinds,
             zones=first.zones,
         )
-        # Each run with a transaction needs new nodes, so begin where its bugs are most likely.
-        for case, reason in sorted(cases, key=lambda each: each[0].operation != CALL):
+        for turn, case, reason in _in_turns(cases):
             if not reason and (self.unrepeatable or (self.failures and not keeps_going)):
                 reason = _AFTER_FAILURE
-            elif not reason and time.monotonic() - self._began_s > options.budget_s:
+            elif not reason and turn > 1 and time.monotonic() - self._began_s > options.budget_s:
                 reason = _NO_BUDGET
             if reason := reason or self._try(case):
                 self._left_out.setdefault(reason, []).append(case)
@@ -285,6 +284,21 @@ class Search(Generic[Report]):
                 "application before the block, and make the test's own writes with quorumlog_cluster.client()"
             )
         return ""
+
+
+def _in_turns(cases: Iterable[tuple[Case, str]]) -> list[tuple[int, Case, str]]:
+    """Return the first case of each kind, then the second, and so on, each after the number of its turn.
+
+    A case with a reason to be left out takes no turn. The faults at calls count as kinds of their own, and
+    begin each turn, since that is where the bugs of a transaction are most likely.
+    """
+    turns: Counter[tuple[Kind, bool]] = Counter()
+    numbered = []
+    for case, reason in cases:
+        kind = case.kind, case.operation == CALL
+        turns[kind] += not reason
+        numbered.append((turns[kind], case, reason))
+    return sorted(numbered, key=lambda each: (each[0], each[1].operation != CALL))
 
 
 def _cases(count: int) -> str:
