@@ -11,7 +11,10 @@ from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.requests import Request
 from quorumlog_cli.testing.responses import Response
 from quorumlog_cli.testing.search import partitions, slow
+from quorumlog_cli.testing.search.cases import cases_at
 from quorumlog_cli.testing.search.events import Events
+from quorumlog_cli.testing.search.injector import Injector
+from quorumlog_cli.testing.search.search import Options
 from quorumlog_cli.testing.search.timeline import Timeline
 
 
@@ -40,6 +43,18 @@ def test_only_the_first_renewal_of_each_lease_gets_cases():
     events = Events()
     found = [events.at_request(sent(request("LeaseKeepAlive", ID=n)), is_own=False) for n in (7, 7, 3, 7)]
     assert [event and event.numbers[b""] for event in found] == [1, None, 2, None]
+
+
+@pytest.mark.parametrize("order", [(7, 3, 5), (5, 3, 7)])
+async def test_the_holder_of_a_lock_loses_its_lease_first_whoever_renews_first(order):
+    injector = Injector(Mock(_members=list, _recorder=Mock(start_revision=1)), Mock(), None, Options(), ())
+    for lease, revision in (3, 11), (7, 10), (7, 12):
+        await injector.after_message(Mock(), response(request("Put", key=b"a", lease=lease), revision))
+    renewals = [sent(request("LeaseKeepAlive", ID=lease)) for lease in order]
+    events = [injector.events.at_request(each, is_own=False) for each in renewals]
+    cases = [case for case, _ in cases_at(events, events, size=1, timeout_s=60, kinds=["expired lease"])]
+    assert [each.request.leases for case in cases for each in events if case.is_at(each)] == [{7}, {3}, {5}]
+    assert str(cases[0]) == "lease_keep_alive:attached:1:expired-lease"
 
 
 def test_a_block_hides_only_the_events_of_its_own_watches_and_only_while_it_lasts():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, Literal, NamedTuple, TypeAlias, get_args
@@ -51,6 +52,10 @@ _SOURCES: Final[dict[Kind, tuple[Source, ...]]] = {
 
 GRACE_S: Final = 1.0
 """How long a fault lasts after the election or the expiry that it causes, so that other clients can act."""
+
+ATTACHED: Final = b"attached"
+"""Serves as the key of a renewal, to number leases in the order in which they got their first keys. That puts
+the holder of a lock first, whereas chance decides whether it renews before those that wait."""
 
 TTL_TOO_LONG: Final = "the leases would take over half of timeout_s to expire"
 LEASES_HIDDEN: Final = "authentication hides the leases"
@@ -159,7 +164,10 @@ def cases_at(
     """
     recurring = {(event.request.operation, key) for event in again for key in event.numbers}
     for kind in kinds:
-        for event in (each for each in events if each.suits(kind)):
+        suited = [event for event in events if event.suits(kind)]
+        if kind == "expired lease":
+            suited.sort(key=lambda event: event.numbers.get(ATTACHED, math.inf))
+        for event in suited:
             operation, reason = event.request.operation, ""
             key = next((key for key in event.numbers if key and (operation, key) in recurring), b"")
             if kind == "isolated leader" and size < 3:

@@ -17,7 +17,8 @@ from weakref import WeakSet
 from quorumlog_cli.testing.calls import Call
 from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.requests import Request
-from quorumlog_cli.testing.search.cases import Event, Source, is_searched, keys_of
+from quorumlog_cli.testing.responses import Response
+from quorumlog_cli.testing.search.cases import ATTACHED, Event, Source, is_searched, keys_of
 
 EVENTS_MAX: Final = 10_000
 """No budget reaches further, and each event keeps its request in memory."""
@@ -40,6 +41,8 @@ class Events:
         self._hidden_renewals: dict[frozenset[int], Hidden] = {}
         self._hidden_watches: WeakSet[Sent] = WeakSet()
         self._renewed: set[int] = set()
+        self._attached_at: dict[int, int] = {}
+        """By lease: the revision at which it got its first key."""
         self._searched_gids: set[str] = set()
         self._counts: Counter[tuple[Source, str, bytes]] = Counter()
 
@@ -69,6 +72,13 @@ class Events:
             self._hidden.append(Hidden(request, is_after_setup and bool(request.written_keys) and not is_own))
         return None
 
+    def at_response(self, response: Response) -> None:
+        """Note the leases to which its request has attached keys."""
+        request = response.request
+        if response.revision and (response.written_keys or request.operation in ("lock", "campaign")):
+            for lease in request.leases:
+                self._attached_at.setdefault(lease, response.revision)
+
     def at_watch_event(self, watch: Sent) -> Event | None:
         """Count a response with events, if it gets cases."""
         return None if watch in self._hidden_watches else self._count(watch.request, "watch event")
@@ -96,7 +106,11 @@ class Events:
             self._hidden_renewals[frozenset(request.leases)] = Hidden(request, may_be_application=False)
         elif not request.leases <= self._renewed:
             self._renewed |= request.leases
-            return self._count(request, "renewal")
+            event = self._count(request, "renewal")
+            for number, lease in enumerate(sorted(self._attached_at, key=self._attached_at.__getitem__), 1):
+                if lease in request.leases:
+                    return event._replace(numbers={**event.numbers, ATTACHED: number})
+            return event
         return None
 
     def _count(self, request: Request, source: Source) -> Event:

@@ -156,6 +156,7 @@ class Injector(Interceptor):
             await self._reach(self.events.at_watch_event(exchange.sent), exchange)
 
     async def after_message(self, exchange: Exchange, response: Response) -> None:
+        self.events.at_response(response)
         if self.is_armed and self._case is not None:
             self._timeline.response(exchange, response)
         if self.fault is not None:
