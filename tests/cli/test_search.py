@@ -2,11 +2,12 @@
 
 import asyncio
 import shlex
+import time
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from kvstore.client import LockTimeout
+from kvstore.client import LeaseStatus, LockTimeout
 from quorumlog_cli.testing import Inconclusive
 from quorumlog_cli.testing.requests import Request
 from quorumlog_cli.testing.search import late, pytest_runs
@@ -234,3 +235,14 @@ async def test_a_late_request_outwaits_a_stalled_disk(monkeypatch):
     is_synced.set()
     await running
     exchange.deliver.assert_awaited_once()
+
+
+async def test_a_lease_whose_renewals_are_held_ends_when_its_ttl_is_over_and_no_sooner():
+    store, renewed_s = AsyncMock(), {1: time.monotonic()}
+    fault = late.ExpiredLease(store, Mock(), LeaseStatus(1, 1000, 0, ()), Mock(), renewed_s)
+    running = asyncio.create_task(fault.run())
+    await until(lambda: store.lease_status.called)
+    store.lease_revoke.assert_not_called()
+    renewed_s[1] -= 1000
+    await until(lambda: store.lease_revoke.called)
+    running.cancel()

@@ -76,6 +76,7 @@ class Injector(Interceptor):
         """Of this run's changes that the store has not compacted."""
         self._named_leases: WeakKeyDictionary[Conversation, set[int]] = WeakKeyDictionary()
         self._has_granted_lease = False
+        self._renewed_s: dict[int, float] = {}
         self._unanswerable: dict[Exchange, Event] = {}
         self._lasting: asyncio.Task[None] | None = None
         """Ends a fault that lasts for some time."""
@@ -157,6 +158,8 @@ class Injector(Interceptor):
 
     async def after_message(self, exchange: Exchange, response: Response) -> None:
         self.events.at_response(response)
+        if response.message is not None and response.request.operation in ("lease_grant", "lease_keep_alive"):
+            self._renewed_s[response.message.ID] = time.monotonic()
         if self.is_armed and self._case is not None:
             self._timeline.response(exchange, response)
         if self.fault is not None:
@@ -221,8 +224,11 @@ class Injector(Interceptor):
             case "late request" | "expired lease":
                 leases = await self._leases(event, exchange)
                 if leases and self.is_armed and not self.events.pauses:
-                    late = LateRequest if case.kind == "late request" else ExpiredLease
-                    self.fault = late(self._store, exchange, leases, self._timeline)
+                    self.fault = (
+                        LateRequest(self._store, exchange, leases, self._timeline)
+                        if case.kind == "late request"
+                        else ExpiredLease(self._store, exchange, leases[0], self._timeline, self._renewed_s)
+                    )
                     self._start(event, self.fault.run())
             case "slow request" | "abandoned write":
                 slow = SlowRequest if case.kind == "slow request" else AbandonedWrite

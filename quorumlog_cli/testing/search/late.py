@@ -9,14 +9,16 @@ That is the holder of a lock, so the next in line keeps its own lease long enoug
 Once one has expired, the request arrives at the worst moment: just after another write to one of its keys.
 If there is none, it arrives `GRACE_S` after the last expiry.
 
-The fault "expired lease" does the same to a renewal, and lets only that lease expire.
+The fault "expired lease" does the same to a renewal, and lets only that lease expire. The store may take a
+second longer than the TTL, by chance, which would hide a bug. So this fault ends the lease when its TTL is over.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Sequence
+import time
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
 from kvstore.client import Client, ClientError, Compare, Delete, LeaseStatus, RequestRefused, Txn
@@ -127,7 +129,19 @@ class LateRequest(Fault):
 class ExpiredLease(LateRequest):
     """Its request is a renewal."""
 
-    _is_revoked = False
+    def __init__(
+        self,
+        store: Client,
+        exchange: Exchange,
+        lease: LeaseStatus,
+        timeline: Timeline,
+        renewed_s: Mapping[int, float],
+    ) -> None:
+        """`renewed_s` follows when the store last answered a grant or a renewal of each lease."""
+        super().__init__(store, exchange, [lease], timeline)
+        self._ttl_s = lease.ttl_s
+        self._renewed_s = renewed_s
+        self._is_revoked = False
 
     async def run(self) -> None:
         try:
@@ -141,3 +155,9 @@ class ExpiredLease(LateRequest):
         if request.operation == "lease_revoke" and self._expiring in request.leases and not self._gone:
             self._is_revoked = True
         await super().before_request(exchange)
+
+    async def _has_expired(self) -> bool:
+        if time.monotonic() > self._renewed_s.get(self._expiring, math.inf) + self._ttl_s:
+            with suppress(ClientError):  # it is gone, or access is refused, and it expires by itself
+                await self._store.lease_revoke(self._expiring)
+        return await super()._has_expired()
