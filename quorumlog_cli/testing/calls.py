@@ -45,6 +45,9 @@ class Call(Request):
         """Whether a rollback may follow it: a step of a saga or a workflow, a try, or XA's first phase."""
         return self.op in ("action", "try") and self.trans_type != "msg"
 
+    def repeats(self, earlier: Call) -> bool:
+        return (self.branch, self.op, self.method) == (earlier.branch, earlier.op, earlier.method)
+
     def compensates(self, action: Call) -> bool:
         return self.branch == action.branch and self.op in ("compensate", "cancel", "rollback")
 

@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.client import LeaseStatus, LockTimeout
 from quorumlog_cli.testing import Inconclusive
+from quorumlog_cli.testing.calls import Call
 from quorumlog_cli.testing.requests import Request
 from quorumlog_cli.testing.search import late, pytest_runs
 from quorumlog_cli.testing.search import search as module
@@ -95,6 +96,27 @@ def test_a_fault_is_not_blamed_for_a_blocked_event_loop(is_stall_enough):
     search, result, cases = searched(errors, fields={"stalls_s": [0, 2]})
     assert cases[3:5] == [None, [0, 3]]
     assert (result.error is None) == ("async with" in search.shortfall()) == is_stall_enough
+
+
+CALLS = [
+    Event(Call("POST", "/", b"", 1, "g", "msg", "01", "action"), {b"": n}, source="call") for n in (1, 2)
+]
+
+
+@pytest.mark.parametrize(
+    ("delay_s", "errors", "omission"),
+    [(0, [1], "before a retry"), (2, [1, 2], "the delay alone fails"), (2, [1], "")],
+)
+def test_a_slow_call_is_blamed_only_if_the_test_withstands_its_delay(delay_s, errors, omission):
+    arguments = {"events": CALLS, "faults": ["slow-call"], "fields": {"delay_s": delay_s}}
+    search, result, _ = searched(dict.fromkeys(errors, KeyError()), **arguments)
+    assert bool(result.error) != bool(omission) and omission in search.summary(names_cases=False)[1]
+
+
+def test_slow_calls_neither_use_up_the_budget_of_the_other_kinds_nor_run_without_one():
+    search, _, cases = searched(events=CALLS, budget_s=3, fields={"delay_s": 1})
+    assert len(cases[2:]) == 4 and not search.shortfall()
+    assert len(searched(events=CALLS, budget_s=0.5, faults=["slow-call"])[2][2:]) == 1
 
 
 def test_a_check_that_needs_the_compacted_history_fails_no_case():

@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import json
+import time
 from contextlib import AsyncExitStack, closing
 from unittest.mock import AsyncMock, Mock
 from urllib.parse import urlsplit
@@ -29,17 +30,23 @@ def saga(compensate=URL, check_back="", **options):
 class Service:
     """An injector, and the calls that get through it."""
 
-    def __init__(self, case=None, transaction=None, **options):
+    def __init__(self, case=None, transaction=None, delay_s=0, **options):
         cluster = Mock(_members=list, _recorder=Mock(start_revision=1))
-        self.injector = Injector(cluster, Mock(), case and Case.parse(case), Options(**options), ())
+        case = case and Case.parse(case)._replace(delay_s=delay_s)
+        self.injector = Injector(cluster, Mock(), case, Options(**options), ())
         self.injector.is_armed = True
         self.injector.transactions.note(transaction.to_wire() if transaction else {})
         self.received = []
+        self.running = self.running_max = 0
 
-    async def call(self, op, gid="g", branch="01", kind="saga"):
+    async def call(self, op, gid="g", branch="01", kind="saga", status=200):
         async def forward():
             self.received.append(op)
-            return Reply(200)
+            self.running += 1
+            self.running_max = max(self.running_max, self.running)
+            await asyncio.sleep(0)
+            self.running -= 1
+            return Reply(status)
 
         return (await self.injector.call(Call("POST", "/pay", b"", 1, gid, kind, branch, op), forward)).status
 
@@ -75,6 +82,45 @@ async def test_an_action_arrives_once_after_its_own_compensation_or_never(kind, 
     await service.injector.end()
     assert service.received == [undo] * 3 + [do] * (kind == "late") + [undo]
     assert not service.injector.fault.remark
+
+
+@pytest.mark.parametrize(("kind", "op"), [("msg", "action"), ("tcc", "confirm"), ("saga", "compensate")])
+async def test_a_slow_call_is_overtaken_and_then_overlaps_with_its_retry(kind, op):
+    service = Service("call:1:slow-call")
+    assert await service.call(op, kind=kind) == 504
+    assert await service.call("other", gid="later") == await service.call("check-back") == 200
+    assert await service.call(op, kind=kind, status=425) == 425 and not service.injector.fault.delay_s
+    assert service.received == ["other", "check-back", op, op] and service.running_max == 2
+    assert await service.call(op, kind=kind) == 200 and service.injector.fault.delay_s
+    await service.injector.end()
+    assert service.received.count(op) == 3
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+async def test_the_control_run_delivers_as_late_but_in_order_and_nothing_after_its_end(
+    monkeypatch, has_ended
+):
+    monkeypatch.setattr(call_faults, "GRACE_S", 0)
+    service, began_s = Service("call:1:slow-call", delay_s=0.02), time.monotonic()
+    assert await service.call("first") == 504
+    await asyncio.sleep(0)
+    calls = [service.call("second", gid="2"), service.call("third", gid="3"), service.call("first")]
+    await asyncio.gather(*calls, *[service.injector.end()] if has_ended else [])
+    await service.injector.end()
+    assert service.received == ([] if has_ended else ["first", "second", "third"])
+    assert service.running_max < 2 and time.monotonic() - began_s >= 0.02
+
+
+async def test_only_a_call_that_its_caller_repeats_unasked_is_slow():
+    service = Service(None, saga(check_back=URL))
+    await service.call("action")
+    await service.call("compensate")
+    for kind, op in ("tcc", "try"), ("tcc", "cancel"), ("xa", "action"), ("xa", "commit"), ("msg", "action"):
+        await service.call(op, gid=kind, kind=kind)
+    await service.injector.end()
+    events = service.injector.events.noted
+    found = cases_at(events, events, size=1, timeout_s=60, kinds=["slow call"])
+    assert [not reason for _, reason in found] == [False, True, False, True, False, True, True]
 
 
 async def test_the_retry_of_a_saga_that_never_gives_up_gets_through_as_the_timeline_shows():
@@ -113,7 +159,7 @@ async def test_an_action_is_held_only_if_a_compensation_can_follow(transaction, 
     await service.injector.end()
     events = service.injector.events.noted
     found = cases_at(events, events, size=3, timeout_s=60, kinds=Options(faults="all", partitions=True).kinds)
-    cases = [case for case, reason in found if not reason]
+    cases = [case for case, reason in found if not reason and case.kind != "slow call"]
     assert [case.kind for case in cases] == [*["lost response"] * len(events), *kinds]
     assert all(Case.parse(str(case)) == case for case in cases)
 

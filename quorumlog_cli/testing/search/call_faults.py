@@ -1,4 +1,4 @@
-"""The faults at a call to a participant: "lost response", "late action" and "lost action".
+"""The faults at a call to a participant: "lost response", "late action", "lost action" and "slow call".
 
 The caller gets the error that a gateway would send. Whatever follows is its own doing: the search forges no
 call, and rolls no transaction back (ADR 0052).
@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import abstractmethod
+from functools import partial
 from http import HTTPStatus
 from typing import Final
 
+from quorumlog._protocol.answers import verdict
 from quorumlog_cli.cluster.temporary import POLL_S
 from quorumlog_cli.testing.calls import Call, Forward, Reply
 from quorumlog_cli.testing.search.cases import ENDED_TOO_SOON, GRACE_S
@@ -126,3 +128,57 @@ class LateAction(LostAction):
             self._timeline.note(f"the held {self._call} arrives")
             await deliver()
         return reply
+
+
+class SlowCall(CallFault):
+    """The call arrives together with its retry. So the two overlap, and other calls have overtaken both."""
+
+    _held: Forward | None = None
+
+    async def _fail(self, forward: Forward) -> Reply:
+        self._held, self._held_at_s = forward, time.monotonic()
+        return self._error(f"the {self._call} is held", HTTPStatus.GATEWAY_TIMEOUT)
+
+    async def _follow_up(self, call: Call, forward: Forward) -> Reply:
+        if not call.repeats(self._call):
+            return await super()._follow_up(call, forward)
+        attempts = [forward]
+        if self._held is not None:
+            self._timeline.note(f"the held {self._call} arrives together with its retry")
+            attempts, self._held = [self._held, forward], None
+        *_, reply = await asyncio.gather(*(attempt() for attempt in attempts))
+        # A service may turn away a duplicate while it is busy with the first. Then another retry follows.
+        if verdict(reply.status, reply.body.decode(errors="replace")) in ("SUCCESS", "FAILURE"):
+            self._is_followed_up, self.omission = True, ""
+            self.delay_s = time.monotonic() - self._held_at_s
+        return reply
+
+
+class CallsInOrder(CallFault):
+    """The control run of a slow call: the same delay, but nothing overtakes or overlaps the call.
+
+    The call is lost, and its retry arrives `GRACE_S` later than the slow call had its result. The other calls
+    follow it, one at a time. A test that fails even so has only waited too briefly.
+    """
+
+    def __init__(self, call: Call, timeline: Timeline, limit_s: float, delay_s: float) -> None:
+        super().__init__(call, timeline, limit_s)
+        self._due_s = time.monotonic() + delay_s + GRACE_S
+        self._is_queue_open = asyncio.Event()
+        self._queue = asyncio.Lock()
+
+    async def call(self, call: Call, forward: Forward) -> Reply:
+        return await (forward() if self._is_over else super().call(call, partial(self._wait, call, forward)))
+
+    async def _fail(self, forward: Forward) -> Reply:
+        return self._error(f"the {self._call} is lost", HTTPStatus.GATEWAY_TIMEOUT)
+
+    async def _wait(self, call: Call, forward: Forward) -> Reply:
+        if call.branch != self._call.branch:
+            await self._is_queue_open.wait()
+        async with self._queue:
+            self._is_queue_open.set()
+            await asyncio.sleep(self._due_s - time.monotonic())
+            if self._is_over:  # the service may belong to the next run by now
+                return self._error(f"the {call} is lost", HTTPStatus.GATEWAY_TIMEOUT)
+            return await forward()

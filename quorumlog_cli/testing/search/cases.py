@@ -19,6 +19,7 @@ Kind: TypeAlias = Literal[
     "lost renewal",
     "late action",
     "lost action",
+    "slow call",
     "expired lease",
     "compacted watch",
     "late request",
@@ -34,6 +35,7 @@ KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 DEFAULT_KINDS: Final[tuple[Kind, ...]] = ("lost response", "lost request", "late request", "isolated leader")
 """The others cause errors that a correct program may pass on, so a test must ask for them."""
 ACTION_KINDS: Final[tuple[Kind, ...]] = ("late action", "lost action")
+CALL_KINDS: Final[tuple[Kind, ...]] = (*ACTION_KINDS, "slow call")
 """A test asks for these by using `participant_url`."""
 KINDS_BY_NAME: Final = {kind.replace(" ", "-"): kind for kind in KINDS if kind != "partition"}
 """What the marker's `faults` selects from. Partitions have an argument of their own."""
@@ -46,6 +48,7 @@ _SOURCES: Final[dict[Kind, tuple[Source, ...]]] = {
     "expired lease": ("renewal",),
     "late action": ("call",),
     "lost action": ("call",),
+    "slow call": ("call",),
     "partition": ("request", "renewal"),
 }
 """The other kinds are injected only at ordinary requests."""
@@ -93,6 +96,8 @@ class Case(NamedTuple):
     kind: Kind
     side: tuple[str, ...] = ()
     """The names of the nodes that a partition cuts off."""
+    delay_s: float = 0.0
+    """If set, this is the control run of a slow call, with that delay."""
 
     @property
     def fault(self) -> str:
@@ -134,7 +139,7 @@ def why_no_case(kind: Kind) -> str:
         case ("watch event",):
             return "no watch had an event"
         case ("call",):
-            return "no action or try went through participant_url()"
+            return f"no {'action or try' if kind in ACTION_KINDS else 'call'} went through participant_url()"
         case ("renewal",):
             return "no lease was renewed"
     return "there was no write" if kind == "abandoned write" else "there was no request"
@@ -176,6 +181,8 @@ def cases_at(
                 reason = _why_not_late(event.lease_ttl_s, timeout_s)
             elif kind in ACTION_KINDS:
                 reason = _why_not_held(kind, event, events)
+            elif kind == "slow call":
+                reason = _why_not_repeated(event)
             elif kind == "partition" and size < 2:
                 reason = "a partition needs two nodes"
             for side in _sides(size, zones) if kind == "partition" else [()]:
@@ -208,6 +215,14 @@ def _why_not_held(kind: Kind, event: Event, events: Sequence[Event]) -> str:
     if step.can_give_up or (kind == "late action" and any(call.compensates(action) for call in calls)):
         return ""
     return "a saga without timeout_to_fail_s or retry_limit never gives up"
+
+
+def _why_not_repeated(event: Event) -> str:
+    call = event.request
+    assert isinstance(call, Call)
+    if call.op == "try" or (call.trans_type, call.op) == ("xa", "action"):
+        return "an initiator does not repeat its call"
+    return "the step has a check-back" if call.op == "action" and event.step.has_check_back else ""
 
 
 def _why_not_late(lease_ttl_s: int | None, timeout_s: float) -> str:

@@ -16,6 +16,8 @@ class Fault(ABC):
     """For the summary: why the fault has had less effect than its name suggests."""
     omission = ""
     """Why a test that passes has not withstood the fault."""
+    delay_s = 0.0
+    """Of a slow call: how much later its caller got a result. 0 if it got none."""
 
     @abstractmethod
     async def run(self) -> None:

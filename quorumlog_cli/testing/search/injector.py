@@ -18,7 +18,7 @@ from quorumlog_cli.testing.cluster import LocalCluster
 from quorumlog_cli.testing.exchanges import Conversation, Exchange, Interceptor
 from quorumlog_cli.testing.requests import OTHER, Request
 from quorumlog_cli.testing.responses import Response
-from quorumlog_cli.testing.search.call_faults import LateAction, LostAction, LostReply
+from quorumlog_cli.testing.search.call_faults import CallsInOrder, LateAction, LostAction, LostReply, SlowCall
 from quorumlog_cli.testing.search.cases import GRACE_S, NO_COMPACTION, Case, Event, is_searched
 from quorumlog_cli.testing.search.events import EVENTS_MAX, Events
 from quorumlog_cli.testing.search.fault import Fault
@@ -199,6 +199,10 @@ class Injector(Interceptor):
         self._announce(case, event)
         if case.kind == "lost response":
             self.fault = LostReply(call, self._timeline, self._limit_s)
+        elif case.delay_s:
+            self.fault = CallsInOrder(call, self._timeline, self._limit_s, case.delay_s)
+        elif case.kind == "slow call":
+            self.fault = SlowCall(call, self._timeline, self._limit_s)
         else:
             kind = LateAction if case.kind == "late action" else LostAction
             hold_s = self._hold_s if self.transactions.step_of(call).can_give_up else 0

@@ -10,7 +10,7 @@ Once one has expired, the request arrives at the worst moment: just after anothe
 If there is none, it arrives `GRACE_S` after the last expiry.
 
 The fault "expired lease" does the same to a renewal, and lets only that lease expire. The store may take a
-second longer than the TTL, by chance, which would hide a bug. So this fault ends the lease when its TTL is over.
+second longer than the TTL, by chance, which would hide a bug. So the fault ends it when its TTL is over.
 """
 
 from __future__ import annotations

@@ -178,6 +178,7 @@ class PytestRuns:
             stalls_s=injector.stalls_s,
             omission=injector.fault.omission if injector.fault else injector.omission,
             remark=injector.fault.remark if injector.fault else "",
+            delay_s=injector.fault.delay_s if injector.fault else 0,
             zones=injector.cluster._zones or (),
             has_transactions=injector.transactions.has_any or bool(proxies),
             unseen_services=injector.transactions.services - proxies,

@@ -12,7 +12,7 @@ from kvstore.checking.describe import shown
 from quorumlog_cli.testing.calls import CALL
 from quorumlog_cli.testing.requests import listed
 from quorumlog_cli.testing.search.cases import (
-    ACTION_KINDS,
+    CALL_KINDS,
     DEFAULT_KINDS,
     ENDED_TOO_SOON,
     KINDS,
@@ -40,6 +40,8 @@ _NOT_REACHED: Final = "the fault did not occur, since the requests differed from
 _AFTER_FAILURE: Final = "an earlier case had failed"
 _STALLED: Final = "`with without_faults()` blocked the event loop, which fails the test even without a fault"
 _UNCHECKABLE: Final = "assert_linearizable needed the history that the fault had compacted"
+_NOT_REPEATED: Final = "the test ended before a retry of the call had a result"
+_SHORT_WAITS: Final = "the delay alone fails the test, with the calls in order and one at a time"
 _REMEDIES: Final = {
     _NO_BUDGET: "raise budget_s, or shorten the test",
     TTL_TOO_LONG: "use leases of a few seconds, or raise timeout_s",
@@ -89,7 +91,7 @@ class Options:
     def kinds(self) -> Sequence[Kind]:
         """The faults to inject, in the order of the search."""
         if self.faults is None:
-            chosen = {*DEFAULT_KINDS, *ACTION_KINDS}
+            chosen = {*DEFAULT_KINDS, *CALL_KINDS}
         else:
             chosen = {
                 KINDS_BY_NAME[name] for name in (KINDS_BY_NAME if self.faults == "all" else self.faults)
@@ -118,6 +120,8 @@ class Run(Generic[Report]):
     """Why the fault could not be injected, or could not take effect."""
     remark: str = ""
     """Why the fault has had less effect than its name suggests."""
+    delay_s: float = 0.0
+    """Of a slow call: how much later its caller got a result. 0 if it got none."""
     zones: Sequence[str] = ()
     has_transactions: bool = False
     """Whether it has used the coordinator or `participant_url`."""
@@ -163,13 +167,19 @@ class Search(Generic[Report]):
             kinds=options.kinds,
             zones=first.zones,
         )
+        # Slow calls have a budget of their own: a strict test must keep passing if its budget fits the rest.
+        slow_calls_s = 0.0
         for turn, case, reason in _in_turns(cases):
+            now_s = time.monotonic()
+            spent_s = slow_calls_s if case.kind == "slow call" else now_s - self._began_s - slow_calls_s
             if not reason and (self.unrepeatable or (self.failures and not keeps_going)):
                 reason = _AFTER_FAILURE
-            elif not reason and turn > 1 and time.monotonic() - self._began_s > options.budget_s:
+            elif not reason and turn > 1 and spent_s > options.budget_s:
                 reason = _NO_BUDGET
             if reason := reason or self._try(case):
                 self._left_out.setdefault(reason, []).append(case)
+            if case.kind == "slow call":
+                slow_calls_s += time.monotonic() - now_s
         return self.failures[0] if self.failures else self.unrepeatable or first
 
     def only(self, case: Case) -> Run[Report]:
@@ -193,7 +203,7 @@ class Search(Generic[Report]):
         """Note the kinds of faults and the requests that get no cases."""
         self._hidden = first.hidden
         for kind in KINDS:
-            if kind in ACTION_KINDS and not first.has_transactions:
+            if kind in CALL_KINDS and not first.has_transactions:
                 continue
             if kind not in self._options.kinds:
                 option = "partitions=True" if kind == "partition" else 'faults="all"'
@@ -213,13 +223,17 @@ class Search(Generic[Report]):
     def _try(self, case: Case) -> str:
         """Run a case. If it fails, check that its fault is the cause. Return why it does not count, or ""."""
         run = self._run(case, ())
+        if case.kind == "slow call" and run.injected_at and (reason := self._slow_call_omission(case, run)):
+            return reason
         if run.error is None and (run.injected_at is None or run.omission):
             return run.omission or _NOT_REACHED
         if case.kind == "compacted watch" and run.injected_at and isinstance(run.error, Inconclusive):
             return _UNCHECKABLE
         if run.error is not None and not self.allows(run):
+            if run.delay_s:  # its control run has passed
+                self.failures.append(run)
             # After a timeout, the run's threads may still be running, and fail a repetition.
-            if run.injected_at is None or (not run.has_timed_out and self._fails_without_fault(())):
+            elif run.injected_at is None or (not run.has_timed_out and self._fails_without_fault(())):
                 self.unrepeatable = run
             elif any(run.stalls_s) and self._fails_without_fault(run.stalls_s):
                 return _STALLED
@@ -227,6 +241,17 @@ class Search(Generic[Report]):
                 self.failures.append(run)
         self._count(run)
         return ""
+
+    def _slow_call_omission(self, case: Case, run: Run[Report]) -> str:
+        """Return why a slow call does not count, or "". It takes a backoff, for which no test has to wait."""
+        if not run.delay_s:
+            return _NOT_REPEATED
+        if run.error is None or self.allows(run):
+            return ""
+        control = self._run(case._replace(delay_s=run.delay_s), ())
+        if control.error is not None:
+            return _SHORT_WAITS
+        return "" if control.injected_at else _NOT_REACHED
 
     def _fails_without_fault(self, stalls_s: Sequence[float]) -> bool:
         return self._run(None, [STALL_FACTOR * each for each in stalls_s]).error is not None

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.testing.search.cases import ACTION_KINDS, DEFAULT_KINDS, KINDS_BY_NAME
+from quorumlog_cli.testing.search.cases import CALL_KINDS, DEFAULT_KINDS, KINDS_BY_NAME
 from tests.support import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.ours]
@@ -103,7 +103,7 @@ def test_one_option_makes_them_failures(run):
     assert outcomes(output)["missed"] == outcomes(output)["stale"] == "FAILED"
 
 
-@pytest.mark.parametrize("kind", sorted({*KINDS_BY_NAME.values()} - {*DEFAULT_KINDS, *ACTION_KINDS}))
+@pytest.mark.parametrize("kind", sorted({*KINDS_BY_NAME.values()} - {*DEFAULT_KINDS, *CALL_KINDS}))
 def test_each_further_fault_finds_a_bug_and_passes_its_fix(run, kind):
     output = run("kinds.py", "-k", kind.replace(" ", "_"), "--quorumlog-strict")
     assert re.search(rf"\[faulty\]\n  {kind} at .*: assert", output) and "1 failed, 1 passed" in output, (
@@ -128,6 +128,18 @@ def test_the_shop_of_the_readme_withstands_an_action_after_its_compensation(run,
     shutil.copy(ROOT / "examples" / "shop.py", tmp_path)
     output = run("readme_shop.py", "-k", "refused", "--quorumlog-case=call:01/action/take:1:late-action")
     assert "1 passed" in output and "1 case ran" in output and "never compensated" not in output, output
+
+
+@pytest.mark.parametrize("bug", ["overtaken", "overlap"])
+def test_a_slow_call_finds_a_bug_and_passes_its_fix(run, bug):
+    output = run("messages.py", "-k", bug, "--quorumlog-strict")
+    assert re.search(r"\[faulty\]\n  slow call at .*: assert", output), output
+    assert "1 failed, 1 passed" in output, output
+
+
+def test_a_slow_call_fails_no_test_whose_waits_are_shorter_than_a_backoff(run):
+    output = run("messages.py", "-k", "short_wait")
+    assert "1 passed" in output and "the delay alone fails the test" in output, output
 
 
 def test_one_option_lists_all_failures_with_their_timelines(run):
