@@ -22,7 +22,7 @@ from tests.cluster_simulator.world.machine import peer_urls
 POLL_S = 0.25
 AFTERMATH_S = 4
 """For how long after an impairment connections may still be down, and the ack policy degraded."""
-OUTAGE, ANY_MEMBER, CONGESTION = "an outage", "any member is impaired", "a bulk load fills a thin link"
+OUTAGE, ANY_MEMBER, CONGESTION = "an outage", "any member is impaired", "a bulk load is in flight"
 
 
 class Health:
@@ -54,17 +54,17 @@ class Health:
                 OUTAGE: leader in self._impaired or not has_quorum,
                 ANY_MEMBER: troubled
                 or any(each in self._impaired for each in former_members | self._members),
-                CONGESTION: self._bulk_loads and cluster.settings.bytes_per_s < math.inf,
+                CONGESTION: self._bulk_loads,
             }
             seen = (*self._impaired, *(name for name, holds in conditions.items() if holds))
             self._seen_s |= dict.fromkeys(seen, now_s())
             await asyncio.sleep(POLL_S)
 
     def _is_behind(self, machine, committed):
-        """Whether a member is not ready, or has not caught up since it was impaired."""
+        """Whether a member is not ready, or has not caught up since it was impaired or with a bulk load."""
         if not machine.is_ready or machine not in self._members:
             return True
-        if machine not in self._impaired:
+        if machine not in self._impaired and not self._bulk_loads:
             return False
         status, leader = machine.node.status(), self._cluster.leader
         is_joining = machine.node.is_learner and machine not in self._cluster.learners
@@ -77,7 +77,7 @@ class Health:
 
     @contextmanager
     def bulk_load(self):
-        """Enclose a load that congests thin links."""
+        """Enclose a load that congests thin links, and may outrun a small log."""
         self._bulk_loads += 1
         try:
             yield

@@ -21,8 +21,8 @@ def _judged(cluster, what, *machines):
         yield
     except ngrpc.AioRpcError as error:
         failure = f"{' or '.join(each.name for each in machines)} has refused {what}: {error.details()}"
-        # Behind a bulk load, replicas may take longer than the policy waits.
-        cluster.health.judge(failure, began_s, machines, is_late="ack policy" in error.details())
+        is_late = "ack policy" in error.details() or "timed out" in error.details()
+        cluster.health.judge(failure, began_s, machines, is_late=is_late)
     else:
         cluster.counts[what] += 1
 
