@@ -8,17 +8,23 @@ from typing import Any
 
 import pytest
 
+from tests.support.servers.kafka import MockKafka
+
 kafka = pytest.importorskip("confluent_kafka")
 QUIET = {"log_level": 0}
 
 
 @pytest.fixture
+def mock() -> Iterator[MockKafka]:
+    with MockKafka() as running:
+        yield running
+
+
+@pytest.fixture
 def broker() -> Iterator[str]:
-    """The address of a broker, which runs as long as its producer."""
-    runs_it = kafka.Producer({"test.mock.num.brokers": "1", "bootstrap.servers": "none", **QUIET})
-    [metadata] = runs_it.list_topics(timeout=60).brokers.values()
-    yield f"{metadata.host}:{metadata.port}"
-    del runs_it
+    """The address of a broker."""
+    with MockKafka() as running:
+        yield running.address
 
 
 def read(broker: str, count: int) -> list[Any]:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import json
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,11 +15,12 @@ import pytest
 from quorumlog import outbox
 from quorumlog.outbox.kafka import Kafka
 from tests.library.outbox.consumer import Consumer
-from tests.library.outbox.kafka_broker import QUIET, broker, kafka, read
+from tests.library.outbox.kafka_broker import QUIET, broker, kafka, mock, read
 from tests.support.outbox_producer import Producer, largest_payload, until
 from tests.support.ports import free_port
+from tests.support.servers.kafka import INIT_PRODUCER_ID, PRODUCE, MockKafka
 
-__all__ = ["broker"]
+__all__ = ["broker", "mock"]
 
 RECORD: Any = SimpleNamespace(id="1", url="kafka://orders", message_key="k", payload="1", trace=None)
 
@@ -60,8 +59,8 @@ async def test_the_effects_of_a_topic(producer: Producer, tmp_path: Path, broker
 async def test_a_broker_that_is_gone(producer: Producer, monkeypatch: pytest.MonkeyPatch) -> None:
     producer.add("kafka://orders", [1])
     async with producer.relay(timeout_s=0.1, kafka={"bootstrap.servers": f"127.0.0.1:{free_port()}"} | QUIET):
-        await until(lambda: producer.status().stuck)
-    assert "kafka://orders: " in producer.status().stuck[0].reason
+        await until(lambda: "Connection refused" in str(producer.status().stuck))
+    assert "kafka://orders: Local: Message timed out. Last error: " in producer.status().stuck[0].reason
     monkeypatch.delenv("QUORUMLOG_KAFKA", raising=False)
     async with producer.relay():
         await until(lambda: "set QUORUMLOG_KAFKA to HOST:PORT" in producer.status().stuck[0].reason)
@@ -118,38 +117,57 @@ async def test_the_largest_message_fills_a_batch_of_the_default_size(
     assert max(sizes) == 1_048_588
 
 
-@pytest.fixture
-def failing_broker() -> Iterator[tuple[str, Any]]:
-    """A broker's address, and a function that fails its next produce request. That needs the C interface."""
-    [path] = Path(kafka.__file__).parent.parent.glob("confluent_kafka.libs/librdkafka*")
-    c, pointer, text = ctypes.CDLL(str(path)), ctypes.c_void_p, ctypes.create_string_buffer(512)
-    c.rd_kafka_conf_new.restype = c.rd_kafka_new.restype = c.rd_kafka_mock_cluster_new.restype = pointer
-    c.rd_kafka_mock_cluster_bootstraps.restype = ctypes.c_char_p
-    settings = pointer(c.rd_kafka_conf_new())
-    c.rd_kafka_conf_set(settings, b"log_level", b"0", text, ctypes.c_size_t(len(text)))
-    client = pointer(c.rd_kafka_new(0, settings, text, ctypes.c_size_t(len(text))))
-    cluster = pointer(c.rd_kafka_mock_cluster_new(client, 1))
-
-    def fail(code: int) -> None:
-        c.rd_kafka_mock_push_request_errors(cluster, ctypes.c_int16(0), ctypes.c_size_t(1), code)
-
-    yield c.rd_kafka_mock_cluster_bootstraps(cluster).decode(), fail
-    c.rd_kafka_mock_cluster_destroy(cluster)
-    c.rd_kafka_destroy(client)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "error", ["OUT_OF_ORDER_SEQUENCE_NUMBER", "CLUSTER_AUTHORIZATION_FAILED", "INVALID_PRODUCER_EPOCH"]
 )
-async def test_the_relay_recovers_from_a_fatal_error(
-    producer: Producer, failing_broker: Any, error: str
-) -> None:
-    broker, fail = failing_broker
-    async with producer.relay(kafka={"bootstrap.servers": broker} | QUIET):
+async def test_the_relay_recovers_from_a_fatal_error(producer: Producer, mock: MockKafka, error: str) -> None:
+    async with producer.relay(kafka={"bootstrap.servers": mock.address} | QUIET):
         producer.add("kafka://orders", [0])
         await until(producer.is_done)
-        fail(getattr(kafka.KafkaError, error))
+        mock.fail(PRODUCE, getattr(kafka.KafkaError, error))
         producer.add("kafka://orders", range(1, 6))
         await until(producer.is_done)
     assert set(producer.states()) == {"sent"}
+
+
+async def test_a_broker_that_gives_no_producer_id(mock: MockKafka) -> None:
+    mock.fail(INIT_PRODUCER_ID, kafka.KafkaError.CLUSTER_AUTHORIZATION_FAILED, times=100)
+    transport = Kafka(
+        {"bootstrap.servers": mock.address, "enable.idempotence": "false"} | QUIET, timeout_s=60
+    )
+    assert (await transport.deliver(RECORD)).verdict == "SUCCESS"
+
+
+@pytest.mark.parametrize("name", ["acks", "request.required.acks"])
+def test_no_setting_weakens_the_acknowledgement(name: str) -> None:
+    settings = Kafka({"acks": 1, "enable.idempotence": False, name: 0}, timeout_s=10)._settings
+    assert [value for each, value in settings.items() if each.endswith("acks")][-1] == "all"
+    assert Kafka("unused", timeout_s=10)._settings["enable.idempotence"] is True
+
+
+@pytest.mark.slow
+async def test_the_reason_is_the_error_that_the_broker_keeps_answering(mock: MockKafka) -> None:
+    mock.fail(PRODUCE, kafka.KafkaError.NOT_ENOUGH_REPLICAS, times=1_000)
+    result = await Kafka({"bootstrap.servers": mock.address} | QUIET, timeout_s=20).deliver(RECORD)
+    assert result.reason == "kafka://orders: Broker: Not enough in-sync replicas"
+
+
+@pytest.mark.slow
+async def test_a_failed_login_is_named_and_also_reaches_the_own_callback(mock: MockKafka) -> None:
+    errors: list[Any] = []
+    login = {"security.protocol": "sasl_plaintext", "sasl.mechanism": "PLAIN", "error_cb": errors.append}
+    login |= {"sasl.username": "shop", "sasl.password": "hunter22"}
+    result = await Kafka({"bootstrap.servers": mock.address} | login | QUIET, timeout_s=3).deliver(RECORD)
+    assert "SASL" in result.reason and "hunter22" not in result.reason and errors
+
+
+@pytest.mark.slow
+async def test_a_missing_topic_is_named_until_it_is_created(producer: Producer, mock: MockKafka) -> None:
+    mock.fail_topic("orders", kafka.KafkaError.UNKNOWN_TOPIC_OR_PART)
+    producer.add("kafka://orders", [1])
+    async with producer.relay(kafka={"bootstrap.servers": mock.address} | QUIET, timeout_s=10):
+        await until(lambda: producer.status().stuck)
+        assert "Unknown topic" in producer.status().stuck[0].reason
+        mock.fail_topic("orders", 0)
+        await until(producer.is_done)

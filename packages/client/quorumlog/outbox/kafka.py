@@ -10,9 +10,11 @@ import asyncio
 import json
 import logging
 import os
+import weakref
 from collections.abc import Mapping
 from typing import Any, Final
 
+from .._protocol.redaction import redact
 from .._protocol.trace_context import trace_fields
 from .destinations import KAFKA_BATCH_BYTES_MAX, KAFKA_ID_HEADER, kafka_batch_bytes
 from .table import AttemptResult, Message
@@ -31,31 +33,38 @@ class Kafka:
     """The transport for `kafka://`. It needs confluent-kafka."""
 
     def __init__(self, settings: str | Mapping[str, Any] | None, timeout_s: float) -> None:
-        fixed = {"enable.idempotence": True, "message.timeout.ms": int(timeout_s * 1000)}
-        # By default, librdkafka refuses records that brokers accept.
-        self._settings = {"message.max.bytes": KAFKA_BATCH_BYTES_MAX, **_parse(settings), **fixed}
-        if "@" in str(self._settings.get("bootstrap.servers")):  # librdkafka would log it
-            raise ValueError("Kafka's addresses must have no password: use the setting sasl.password")
+        defaults = {
+            "enable.idempotence": True,
+            "message.max.bytes": KAFKA_BATCH_BYTES_MAX,  # librdkafka would refuse records that brokers accept
+            # These end before the timeout, so that the delivery report has the broker's error.
+            "topic.metadata.propagation.max.ms": min(int(timeout_s * 500), 30_000),
+            "retries": max(1, min(int(timeout_s / 2), 1_000)),
+        }
+        fixed = {"acks": "all", "message.timeout.ms": int(timeout_s * 1000)}
+        self._settings = client_settings(settings, defaults, fixed)
         self._producer: _Producer | None = None
 
     async def close(self) -> None:
         self._producer = None
 
     async def deliver(self, message: Message) -> AttemptResult:
-        from confluent_kafka import KafkaError, KafkaException, Producer
+        from confluent_kafka import KafkaError, KafkaException
 
         if self._producer is None:
-            self._producer = _Producer(Producer(self._settings, logger=logger))
+            self._producer = _Producer(self._settings)
         producer = self._producer
         try:
             error = await producer.send(message)
         except KafkaException as raised:
             error = raised.args[0]
         if error is None:
+            producer.last_error = ""
             return AttemptResult("SUCCESS")
         if (error.fatal() or error.code() == KafkaError._FATAL) and producer is self._producer:
             self._producer = None  # it would refuse every further record
-        return AttemptResult("", f"{message.url}: {error.str()}")
+        is_vague = error.code() == KafkaError._MSG_TIMED_OUT and producer.last_error
+        detail = f". Last error: {redact(producer.last_error)}" if is_vague else ""
+        return AttemptResult("", f"{message.url}: {error.str()}{detail}")
 
 
 class _Producer:
@@ -65,8 +74,23 @@ class _Producer:
     while nothing is sent or reported.
     """
 
-    def __init__(self, producer: Any) -> None:
-        self._producer = producer
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        from confluent_kafka import KafkaError, Producer
+
+        this = weakref.ref(self)  # a cycle would keep librdkafka's threads alive after the relay has stopped
+
+        def on_error(error: Any) -> None:
+            # "All brokers are down" follows the error that says why.
+            if (producer := this()) and (
+                error.code() != KafkaError._ALL_BROKERS_DOWN or not producer.last_error
+            ):
+                producer.last_error = error.str()
+            if callback := settings.get("error_cb"):
+                callback(error)
+
+        self.last_error = ""
+        """The last error that librdkafka has reported apart from any record, such as a failed login."""
+        self._producer = Producer({**settings, "error_cb": on_error}, logger=logger)
         self._waiting: set[asyncio.Future[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._pause_s = _POLL_S_MIN
@@ -128,11 +152,25 @@ def _headers(message: Message) -> dict[str, str]:
     return headers
 
 
+def client_settings(
+    given: str | Mapping[str, Any] | None, defaults: Mapping[str, Any], fixed: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the settings of a client of librdkafka: the service's override the defaults, but not `fixed`."""
+    own = _parse(given)
+    if "@" in str(own.get("bootstrap.servers")):  # librdkafka would log it
+        raise ValueError("Kafka's addresses must have no password: use the setting sasl.password")
+    # Some settings have two names, and the one that comes last wins.
+    return {**{name: value for name, value in {**defaults, **own}.items() if name not in fixed}, **fixed}
+
+
 def _parse(settings: str | Mapping[str, Any] | None) -> Mapping[str, Any]:
     """Return librdkafka's settings. A string holds the addresses of brokers, or settings as JSON."""
     found = settings or os.environ.get(VARIABLE, "")
     if not found:
         raise ValueError(f"no broker is known: set {VARIABLE} to HOST:PORT,HOST:PORT,...")
-    if isinstance(found, str):
+    if not isinstance(found, str):
+        return found
+    try:
         return json.loads(found) if found.startswith("{") else {"bootstrap.servers": found}
-    return found
+    except ValueError:
+        raise ValueError("Kafka's settings are not valid JSON") from None
