@@ -12,7 +12,8 @@ def add_arguments(subparsers: Any) -> None:
     )
     parser.add_argument("-h", "--help", action="store_true")
     # The choices are for shell completion: argparse does not check them here.
-    parser.add_argument("arguments", nargs=argparse.REMAINDER, choices=["relay", "list", "retry", "drop"])
+    commands = ["relay", "consume", "show", "list", "retry", "drop"]
+    parser.add_argument("arguments", nargs=argparse.REMAINDER, choices=commands)
     parser.set_defaults(run=run)
 
 

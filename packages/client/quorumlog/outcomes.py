@@ -10,7 +10,9 @@ from .databases import AsyncSource, Database, Source, transact, use
 from .values import split_stored
 
 PAGE_MAX: Final = 1_000
-_COLUMNS: Final = "gid, branch_id, op, barrier_id, reason, answer, created_unix_s"
+STORED: Final = "stored"
+"""The `trans_type` and the state of the row with which an `outbox.Consumer` recognizes a duplicate."""
+_COLUMNS: Final = "gid, branch_id, op, barrier_id, reason, answer, created_unix_s, trans_type"
 
 
 class Outcome(NamedTuple):
@@ -23,6 +25,7 @@ class Outcome(NamedTuple):
         barrier_id: Which use of the barrier within the call this is, counted from "01".
         state: "done"; "refused"; or "undone" if its compensation arrived first, so that it will never run. An
             action that was compensated later stays "done", and the compensation has its own outcome.
+            "stored" if an `outbox.Consumer` has received this message: `outbox.find` says what became of it.
         answer: The JSON value that the call returned, or the reason for its refusal.
         unix_s: When it was recorded, in seconds since the Unix epoch.
     """
@@ -92,7 +95,9 @@ def state(op: str, reason: str) -> str:
 
 
 def _outcome(
-    gid: str, branch_id: str, op: str, barrier_id: str, reason: str, answer: str, unix_s: int
+    gid: str, branch_id: str, op: str, barrier_id: str, reason: str, answer: str, unix_s: int, kind: str
 ) -> Outcome:
     value = json.loads(split_stored(answer)[0])
-    return Outcome(gid, branch_id, op, barrier_id, state(op, reason), value, unix_s)
+    return Outcome(
+        gid, branch_id, op, barrier_id, STORED if kind == STORED else state(op, reason), value, unix_s
+    )

@@ -18,6 +18,7 @@ class Request(NamedTuple):
     path: str
     body: str
     headers: dict[str, str]
+    query: dict[str, str]
 
 
 class Endpoints:
@@ -36,7 +37,7 @@ class Endpoints:
     async def serve(self) -> AsyncIterator[Endpoints]:
         async def handle(incoming: web.BaseRequest) -> web.Response:
             body = (await incoming.content.read()).decode()
-            request = Request(incoming.path, body, dict(incoming.headers))
+            request = Request(incoming.path, body, dict(incoming.headers), dict(incoming.query))
             self.requests.append(request)
             if "hang" in incoming.path:
                 await self.release.wait()

@@ -97,3 +97,27 @@ def test_malformed_headers_in_the_environment(
     monkeypatch.setenv("QUORUMLOG_OUTBOX_HEADERS", "Authorization: secret")
     assert run("relay", "a_service:connect") == 2
     assert capsys.readouterr().err == "quorumlog outbox relay: QUORUMLOG_OUTBOX_HEADERS is not valid JSON\n"
+
+
+def test_what_became_of_messages(producer: Producer, capsys: pytest.CaptureFixture[str]) -> None:
+    producer.store(["kafka://a"], key=lambda _: "k", id="m1", state="sent", is_open=0)
+    producer.store(["kafka://a"], key=lambda _: "k", id="m2", failures=12, reason="down\x1b[2J")
+    assert run("show", "a_service:connect", "--key", "k", "--limit", "2") == 0
+    assert capsys.readouterr().out.splitlines() == [
+        "ID  KEY  STATE      ATTEMPTS  REASON",
+        "m1  k    delivered  1         -",
+        "m2  k    waiting    12        down [2J",
+        "next page: --after 2",
+    ]
+    assert run("show", "a_service:connect", "m2", "--json") == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert (shown["next_after"], [each["state"] for each in shown["messages"]]) == (None, ["waiting"])
+    assert run("show", "a_service:connect", "--key", "k", "--after", "2") == 0
+    assert run("show", "a_service:connect", "m3") == 1
+    assert "add --consumer NAME" in capsys.readouterr().err
+    assert run("show", "a_service:connect", "--limit", "0") == 2
+
+
+def test_a_consumer_with_bad_arguments(producer: Producer, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run("consume", "a_service:connect", "orders", "http://a.example", "--name", "n") == 2
+    assert "kafka://TOPIC or rabbitmq://QUEUE" in capsys.readouterr().err

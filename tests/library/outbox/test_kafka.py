@@ -14,6 +14,7 @@ import pytest
 
 from quorumlog import outbox
 from quorumlog.outbox.kafka import Kafka
+from quorumlog.outbox.kafka_reader import KafkaReader
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.kafka_broker import QUIET, broker, kafka, mock, read
 from tests.support.outbox_producer import Producer, largest_payload, until
@@ -171,3 +172,13 @@ async def test_a_missing_topic_is_named_until_it_is_created(producer: Producer, 
         assert "Unknown topic" in producer.status().stuck[0].reason
         mock.fail_topic("orders", 0)
         await until(producer.is_done)
+
+
+@pytest.mark.slow
+async def test_a_consumer_without_a_broker_does_not_flood_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    errors: list[Any] = []
+    settings = {"bootstrap.servers": f"127.0.0.1:{free_port()}", "error_cb": errors.append}
+    reader = KafkaReader(settings, "kafka://orders", "account")
+    async with reader.subscribe():
+        await until(lambda: not reader._poll() and len(errors) >= 6)
+    assert caplog.text.count("Connection refused") == 1

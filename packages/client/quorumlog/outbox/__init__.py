@@ -3,9 +3,11 @@
     outbox.create_table(connect)                              # when the service starts
     outbox.add(connection, url, payload, key="apples")        # in the transaction that changes your data
     with outbox.Relay(connect): ...                           # delivers while the block runs
+    with outbox.Consumer(connect, "kafka://orders", url, name="billing"): ...   # the other end of a broker
 
-Delivery is at least once, and needs no coordinator. `status`, `retry` and `drop` are for operators.
-`WorkflowClient.start_in_transaction` stores the start of a workflow as such a message.
+Delivery is at least once, and needs no coordinator. `find` says what became of a message, and `status`,
+`retry` and `drop` are for operators. `WorkflowClient.start_in_transaction` stores the start of a workflow as
+such a message. A `Consumer` stores what it receives as messages to its own service (`inbox.py`).
 
 The service and its relays share the table `quorumlog_outbox`, which has a row for each message:
 
@@ -19,7 +21,8 @@ The service and its relays share the table `quorumlog_outbox`, which has a row f
                                            sent, and otherwise reversing.
     reversing  a relay                     A relay retries the compensation until it succeeds: reversed.
     sent       a relay                     Nothing. A relay deletes the row later.
-    reversed   a relay                     The same.
+    reversed   a relay, or the handler of  The same.
+               a consumer's reversal
     dropped    an operator                 The same.
 
 Only the oldest pending message of each key is delivered. So the messages of a key stay in order, and one that
@@ -41,8 +44,25 @@ Leases expire by the relays' clocks. Clock skew can only cause an early retry, w
 """
 
 from .admin import Status, Stuck, drop, retry, status
+from .consumer import Consumer
 from .consuming import process_once
+from .queries import MessageInfo, find
 from .relay import Relay
+from .reversals import Reversal
 from .table import add, create_table
 
-__all__ = ["Relay", "Status", "Stuck", "add", "create_table", "drop", "process_once", "retry", "status"]
+__all__ = [
+    "Consumer",
+    "MessageInfo",
+    "Relay",
+    "Reversal",
+    "Status",
+    "Stuck",
+    "add",
+    "create_table",
+    "drop",
+    "find",
+    "process_once",
+    "retry",
+    "status",
+]

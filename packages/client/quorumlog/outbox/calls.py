@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Final
 
 from .._protocol.answers import verdict
@@ -14,9 +15,12 @@ from ..io import LoopIo
 from ..nodes import message_of
 from .credentials import Credentials
 from .fairness import DELIVERIES_MAX
+from .reversals import describe, reversal_parameters
 from .table import ASKING, REVERSING, AttemptResult, Message
 
 _JSON: Final = {"Content-Type": "application/json"}
+
+logger = logging.getLogger("quorumlog.outbox")
 
 
 class Calls:
@@ -33,6 +37,8 @@ class Calls:
     async def deliver(self, message: Message) -> AttemptResult:
         method, url, branch_id, op = _call(message)
         params = {"gid": message.id, "trans_type": "msg", "branch_id": branch_id, "op": op}
+        if message.state == REVERSING:
+            params |= reversal_parameters(message.metadata)
         body = "" if method == "GET" else message.payload
         signature = signature_headers(self._credentials.signing_keys, method, url, params, body.encode())
         headers = with_trace(self._credentials.headers_for(url), message.trace)
@@ -45,11 +51,15 @@ class Calls:
             body=body,
         )
         result = verdict(reply.status, reply.text)
+        if result == "SUCCESS" and message.state == REVERSING:
+            reason = describe(message.metadata)
+            logger.info("message %s was reversed: %s", message.id, reason)
+            return AttemptResult(result, reason)
         if result == "SUCCESS":
             return AttemptResult(result)
         status = f"HTTP {reply.status}: " if reply.status else ""
         text = redact(message_of(reply), secrets_of(self._credentials.headers_for(url), [url]))
-        return AttemptResult(result, f"{redact_url(url)}: {status}{text}", reply.was_sent)
+        return AttemptResult(result, f"{redact_url(url)}: {status}{text}", reply.was_sent, refusal=text)
 
 
 def _call(message: Message) -> tuple[str, str, str, str]:

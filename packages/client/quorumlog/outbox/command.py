@@ -1,4 +1,4 @@
-"""The commands `quorumlog outbox ...`: run a relay, list pending messages, and retry or drop them.
+"""The commands `quorumlog outbox ...`: run a relay or a consumer, look messages up, and retry or drop them.
 
 They also work without the server, as `python -m quorumlog outbox ...`, so they import nothing from its
 command line.
@@ -20,10 +20,13 @@ from typing import Any, TypeAlias
 
 from ..databases import Source, load_source
 from .admin import drop, retry, status
+from .consumer import Consumer
+from .queries import MessageInfo, find
 from .relay import Relay
+from .table import FAILURES_MAX
 
-Command: TypeAlias = Callable[[argparse.Namespace, Source], "list[str] | None"]
-"""Runs a command. Returns the ids that it was given, but that belong to no pending message."""
+Command: TypeAlias = Callable[[argparse.Namespace, Source], "str | None"]
+"""Runs a command. Returns a complaint if it was given an id or a key that it could not find."""
 
 _EXAMPLES = """\
 SOURCE is MODULE:NAME, what your service passes to the library to open its database, such as shop:connect.
@@ -31,17 +34,19 @@ SOURCE is MODULE:NAME, what your service passes to the library to open its datab
 examples:
   PROGRAM relay shop:connect      deliver messages until interrupted
   PROGRAM list shop:connect       how many wait, and which keys are stuck, and why
+  PROGRAM show shop:connect ID    what became of a message
   PROGRAM drop shop:connect ID    abandon a message, which unblocks the next one of its key
+  PROGRAM consume account:connect kafka://orders http://127.0.0.1:8091/pay --name account
 
-A relay takes its settings from the environment: QUORUMLOG_COORDINATOR, QUORUMLOG_KAFKA and QUORUMLOG_RABBITMQ
-name the brokers, and QUORUMLOG_OUTBOX_HEADERS has headers for consumers: {"URL": {"NAME": "VALUE"}}.
-QUORUMLOG_SIGNING_SECRET signs its HTTP calls. Starts of workflows, and messages to them or to topics, go to
+Relays and consumers take their settings from the environment: QUORUMLOG_COORDINATOR, QUORUMLOG_KAFKA and
+QUORUMLOG_RABBITMQ name the brokers, and QUORUMLOG_OUTBOX_HEADERS has headers: {"URL": {"NAME": "VALUE"}}.
+QUORUMLOG_SIGNING_SECRET signs their HTTP calls. Starts of workflows, and messages to them or to topics, go to
 the coordinator, with QUORUMLOG_COORDINATOR_TOKEN, QUORUMLOG_CACERT, QUORUMLOG_CERT and QUORUMLOG_KEY.
 """
 
 
 class _BadSetting(Exception):
-    """An environment variable is malformed."""
+    """An argument or an environment variable is invalid, or a broker's client is not installed."""
 
 
 def main(arguments: Sequence[str], program: str) -> int:
@@ -53,14 +58,14 @@ def main(arguments: Sequence[str], program: str) -> int:
     except (ImportError, AttributeError, TypeError, ValueError) as error:
         return _complain(command, f"{args.source}: {error}", 2)
     try:
-        not_pending = args.run(args, source)
+        complaint = args.run(args, source)
     except _BadSetting as error:
         return _complain(command, str(error), 2)
     except KeyboardInterrupt:
         return 130
     except Exception as error:  # of any driver
         return _complain(command, f"database error: {str(error) or type(error).__name__}", 1)
-    return _complain(command, f"no pending message: {', '.join(not_pending)}", 1) if not_pending else 0
+    return _complain(command, complaint, 1) if complaint else 0
 
 
 def build_parser(program: str) -> argparse.ArgumentParser:
@@ -79,6 +84,9 @@ def build_parser(program: str) -> argparse.ArgumentParser:
         return added
 
     command("relay", _relay, "deliver messages until interrupted")
+    text = "deliver the messages of a Kafka topic or a RabbitMQ queue to a service, until interrupted"
+    _add_consume_arguments(command("consume", _consume, text))
+    _add_show_arguments(command("show", _show, "show what became of a message, of those of a key, or of all"))
     listing = command("list", _list, "show how many messages wait, and which keys are stuck, and why")
     listing.add_argument("--json", action="store_true", help="print JSON, for monitors")
     for name, decide, text in (
@@ -90,16 +98,49 @@ def build_parser(program: str) -> argparse.ArgumentParser:
     return parser
 
 
+def _add_consume_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("broker", metavar="FROM", help="kafka://TOPIC or rabbitmq://QUEUE")
+    add("url", metavar="URL", help="the participant that processes a message")
+    add("--name", required=True, help="the consumer's permanent name, and by default its group in Kafka")
+    add("--reverse", default="", metavar="URL", help="the producer's compensation (default: retry forever)")
+    add("--check-back", default="", metavar="URL", help="the participant's check-back, needed with --reverse")
+    text = f"failed attempts before a message is reversed (default: {FAILURES_MAX})"
+    add("--failures-max", type=int, default=FAILURES_MAX, metavar="N", help=text)
+
+
+def _add_show_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("id", metavar="ID", nargs="?", help="the id of a message")
+    add("--key", help="show the messages with this key")
+    add("--consumer", default="", metavar="NAME", help="look for the id or key in what this one has received")
+    add("--after", type=int, default=0, metavar="NUMBER", help="the last number of the previous page")
+    add("--limit", type=int, default=100, metavar="N", help="the page size, up to 1000 (default: 100)")
+    add("--json", action="store_true", help="print JSON")
+
+
 def _complain(command: str, text: str, exit_status: int) -> int:
-    line = " ".join("".join(each if each.isprintable() else " " for each in text).split())
-    sys.stderr.write(f"{command}: {line}\n")
+    sys.stderr.write(f"{command}: {_one_line(text)}\n")
     return exit_status
 
 
+def _one_line(text: str) -> str:
+    return " ".join("".join(each if each.isprintable() else " " for each in text).split())
+
+
 def _relay(args: argparse.Namespace, source: Source) -> None:
+    _serve(partial(Relay, source))
+
+
+def _consume(args: argparse.Namespace, source: Source) -> None:
+    options = {name: getattr(args, name) for name in ("name", "reverse", "check_back", "failures_max")}
+    _serve(partial(Consumer, source, args.broker, args.url, **options))
+
+
+def _serve(new_relay: Callable[[], Relay]) -> None:
     try:
-        relay = Relay(source)
-    except ValueError as error:
+        relay = new_relay()
+    except (ImportError, ValueError) as error:
         raise _BadSetting(error) from None
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.INFO)
 
@@ -129,8 +170,39 @@ def _list(args: argparse.Namespace, source: Source) -> None:
         )
 
 
-def _decide(decide: Callable[[Source, str], Any], args: argparse.Namespace, source: Source) -> list[str]:
-    return [each for each in args.ids if not _finish(decide(source, each))]
+def _show(args: argparse.Namespace, source: Source) -> str | None:
+    options = {name: getattr(args, name) for name in ("key", "consumer", "after", "limit")}
+    try:
+        found: list[MessageInfo] = _finish(find(source, args.id, **options))
+    except ValueError as error:
+        raise _BadSetting(error) from None
+    after = found[-1].number if len(found) == args.limit else None
+    if args.json:
+        messages = [each._asdict() for each in found]
+        sys.stdout.write(json.dumps({"messages": messages, "next_after": after}) + "\n")
+    elif found:
+        sys.stdout.write(_table(found) + (f"next page: --after {after}\n" if after else ""))
+    elif args.after or (args.id is None and args.key is None):
+        sys.stdout.write("no messages\n")
+    if found or args.after or (args.id is None and args.key is None):
+        return None
+    advice = "" if args.consumer else " For one that a consumer has received, add --consumer NAME."
+    return f"no such message. Finished ones are kept for a week by default.{advice}"
+
+
+def _table(messages: Sequence[MessageInfo]) -> str:
+    rows = [["ID", "KEY", "STATE", "ATTEMPTS", "REASON"]]
+    for each in messages:
+        reason = ": ".join(filter(None, (each.cause, each.reason)))
+        cells = (each.id, each.key, each.state, str(each.attempts), reason)
+        rows.append([_one_line(cell) or "-" for cell in cells])
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "".join("  ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows)
+
+
+def _decide(decide: Callable[[Source, str], Any], args: argparse.Namespace, source: Source) -> str | None:
+    not_pending = [each for each in args.ids if not _finish(decide(source, each))]
+    return f"no pending message: {', '.join(not_pending)}" if not_pending else None
 
 
 def _finish(result: Any) -> Any:

@@ -5,6 +5,7 @@ topic         topics.py     through the coordinator, to all subscribers
 workflow      workflows.py  to the coordinator, which starts a workflow or sends it a message
 kafka         kafka.py
 rabbitmq      rabbitmq.py
+unreadable    inbox.py      nowhere: a consumer has received it, and it waits for an operator
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from ..tls import TlsFiles
 from ..tracing import resume_trace
 from .calls import Calls
 from .credentials import Credentials
+from .inbox import UNREADABLE, Unreadable
 from .kafka import Kafka
 from .rabbitmq import RabbitMq
 from .table import AttemptResult, Message, Result
@@ -87,6 +89,8 @@ class Delivery:
             return Kafka(self._brokers.kafka, self._timeout_s)
         if scheme == "rabbitmq":
             return RabbitMq(self._brokers.rabbitmq, self._timeout_s)
+        if scheme == UNREADABLE:
+            return Unreadable()
         return Calls(self._timeout_s, self._credentials)
 
 

@@ -20,6 +20,7 @@ TOPIC_REQUEST_BYTES_MAX: Final = 1 << 20
 KAFKA_BATCH_BYTES_MAX: Final = 1_048_588
 """The default of a Kafka broker's `message.max.bytes`, which limits a record batch."""
 KAFKA_ID_HEADER: Final = "message-id"
+RABBITMQ_KEY_HEADER: Final = "message-key"
 
 _KAFKA_BATCH_HEADER_BYTES: Final = 61
 _KAFKA_TOPIC: Final = re.compile(r"(?!\.\.?$)[a-zA-Z0-9._-]{1,249}")

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from .._protocol.backoff import backoff_s
 from ..databases import Database
 from .fairness import Candidate
+from .reversals import FAILED, REFUSED, reversal_metadata
 from .table import (
     ASKING,
     FINAL_STATES,
@@ -18,10 +19,11 @@ from .table import (
     Message,
     markers,
     now_ms,
+    printable,
+    with_metadata,
 )
 
 BACKOFF_S_MAX: Final = 300.0
-REASON_CHARACTERS_MAX: Final = 300
 REMOVE_ROWS: Final = 500
 """Rows to delete per transaction, so that services do not wait long for its locks."""
 
@@ -80,7 +82,8 @@ async def record_results(
         alike.setdefault(_record(message, result, now, keep_s), []).append(message)
     for record, messages in alike.items():
         numbers, leases = [each.number for each in messages], {each.lease for each in messages}
-        await _update(database, numbers, record._asdict(), f"AND lease IN ({markers(leases)})", *leases)
+        columns = {name: value for name, value in record._asdict().items() if value is not None}
+        await _update(database, numbers, columns, f"AND lease IN ({markers(leases)})", *leases)
 
 
 class _Record(NamedTuple):
@@ -92,19 +95,26 @@ class _Record(NamedTuple):
     may_have_arrived: int
     reason: str
     due_unix_ms: int
+    check_back: str | None = None
+    """None leaves it as it is."""
     lease: str = ""
 
 
 def _record(message: Message, result: AttemptResult, now: int, keep_s: float) -> _Record:
     state = next_state(message, result)
     may_have_arrived = int(message.may_have_arrived or result.was_sent)
+    reason = printable(result.reason)
     if state in FINAL_STATES:
-        return _Record(state, 0, 0, may_have_arrived, "", now + int(keep_s * 1000))
-    failures, delay_s = 0, 0.0
+        failures = message.failures if message.state == WAITING else 0
+        return _Record(state, 0, failures, may_have_arrived, reason, now + int(keep_s * 1000))
+    failures, delay_s, check_back = 0, 0.0, None
     if state == message.state:
         failures = message.failures + (result.verdict != "ONGOING")
         delay_s = backoff_s(failures, first_s=1, max_s=BACKOFF_S_MAX)
-    return _Record(state, 1, failures, may_have_arrived, _printable(result.reason), now + int(delay_s * 1000))
+    elif message.state == WAITING:  # the next attempts overwrite `failures` and `reason`
+        cause, text = (REFUSED, result.refusal) if result.verdict == "FAILURE" else (FAILED, result.reason)
+        check_back = with_metadata(message.check_back, reversal_metadata(cause, text, message.failures + 1))
+    return _Record(state, 1, failures, may_have_arrived, reason, now + int(delay_s * 1000), check_back)
 
 
 async def remove_expired(database: Database) -> int:
@@ -145,8 +155,3 @@ async def _update(
         f" WHERE number IN ({markers(numbers)}) {condition}",
         *(*columns.values(), *numbers, *values),
     )
-
-
-def _printable(text: str) -> str:
-    """Truncate and clean `text`, so that any database can store it and any terminal can show it."""
-    return "".join(each if each.isprintable() else " " for each in text[:REASON_CHARACTERS_MAX])

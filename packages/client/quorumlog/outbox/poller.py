@@ -31,7 +31,7 @@ from ..databases.errors import RowExists
 from . import leases
 from .fairness import Candidate, FairQueue
 from .scanner import Scanner
-from .table import AttemptResult, Message, Result
+from .table import AttemptResult, Message, Result, in_ascii
 
 LEASE_MARGIN_S: Final = 20.0
 """How much longer than an attempt a lease lasts: the time to write the result, even to a busy database."""
@@ -176,7 +176,7 @@ async def _transact(database: Database, body: Callable[[Database], Awaitable[Res
 
 
 def _in_ascii(result: AttemptResult) -> AttemptResult:
-    return result._replace(reason=result.reason.encode("ascii", "backslashreplace").decode())
+    return result._replace(reason=in_ascii(result.reason))
 
 
 def _log_row(number: int, problem: str, error: Exception) -> None:

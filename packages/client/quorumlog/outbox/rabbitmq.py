@@ -1,7 +1,8 @@
 """Delivers messages to RabbitMQ: `rabbitmq://QUEUE`, or `rabbitmq://EXCHANGE/ROUTING-KEY`.
 
 A message counts as delivered once the broker has routed and confirmed it. It may be duplicated if a
-confirmation is lost or a relay crashes. Consumers deduplicate by the property `message_id`.
+confirmation is lost or a relay crashes. Consumers deduplicate by the property `message_id`, and find
+the key of a message in the header `message-key`.
 
 Each publish has a channel to itself, because the broker closes a channel after an error. A connection is
 replaced when it has failed or a publish has timed out on it, unless the broker has said that it blocks it.
@@ -16,7 +17,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from .._protocol.trace_context import trace_fields
-from .destinations import EXCHANGE, exchange_and_key
+from .destinations import EXCHANGE, RABBITMQ_KEY_HEADER, exchange_and_key
 from .table import AttemptResult, Message
 
 VARIABLE: Final = "QUORUMLOG_RABBITMQ"
@@ -40,7 +41,7 @@ class RabbitMq:
     """The transport for `rabbitmq://`. It needs aio-pika."""
 
     def __init__(self, url: str | None, timeout_s: float) -> None:
-        self._url = _checked(url or os.environ.get(VARIABLE, ""))
+        self._url = broker_url(url)
         self._timeout_s = timeout_s
         self._connection: _Connection | None = None
         self._closing: set[asyncio.Task[None]] = set()
@@ -161,10 +162,11 @@ class _Connection:
         from aio_pika import DeliveryMode, exceptions
         from aio_pika import Message as Record
 
+        key = {} if message.message_key == message.id else {RABBITMQ_KEY_HEADER: message.message_key}
         record = Record(
             message.payload.encode(),
             message_id=message.id,
-            headers={**trace_fields(message.trace)},
+            headers={**key, **trace_fields(message.trace)},
             content_type="application/json",
             delivery_mode=DeliveryMode.PERSISTENT,
         )
@@ -216,8 +218,9 @@ def _retrieve_exception(task: asyncio.Task[Any]) -> None:
         task.exception()
 
 
-def _checked(url: str) -> str:
+def broker_url(given: str | None) -> str:
     """Return the broker's URL if it is well-formed. Errors about a malformed one would quote its password."""
+    url = given or os.environ.get(VARIABLE, "")
     if not url:
         raise ValueError(f"no broker is known: set {VARIABLE} to amqp://USER:PASSWORD@HOST/")
     with suppress(ValueError):

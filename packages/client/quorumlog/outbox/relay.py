@@ -5,21 +5,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final, Self
 
 from .._protocol.redaction import redact
 from .._protocol.signing import Secrets
-from ..databases import Source, check_source, use
+from ..databases import Database, Source, check_source, use
 from ..io import DaemonThread, LoopIo
 from ..loops import start_loop
 from ..tls import ClientTls, File, TlsFiles
 from .credentials import Credentials, Headers
 from .delivery import Brokers, Delivery
 from .poller import Poller
-from .table import KEEP_S, AttemptResult, Message
+from .table import KEEP_S, AttemptResult, Message, Result
 
 STOP_MARGIN_S: Final = 5.0
 """How much longer than an attempt a stopping relay waits, so that it can record the last results."""
@@ -146,16 +146,15 @@ class Relay:
         try:
             while True:
                 try:
-                    poll = partial(self._poll, poller, claims=not stopping.done())
-                    claimed: list[Message] = await LoopIo().call(poll, thread)
+                    poll = partial(poller.poll, claims=not stopping.done())
+                    claimed = await self._use_database(poll, thread)
                     pause_s, self._last_error = poller.pause_s(), ""
                 except Exception as error:  # the results are written later, or their leases expire
                     claimed, pause_s = [], self._poll_s
                     self._log_error(error)
                 running |= {asyncio.create_task(delivery.deliver(each)): each for each in claimed}
                 if not stopping.done():
-                    awaited = [stopping, *running]
-                    await asyncio.wait(awaited, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
+                    await self._pause(pause_s, stopping, running)
                 elif running:
                     await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
                 else:
@@ -166,13 +165,26 @@ class Relay:
             for task in running:
                 task.cancel()
 
-    def _poll(self, poller: Poller, *, claims: bool) -> Any:
-        """Return the claimed messages, or a coroutine if the database is asynchronous."""
-        try:
-            return use(self._connect, partial(poller.poll, claims=claims))
-        finally:
-            if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
-                sys.modules["django.db"].close_old_connections()  # this thread's, as after each request
+    async def _pause(
+        self, pause_s: float, stopping: asyncio.Task[Any], running: Collection[asyncio.Task[Any]]
+    ) -> None:
+        """Wait until it is time for the next poll."""
+        await asyncio.wait([stopping, *running], timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
+
+    async def _use_database(
+        self, body: Callable[[Database], Coroutine[Any, Any, Result]], thread: DaemonThread
+    ) -> Result:
+        """Run `body` on a connection: in the thread, or on this loop if the database is asynchronous."""
+
+        def call() -> Any:
+            try:
+                return use(self._connect, body)
+            finally:
+                if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
+                    sys.modules["django.db"].close_old_connections()  # this thread's, as after each request
+
+        result: Result = await LoopIo().call(call, thread)
+        return result
 
     def _log_error(self, error: Exception) -> None:
         problem = f"{type(error).__name__}: {redact(str(error).partition(chr(10))[0])}"

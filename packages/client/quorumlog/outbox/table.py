@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar, overload
 from urllib.parse import parse_qsl, urlencode
 
@@ -30,9 +30,12 @@ ASKING: Final = "asking"
 REVERSING: Final = "reversing"
 FINAL_STATES: Final = ("sent", "reversed", "dropped")
 
-_TRACE: Final = "#trace:"
-"""The trace context of a message is a URL fragment at the end of its column `check_back`, which may otherwise
-be empty. So existing tables need no migration, and older relays ignore it: a fragment is never sent."""
+REASON_CHARACTERS_MAX: Final = 300
+
+_METADATA: Final = "#trace:"
+"""The metadata of a message, such as its trace context and why it is reversed, is a URL fragment at the end
+of its column `check_back`, which may otherwise be empty. So existing tables need no migration. Older relays
+never write that column, and ignore the fields that they do not know."""
 
 
 class Message(NamedTuple):
@@ -60,10 +63,13 @@ class Message(NamedTuple):
         return self.check_back.partition("#")[0]
 
     @property
+    def metadata(self) -> dict[str, str]:
+        return metadata_in(self.check_back)
+
+    @property
     def trace(self) -> TraceContext | None:
         """The trace context in which it was added."""
-        _, found, fields = self.check_back.rpartition(_TRACE)
-        return read_trace(dict(parse_qsl(fields))) if found else None
+        return read_trace(self.metadata)
 
 
 class AttemptResult(NamedTuple):
@@ -73,6 +79,8 @@ class AttemptResult(NamedTuple):
     """SUCCESS, FAILURE (refused), ONGOING, or anything else for an unknown result (`answers.verdict`)."""
     reason: str = ""
     was_sent: bool = True
+    refusal: str = ""
+    """The consumer's own text, if it has refused."""
 
 
 @overload
@@ -140,7 +148,8 @@ def add(
             default, the message is unordered.
         reverse: The URL of a compensation for what you commit now. It gets the payload if the consumer
             refuses, or after `failures_max` failures if the message was not processed. Only for HTTP
-            consumers. By default there is none, and the message is retried forever.
+            consumers: behind Kafka or RabbitMQ, the `Consumer` names it. By default there is none, and the
+            message is retried forever.
         check_back: The consumer's URL that says whether it processed the message. Required with `reverse`,
             and not allowed without it.
         failures_max: Failed attempts before a message with `reverse` is given up. Defaults to 10, which take
@@ -150,9 +159,7 @@ def add(
         ValueError: An argument is invalid, the broker's defaults would refuse the name or the size, or
             `connection` is in autocommit mode. Nothing was stored.
     """
-    _check_urls(url, reverse, check_back)
-    if failures_max < 1:
-        raise ValueError("failures_max must be at least 1")
+    check_options(url, reverse, check_back, failures_max)
     return store(connection, url, to_payload(payload), key, reverse, check_back, failures_max)
 
 
@@ -169,25 +176,28 @@ def store(
     gid = new_gid()
     message_key = gid if key in ("", None) else check_name("key", str(key), 128)
     check_size(url, gid, message_key, content)
-    if trace := current_trace():
-        check_back += _TRACE + urlencode(trace_fields(trace))
     columns: dict[str, str | int] = {
         "id": gid,
         "message_key": message_key,
         "url": url,
         "payload": content,
-        "check_back": check_back,
+        "check_back": with_metadata(check_back, trace_fields(current_trace())),
         "reverse_url": reverse,
         "failures_max": failures_max,
     }
-    added: str | Awaitable[str] = join(connection, lambda database: _insert(database, columns))
+
+    async def insert_it(database: Database) -> str:
+        await insert(database, [columns])
+        return gid
+
+    added: str | Awaitable[str] = join(connection, insert_it)
     return added
 
 
-async def _insert(database: Database, columns: dict[str, str | int]) -> str:
-    """Insert a message that is due at once, and return its id."""
+async def insert(database: Database, messages: Sequence[Mapping[str, str | int]]) -> None:
+    """Insert messages in this order, with one statement. By default they are due at once."""
     now = now_ms()
-    row = columns | {
+    defaults: dict[str, str | int] = {
         "state": WAITING,
         "is_open": 1,
         "failures": 0,
@@ -197,25 +207,62 @@ async def _insert(database: Database, columns: dict[str, str | int]) -> str:
         "due_unix_ms": now,
         "created_unix_ms": now,
     }
-    await database.execute(
-        f"INSERT INTO quorumlog_outbox ({', '.join(row)}) VALUES ({markers(row)})",  # noqa: S608
-        *row.values(),
-    )
-    return str(row["id"])
+    await insert_rows(database, OUTBOX.name, [{**defaults, **each} for each in messages])
 
 
-def _check_urls(url: str, reverse: str, check_back: str) -> None:
-    """Raise ValueError unless these are valid URLs for one message."""
+async def insert_rows(database: Database, table: str, rows: Sequence[Mapping[str, str | int]]) -> None:
+    """Insert rows that have the same columns, with one statement."""
+    if rows:
+        names = list(rows[0])
+        values = ", ".join([f"({markers(names)})"] * len(rows))
+        await database.execute(
+            f"INSERT INTO {table} ({', '.join(names)}) VALUES {values}",  # noqa: S608 - names and markers
+            *(row[name] for row in rows for name in names),
+        )
+
+
+def check_options(url: str, reverse: str, check_back: str, failures_max: int) -> None:
+    """Raise ValueError unless these arguments of `add` are valid together."""
     for each in filter(None, (check_back, reverse)):
         split_url(each)
         check_url(each)
     check_url(url)
     if reverse and (scheme := url.partition("://")[0]) in BROKERS:
-        raise ValueError(f"a consumer of {scheme}:// cannot refuse it: leave reverse out")
+        if scheme == "topic":
+            raise ValueError("a consumer of topic:// cannot refuse it: leave reverse out")
+        raise ValueError(
+            f"a message to {scheme}:// carries no URL to call: leave reverse out, and pass it to the"
+            " outbox.Consumer of the service that receives the message"
+        )
     if bool(reverse) != bool(check_back):
         raise ValueError(
             "reverse and check_back need each other, so that no processed message is compensated"
         )
+    if failures_max < 1:
+        raise ValueError("failures_max must be at least 1")
+
+
+def metadata_in(check_back: str) -> dict[str, str]:
+    """Return the metadata in a value of the column `check_back`."""
+    _, found, fields = check_back.rpartition(_METADATA)
+    return dict(parse_qsl(fields)) if found else {}
+
+
+def with_metadata(check_back: str, fields: Mapping[str, str]) -> str:
+    """Return a value of the column `check_back`, with these fields added to its metadata."""
+    if not fields:
+        return check_back
+    return check_back.partition(_METADATA)[0] + _METADATA + urlencode(metadata_in(check_back) | dict(fields))
+
+
+def printable(reason: str) -> str:
+    """Truncate and clean a reason, so that any database can store it and any terminal can show it."""
+    return "".join(each if each.isprintable() else " " for each in reason[:REASON_CHARACTERS_MAX])
+
+
+def in_ascii(reason: str) -> str:
+    """Escape a reason for a database whose encoding lacks some of its characters."""
+    return reason.encode("ascii", "backslashreplace").decode()
 
 
 def now_ms() -> int:

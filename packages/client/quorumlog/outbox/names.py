@@ -1,0 +1,43 @@
+"""The ids and keys of received messages: `ID@CONSUMER` and `KEY@CONSUMER`.
+
+Several consumers may share a table with each other, and with the producer. With the suffix, each processes a
+message behind its own barrier, and a key that is stuck for one blocks no other.
+"""
+
+from __future__ import annotations
+
+import re
+import string
+from hashlib import sha256
+from typing import Final
+from urllib.parse import quote, unquote
+
+_CHARACTERS_MAX: Final = 128
+"""The size of the columns."""
+_CONSUMER: Final = re.compile(r"[a-zA-Z0-9._:/-]{1,63}")
+"""That leaves room for a digest before it."""
+_UNESCAPED: Final = string.punctuation.replace("%", "")
+
+
+def check_consumer(name: str) -> str:
+    """Return the name of a consumer if it is valid, or raise ValueError."""
+    if not _CONSUMER.fullmatch(name):
+        raise ValueError("the name of a consumer must have 1 to 63 ASCII letters, digits and . _ : / -")
+    return name
+
+
+def as_name(value: bytes, characters_max: int = _CHARACTERS_MAX) -> str:
+    """Return any id or key in a form that every database can store: percent-encoded, or else its digest."""
+    encoded = quote(value, _UNESCAPED)
+    return encoded if len(encoded) <= characters_max else sha256(value).hexdigest()
+
+
+def with_consumer(value: bytes, consumer: str) -> str:
+    """Return the id or the key of the row in which a consumer stores a message."""
+    return f"{as_name(value, _CHARACTERS_MAX - len(consumer) - 1)}@{consumer}"
+
+
+def without_consumer(name: str) -> str:
+    """Return the id or the key that the producer gave a received message, or its digest if that is long."""
+    value, found, _ = name.rpartition("@")
+    return unquote(value) if found else name

@@ -1,0 +1,183 @@
+"""Says what became of messages. Each query reads only its own rows, through one of the table's indexes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Any, Final, NamedTuple, overload
+
+from .._protocol.redaction import redact, redact_url
+from ..barrier import check_name
+from ..databases import AsyncSource, Database, Source, transact, use
+from ..outcomes import PAGE_MAX
+from .names import check_consumer, with_consumer, without_consumer
+from .reversals import UNKNOWN
+from .table import ASKING, REVERSING, metadata_in
+
+_PROCESSING_URLS: Final = ("http://", "https://", "topic://")
+"""These answer when the work is done. All others answer when they have stored the message."""
+
+
+class MessageInfo(NamedTuple):
+    """What an outbox table knows about one message.
+
+    Attributes:
+        number: Its position in the table. Pass the last one as `after` to get the next page.
+        id: Its id, for `retry` and `drop`. That is `ID@CONSUMER` for a message that a `Consumer` received.
+        key: Its ordering key, or "".
+        consumer: The name of the `Consumer` that received it, or "" for a message that this service added.
+        url: Its destination, with the values of its query masked.
+        state: "waiting"; "delivered" to a broker or to the cluster, which does not mean that it was
+            processed; "processed"; "asking" whether it was processed; "reversing"; "reversed"; or "dropped".
+        attempts: The attempts to deliver it whose result was recorded.
+        cause: Why it is being reversed, or was: "refused", "failed" or "unknown". Otherwise "".
+        reason: The consumer's text for a refusal, or else the last error. "" after a success.
+        created_unix_s: When it was stored, in seconds since the Unix epoch.
+    """
+
+    number: int
+    id: str
+    key: str
+    consumer: str
+    url: str
+    state: str
+    attempts: int
+    cause: str
+    reason: str
+    created_unix_s: float
+
+
+class _Row(NamedTuple):
+    """The fields are columns of the table."""
+
+    number: int
+    id: str
+    message_key: str
+    url: str
+    check_back: str
+    state: str
+    failures: int
+    reason: str
+    created_unix_ms: int
+
+
+@overload
+def find(
+    connection: AsyncSource,
+    message_id: str | None = None,
+    *,
+    key: str | int | None = None,
+    consumer: str = "",
+    after: int = 0,
+    limit: int = 100,
+) -> Awaitable[list[MessageInfo]]: ...
+@overload
+def find(
+    connection: Source,
+    message_id: str | None = None,
+    *,
+    key: str | int | None = None,
+    consumer: str = "",
+    after: int = 0,
+    limit: int = 100,
+) -> list[MessageInfo]: ...
+def find(
+    connection: Source,
+    message_id: str | None = None,
+    *,
+    key: str | int | None = None,
+    consumer: str = "",
+    after: int = 0,
+    limit: int = 100,
+) -> list[MessageInfo] | Awaitable[list[MessageInfo]]:
+    """Return what became of the message with an id, of those with a key, or of all: one page, oldest first.
+
+    A finished message is deleted after the relay's `keep_s`, so an empty result does not prove that a message
+    never existed.
+
+    Args:
+        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
+            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
+            await the result.
+        message_id: The id that `add` returned, or that `status` lists.
+        key: The key that was passed to `add`.
+        consumer: Look for this id or key among the messages that the `Consumer` with this name has received.
+            By default, look among those that this service has added.
+        after: The `number` of the last message of the previous page. By default, start at the beginning.
+        limit: The page size, from 1 to 1,000. Defaults to 100.
+
+    Raises:
+        ValueError: An argument is invalid, both `message_id` and `key` are given, or `consumer` has neither.
+    """
+    if not 0 < limit <= PAGE_MAX or not 0 <= after < 1 << 63:
+        raise ValueError(f"limit must be from 1 to {PAGE_MAX}, and after the number of a message")
+    if message_id is not None and key is not None:
+        raise ValueError("give an id or a key, not both")
+    if consumer and message_id is None and key is None:
+        raise ValueError("give an id or a key with the consumer")
+    stored_id, stored_key = _as_stored("id", message_id, consumer), _as_stored("key", key, consumer)
+
+    async def read(database: Database) -> list[_Row]:
+        if stored_key:
+            return await _with_key(database, stored_key, after, limit)
+        if stored_id:
+            return [row for row in await _select(database, "id = ?", stored_id) if row.number > after]
+        return await _select(database, "number > ? ORDER BY number LIMIT ?", after, limit)
+
+    async def look(database: Database) -> list[MessageInfo]:
+        database.only_reads = True
+        return [_info(row) for row in sorted(await transact(database, read))[:limit]]
+
+    found: list[MessageInfo] | Awaitable[list[MessageInfo]] = use(connection, look)
+    return found
+
+
+def _as_stored(what: str, value: str | int | None, consumer: str) -> str:
+    """Return an id or a key as its column has it; "" for None."""
+    if value is None:
+        return ""
+    if not consumer or value == "":
+        return check_name(f"the {what}", str(value), 128)
+    return with_consumer(str(value).encode(errors="surrogateescape"), check_consumer(consumer))
+
+
+async def _with_key(database: Database, key: str, after: int, limit: int) -> list[_Row]:
+    """The index begins with `is_open`. Pending rows come first, so none that ends meanwhile is missed."""
+    # Left to themselves, PostgreSQL and MySQL may walk the primary key, which is in the right order too.
+    hint = "IGNORE INDEX (PRIMARY)" if database.is_mysql else ""
+    values: list[str | int] = [key, after]
+    condition = "message_key = ? AND number > ? ORDER BY number"
+    if database.is_postgres:
+        condition = "(message_key, number) > (?, ?) AND message_key <= ? ORDER BY message_key, number"
+        values.append(key)
+    rows: dict[int, _Row] = {}
+    for is_open in (1, 0):
+        found = await _select(
+            database, f"is_open = {is_open} AND {condition} LIMIT ?", *values, limit, hint=hint
+        )
+        rows |= {row.number: row for row in found}
+    return list(rows.values())
+
+
+async def _select(database: Database, condition: str, *values: str | int, hint: str = "") -> list[_Row]:
+    query = f"SELECT {', '.join(_Row._fields)} FROM quorumlog_outbox {hint} WHERE {condition}"  # noqa: S608
+    rows: list[Any] = await database.select(query, *values)
+    return list(map(_Row._make, rows))
+
+
+def _info(row: _Row) -> MessageInfo:
+    metadata = metadata_in(row.check_back)
+    consumer = metadata.get("consumer", "")
+    key = "" if row.message_key == row.id else row.message_key
+    state, attempts, cause, reason = row.state, row.failures, "", row.reason
+    if state == "sent":
+        state = "processed" if row.url.lower().startswith(_PROCESSING_URLS) else "delivered"
+        attempts += 1
+    elif state in (ASKING, REVERSING, "reversed"):
+        attempts = 1  # `failures` now counts check-backs or compensations
+        if state != ASKING:
+            cause = metadata.get("cause", UNKNOWN)
+            reason = metadata.get("reason", "")
+    return MessageInfo(
+        *(row.number, row.id, without_consumer(key) if consumer else key, consumer, redact_url(row.url)),
+        *(state, int(metadata.get("attempts", attempts)), cause, redact(reason), row.created_unix_ms / 1000),
+    )

@@ -1,0 +1,111 @@
+"""Reads a RabbitMQ queue for a `Consumer`.
+
+RabbitMQ deals the messages of a queue out to all its subscribers, which would lose the order of a key. So one
+process reads at a time, and the others stand by, while the relays of all of them deliver. The lock is an
+exclusive queue, which the broker deletes when its connection ends. An exclusive subscription would not do:
+quorum queues ignore that flag, and queues with a single active consumer refuse it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final
+
+from .destinations import RABBITMQ_KEY_HEADER, exchange_and_key
+from .inbox import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Record
+from .rabbitmq import CLOSE_S_MAX, broker_url
+
+LOCK_SUFFIX: Final = ".quorumlog-lock"
+STANDBY_S: Final = 5.0
+"""How often a process that stands by tries to take the lock. The broker logs each failure."""
+_CHECK_S: Final = 1.0
+"""How often an idle reader checks that it still has its subscription."""
+
+
+class RabbitMqReader:
+    """The reader for `rabbitmq://`. It needs aio-pika, and uses the client below that, aiormq."""
+
+    def __init__(self, url: str | None, source: str, timeout_s: float) -> None:
+        import aio_pika  # noqa: F401 - so that a missing package is reported at the start
+
+        self._url = broker_url(url)
+        self._timeout_s = timeout_s
+        exchange, self._queue = exchange_and_key(source)
+        if exchange:
+            raise ValueError("a consumer reads a queue, not an exchange. Write a slash in its name as %2F")
+        self._channel: Any = None
+        self._arrived: asyncio.Queue[Any] = asyncio.Queue()
+        """Messages, at most as many as the prefetch count."""
+        self._last_tag = 0
+
+    @asynccontextmanager
+    async def subscribe(self) -> AsyncIterator[None]:
+        from aiormq import Connection
+
+        connection = Connection(self._url)
+        self._arrived = asyncio.Queue()
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                await connection.connect()
+            while (channel := await self._try_lock(connection)) is None:  # noqa: ASYNC110 - nobody tells
+                await asyncio.sleep(STANDBY_S)
+            self._channel = channel
+            async with asyncio.timeout(self._timeout_s):
+                await channel.basic_qos(prefetch_count=2 * BATCH_RECORDS_MAX)
+                await channel.basic_consume(self._queue, self._arrived.put)
+            yield
+        except asyncio.CancelledError:
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise
+            raise ConnectionError("the connection was closed") from None  # aiormq cancels what is pending
+        finally:
+            with suppress(Exception):
+                await asyncio.wait_for(connection.close(), CLOSE_S_MAX)
+
+    async def read(self) -> list[Record]:
+        batch = [await self._next()]
+        size = len(batch[0].body)
+        while not self._arrived.empty() and len(batch) < BATCH_RECORDS_MAX and size < BATCH_BYTES_MAX:
+            batch.append(self._arrived.get_nowait())
+            size += len(batch[-1].body)
+        self._last_tag = batch[-1].delivery.delivery_tag
+        return list(map(_record, batch))
+
+    async def acknowledge(self) -> None:
+        async with asyncio.timeout(self._timeout_s):
+            await self._channel.basic_ack(self._last_tag, multiple=True)
+
+    async def _next(self) -> Any:
+        while not self._channel.is_closed and self._channel.consumers:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_CHECK_S):
+                    return await self._arrived.get()
+        raise ConnectionError("the connection was closed, or the queue was deleted")
+
+    async def _try_lock(self, connection: Any) -> Any:
+        """Return a channel of a connection that holds the lock; None if another one holds it."""
+        from aiormq import ChannelLockedResource
+
+        async with asyncio.timeout(self._timeout_s):
+            channel = await connection.channel(publisher_confirms=False)
+            try:
+                await channel.queue_declare(self._queue + LOCK_SUFFIX, exclusive=True)
+            except ChannelLockedResource:
+                return None
+        return channel
+
+
+def _record(message: Any) -> Record:
+    properties = message.header.properties
+    headers = properties.headers or {}
+    return Record(
+        _as_bytes(properties.message_id), _as_bytes(headers.get(RABBITMQ_KEY_HEADER)), message.body, headers
+    )
+
+
+def _as_bytes(value: object) -> bytes:
+    if isinstance(value, bytes | bytearray):
+        return bytes(value)
+    return b"" if value is None else str(value).encode()

@@ -1,0 +1,122 @@
+"""Why a message is reversed: how its row keeps that, and how the producer's compensation learns it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Mapping
+from typing import Any, Final, NamedTuple, overload
+
+from ..barrier import check_name, parameter
+from ..databases import AsyncSource, Database, UnstorableText, join
+from .names import without_consumer
+from .table import KEEP_S, in_ascii, now_ms, printable, with_metadata
+
+REFUSED: Final = "refused"
+FAILED: Final = "failed"
+UNKNOWN: Final = "unknown"
+
+_CAUSE_PARAMETER: Final = "quorumlog_cause"
+_REASON_PARAMETER: Final = "quorumlog_reason"
+_REASON_BYTES_MAX: Final = 900
+"""A byte may take three characters in a URL, and some servers limit the request line to 4 KiB."""
+
+
+class Reversal(NamedTuple):
+    """Why a relay calls a `reverse` URL. Its handler gets this from `Reversal.from_query(request.args)`.
+
+    Attributes:
+        message_id: The id that `add` returned.
+        cause: "refused" if the consumer refused the message, or "failed" if the relay gave up after failures.
+            "unknown" if a relay of release 0.9.0 or earlier has made that decision, or this call.
+        reason: The consumer's text for a refusal, with credentials masked, or how many attempts have failed.
+    """
+
+    message_id: str
+    cause: str
+    reason: str
+
+    @classmethod
+    def from_query(cls, query: Mapping[str, Any]) -> Reversal:
+        """Return the reversal that a request to a `reverse` URL describes.
+
+        Args:
+            query: Your framework's query mapping, or the result of `urllib.parse.parse_qs`.
+
+        Raises:
+            ValueError: The parameter `gid` is missing or invalid, or a parameter has conflicting values.
+        """
+        message_id = without_consumer(check_name("gid", parameter(query, "gid"), 128))
+        cause, reason = parameter(query, _CAUSE_PARAMETER), parameter(query, _REASON_PARAMETER)
+        return cls(message_id, cause if cause in (REFUSED, FAILED) else UNKNOWN, printable(reason))
+
+    @overload
+    def record(self, connection: AsyncSource) -> Awaitable[None]: ...
+    @overload
+    def record(self, connection: Any) -> None: ...
+    def record(self, connection: Any) -> Awaitable[None] | None:
+        """Mark the message as reversed in the producer's outbox, where `find` would show it as delivered.
+
+        This changes only a message to Kafka or RabbitMQ whose row has not been deleted yet. The relay itself
+        records the reversal of a message to an HTTP URL.
+
+        Args:
+            connection: The connection, cursor or session with which the compensation changes your data. If it
+                is asynchronous, await the result.
+        """
+        recorded: Awaitable[None] | None = join(connection, self._record)
+        return recorded
+
+    async def _record(self, database: Database) -> None:
+        rows = await database.select(
+            "SELECT number, url, check_back, failures FROM quorumlog_outbox"
+            " WHERE id = ? AND state <> 'reversed'",
+            self.message_id,
+        )
+        for number, url, check_back, failures in rows:
+            if not url.startswith(("kafka://", "rabbitmq://")):
+                continue
+            metadata = reversal_metadata(self.cause, self.reason, failures + 1)
+            # The row is still pending if the relay has missed the broker's acknowledgement.
+            await database.execute(
+                "UPDATE quorumlog_outbox SET state = 'reversed', check_back = ?, reason = ?, lease = '',"
+                " due_unix_ms = CASE WHEN is_open = 0 THEN due_unix_ms ELSE ? END, is_open = 0"
+                " WHERE number = ?",
+                with_metadata(check_back, metadata),
+                await _storable(database, describe(metadata)),
+                now_ms() + int(KEEP_S * 1000),
+                number,
+            )
+
+
+def reversal_metadata(cause: str, reason: str, attempts: int) -> dict[str, str]:
+    """Return the metadata of a message whose delivery is given up."""
+    return {"cause": cause, "reason": printable(reason), "attempts": str(attempts)}
+
+
+def reversal_parameters(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return the query parameters for `Reversal`. The last error is not among them: it may be any HTML."""
+    if "cause" not in metadata:
+        return {}
+    reason = metadata.get("reason", "").encode()[:_REASON_BYTES_MAX].decode(errors="ignore")
+    if metadata["cause"] == FAILED:
+        reason = f"gave up after attempt {metadata['attempts']}"
+    return {_CAUSE_PARAMETER: metadata["cause"], _REASON_PARAMETER: reason}
+
+
+def describe(metadata: Mapping[str, str]) -> str:
+    """Return why a message is reversed, for the log and the column `reason`."""
+    if metadata.get("cause", UNKNOWN) == UNKNOWN:
+        return "the cause is unknown"
+    return f"{metadata['cause']}: {metadata.get('reason', '')}".removesuffix(": ")
+
+
+async def _storable(database: Database, reason: str) -> str:
+    """Return the reason, escaped if the database's encoding lacks one of its characters."""
+    if reason.isascii() or database.is_sqlite:
+        return reason
+    await database.execute("SAVEPOINT quorumlog_reason")  # in PostgreSQL, an error would end the transaction
+    try:
+        await database.execute("UPDATE quorumlog_outbox SET reason = ? WHERE number = -1", reason)
+    except UnstorableText:
+        await database.execute("ROLLBACK TO SAVEPOINT quorumlog_reason")
+        return in_ascii(reason)
+    return reason

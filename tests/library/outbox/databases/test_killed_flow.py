@@ -1,0 +1,105 @@
+"""The producer, its relay and the consumer are killed before and after each step of the flow.
+
+The seed chooses the order of the deaths, and the fate of each order.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from itertools import product
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from quorumlog import create_table, outbox
+from tests.library.outbox.brokers import Broker, broker
+from tests.library.outbox.flow import KEYS, STEPS
+from tests.library.outbox.kafka_broker import mock
+from tests.library.outbox.processes import DEADLINE_S, Process, ending
+from tests.support.outbox_producer import Producer, connect_fast
+from tests.support.ports import free_ports
+
+__all__ = ["broker", "mock"]
+
+
+def wait_until(condition: Callable[[], object], directory: Path) -> None:
+    deadline = time.monotonic() + DEADLINE_S
+    while not condition():
+        assert time.monotonic() < deadline, (directory / "log").read_text()[-3_000:]
+        time.sleep(0.1)  # the polling interval
+
+
+def kill_at_each_step(directory: Path, random: Random, all_ends: ExitStack) -> None:
+    """Restart each process until it has died at all its steps. Then it stays alive."""
+    deaths = {role: list(product(steps, ("before", "after"))) for role, steps in STEPS.items()}
+    for each in deaths.values():
+        random.shuffle(each)
+
+    def start(role: str) -> Process:
+        step = deaths[role][0] if deaths[role] else ()
+        return all_ends.enter_context(ending(Process(directory, "tests.library.outbox.flow", role, *step)))
+
+    processes = {role: start(role) for role in STEPS}
+
+    def restart_the_dead() -> bool:
+        dead = [role for role, process in processes.items() if process.running.poll() is not None]
+        for role in dead:
+            assert processes[role].running.returncode == -signal.SIGKILL, (directory / "log").read_text()
+            del deaths[role][0]
+            processes[role] = start(role)
+        return bool(dead)
+
+    while any(deaths.values()):
+        wait_until(restart_the_dead, directory)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("broker", "seed"), [("kafka", 1), ("classic", 2)], indirect=["broker"])
+def test_each_order_ends_paid_or_reversed(
+    broker: Broker, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, account = (Producer(partial(connect_fast, tmp_path / name)) for name in ("shop.db", "account.db"))
+    for service in (shop, account):
+        create_table(service.connect)
+    shop.execute("CREATE TABLE orders (number, fate, message_id)")
+    shop.execute("CREATE TABLE cancellations (number, cause)")
+    account.execute("CREATE TABLE payments (number)")
+    ports = dict(zip(("shop", "account"), free_ports(2), strict=True))
+    monkeypatch.setenv(
+        "FLOW", json.dumps({"seed": seed, "source": broker.url, "broker": broker.settings, **ports})
+    )
+
+    def has_ended() -> bool:
+        [(received,)] = account.select("SELECT COUNT(*) FROM quorumlog_outbox")
+        return received >= len(orders) and shop.is_done() and account.is_done()
+
+    with ExitStack() as all_ends:
+        kill_at_each_step(tmp_path, Random(seed), all_ends)
+        (tmp_path / "closed").touch()
+        wait_until((tmp_path / "sold").exists, tmp_path)
+        orders = shop.select("SELECT * FROM orders ORDER BY number")
+        wait_until(has_ended, tmp_path)
+
+    paid = [number for (number,) in account.select("SELECT number FROM payments ORDER BY rowid")]
+    cancellations = shop.select("SELECT number, cause FROM cancellations ORDER BY rowid")
+    cancelled, causes = [number for number, _ in cancellations], dict(cancellations)
+    assert paid and sorted(paid + cancelled) == [number for number, _, _ in orders]
+    by_key = partial(sorted, key=lambda number: number % KEYS)
+    assert (by_key(paid), by_key(cancelled)) == (by_key(sorted(paid)), by_key(sorted(cancelled)))
+    for number, fate, message_id in orders:
+        [sent] = outbox.find(shop.connect, message_id)
+        [received] = outbox.find(account.connect, message_id, consumer="account")
+        if number in paid:
+            assert fate not in ("refuse", "fail")
+            assert (sent.state, received.state) == ("delivered", "processed")
+        else:
+            assert causes[number] == "failed" or (causes[number], fate) == ("refused", "refuse")
+            assert (
+                (sent.state, sent.cause) == (received.state, received.cause) == ("reversed", causes[number])
+            )

@@ -1,0 +1,131 @@
+"""The three processes of the flow through a broker. Each kills itself at the step that it is told.
+
+    python -m tests.library.outbox.flow shop|relay|account [STEP before|after]
+
+A step is a transaction, which is recognized by one of its statements. The process dies before or after its
+commit. The databases are in the current directory, and FLOW has the addresses and the seed as JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import sqlite3
+import sys
+import time
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from random import Random
+from threading import Thread
+from typing import Any
+
+from aiohttp import web
+
+from quorumlog import Refused, aiohttp_check_back, aiohttp_participant, outbox
+from quorumlog.outbox import leases, poller, rabbitmq_reader
+
+_RELAY_STEPS = {"claim": r"SET lease = '\w", "finish": "SET state = 'sent'"}
+STEPS = {
+    "shop": {"order": "INSERT INTO orders", "cancel": "INSERT INTO cancellations"},
+    "relay": _RELAY_STEPS,
+    "account": {
+        **_RELAY_STEPS,
+        "store": "INSERT INTO quorumlog_outbox",
+        "pay": "UPDATE dtm_barrier SET reason = 'msg'",
+        "refuse": "UPDATE dtm_barrier SET reason = 'refused'",
+        "give-up": "SET state = 'asking'",
+        "check-back": "INSERT INTO dtm_barrier .*'rollback'",
+        "decide": "SET state = 'reversing'",
+        "reversed": "SET state = 'reversed'",
+    },
+}
+FATES = ("pay", "refuse", "fail", "lose the answer")
+KEYS = 6
+
+
+class Dying(sqlite3.Connection):
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.execute("PRAGMA synchronous = OFF")
+        self.statements: list[str] = []
+        self.set_trace_callback(self.statements.append)
+
+    def commit(self) -> None:
+        role, step, when = [*sys.argv[1:], "", ""][:3]
+        is_step = step and any(re.search(STEPS[role][step], each) for each in self.statements)
+        self.statements.clear()
+        if not (is_step and when == "before"):
+            super().commit()
+        if is_step:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+shop, account = (
+    partial(sqlite3.connect, name, timeout=60, factory=Dying) for name in ("shop.db", "account.db")
+)
+
+
+def sell(flow: dict[str, Any]) -> None:
+    """Keep a few orders unfinished until the file `closed` exists. Then create the file `sold`."""
+    while not Path("closed").exists():
+        with closing(shop()) as connection, closing(account()) as other:
+            [(count,)] = connection.execute("SELECT COUNT(*) FROM orders")
+            [(finished,)] = other.execute("SELECT COUNT(*) FROM quorumlog_outbox WHERE is_open = 0")
+            if count - finished < 12:
+                fate = Random(f"{flow['seed']} {count}").choice(FATES)
+                message_id = outbox.add(connection, flow["source"], [count, fate], key=count % KEYS)
+                connection.execute("INSERT INTO orders VALUES (?, ?, ?)", [count, fate, message_id])
+                connection.commit()
+        time.sleep(0.05)  # the pause between two orders
+    Path("sold").touch()
+
+
+def run_shop(flow: dict[str, Any]) -> None:
+    def cancel(cursor: sqlite3.Cursor, order: list[Any], request: web.Request) -> None:
+        reversal = outbox.Reversal.from_query(request.query)
+        cursor.execute("INSERT INTO cancellations VALUES (?, ?)", [order[0], reversal.cause])
+        reversal.record(cursor)
+
+    Thread(target=sell, args=[flow], daemon=True).start()
+    app = web.Application()
+    app.router.add_post("/cancel", aiohttp_participant(shop)(cancel))
+    web.run_app(app, host="127.0.0.1", port=flow["shop"], print=None)
+
+
+def run_relay(flow: dict[str, Any]) -> None:
+    with outbox.Relay(shop, timeout_s=2, poll_s=0.05, **flow["broker"]):
+        signal.pause()
+
+
+def run_account(flow: dict[str, Any]) -> None:
+    def pay(cursor: sqlite3.Cursor, order: list[Any]) -> None:
+        cursor.execute("INSERT INTO payments VALUES (?)", order[:1])
+        if order[1] == "refuse":
+            raise Refused("not enough money")
+        if order[1] == "fail":
+            raise web.HTTPServiceUnavailable
+
+    async def pay_and_answer(request: web.Request) -> web.StreamResponse:
+        response = await participant(request)
+        return web.Response(status=502) if (await request.json())[1] == "lose the answer" else response
+
+    participant, url, app = (
+        aiohttp_participant(account)(pay),
+        f"http://127.0.0.1:{flow['account']}",
+        web.Application(),
+    )
+    app.add_routes([web.post("/pay", pay_and_answer), web.get("/was_paid", aiohttp_check_back(account))])
+    options = {"reverse": f"http://127.0.0.1:{flow['shop']}/cancel", "check_back": f"{url}/was_paid"}
+    options |= {"failures_max": 2, "timeout_s": 2, "poll_s": 0.05, **flow["broker"]}
+    with outbox.Consumer(account, flow["source"], f"{url}/pay", name="account", **options):
+        web.run_app(app, host="127.0.0.1", port=flow["account"], print=None)
+
+
+if __name__ == "__main__":
+    poller.LEASE_MARGIN_S, leases.BACKOFF_S_MAX, rabbitmq_reader.STANDBY_S = 0.5, 0.2, 0.2
+    {"shop": run_shop, "relay": run_relay, "account": run_account}[sys.argv[1]](
+        json.loads(os.environ["FLOW"])
+    )
