@@ -7,6 +7,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 
 import grpc
 import pytest
@@ -228,6 +229,17 @@ async def test_a_branch_of_xa_learns_where_to_register(urls):
             urls.removeprefix("http://"),
             recorder.url(),
         )
+
+
+def test_a_dataclass_that_resembles_a_protobuf_message_is_sent_as_json():
+    @dataclass
+    class Amount:  # as betterproto generates it
+        euros: int
+
+        def SerializeToString(self):
+            return b"\x08\x03"
+
+    assert Saga().step("http://pay/take", payload=Amount(3)).to_wire()["payloads"] == ['{"euros": 3}']
 
 
 def test_the_host_of_a_method_does_not_count_for_the_digest():

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import secrets
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -31,7 +32,9 @@ def to_payload(value: Any) -> str:
 
 def payload_for(url: str, value: Any) -> Payload:
     """Like `to_payload`, but serialize a protobuf message. A gRPC method also takes bytes, and None."""
-    if hasattr(type(value), "SerializeToString"):
+    # `SerializeToString` is no proof: betterproto's dataclasses have it too, and they are sent as JSON.
+    protobuf = sys.modules.get("google.protobuf.message")
+    if protobuf is not None and isinstance(value, protobuf.Message):
         serialized: bytes = value.SerializeToString(deterministic=True)  # a retry must have the same bytes
         return serialized
     if method_of(url) and (value is None or isinstance(value, bytes)):
