@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Final
 
 from kvstore.printable import printable
+from quorumlog._protocol import grpc_calls
 from quorumlog_cli.console.format import duration, parse_time, short, until
 from quorumlog_cli.tx.client import Json
 
@@ -41,6 +42,10 @@ def participant_rows(participants: Sequence[Json], now: datetime) -> Iterator[Se
 
 def _split(participant: str) -> tuple[str, str]:
     """Return the address of a participant, and the path if it is a single route."""
+    if method := grpc_calls.method_of(participant):
+        return participant.removesuffix(method), method
+    if grpc_calls.URL.fullmatch(participant):  # etcd:///NAME has a slash, but no path
+        return participant, ""
     scheme, _, rest = participant.partition("://")
     host, slash, path = rest.partition("/")
     return f"{scheme}://{host}", slash + path

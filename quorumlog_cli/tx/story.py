@@ -11,6 +11,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.printable import printable
+from quorumlog._protocol import grpc_calls
 from quorumlog._protocol.holds import CONTRADICTED, ROLLBACK_HELD, UNCHECKED
 from quorumlog._protocol.refusals import Refusal
 from quorumlog_cli.console.format import ago, clock, columns, duration, parse_time, short, until
@@ -458,6 +459,8 @@ def _name(call: Json) -> str:
 
 
 def _host(url: str) -> str:
+    if found := grpc_calls.URL.fullmatch(url):
+        return found["name"] or found["bare"] or found["authority"]
     try:
         return urlsplit(url).netloc.rpartition("@")[2] or url
     except ValueError:

@@ -10,6 +10,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,7 @@ from quorumlog_cli.commands.tx.options import (
 )
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.tx.client import AskError, CoordinatorClient
+from quorumlog_cli.tx.participants import participant_rows
 from quorumlog_cli.tx.story import stop_warning
 from tests.cli.helpers import Outcome, assert_one_line, ok
 from tests.support.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET
@@ -140,6 +142,23 @@ STEP       STATE           ATTEMPTS  URL
 
 Nothing has been called yet.
 """
+
+
+@pytest.mark.parametrize(
+    ("url", "address", "host"),
+    [
+        ("pay:1/shop.Wallet/Pay", "grpc://pay:1", "pay:1"),
+        ("etcd://registry:2379/pay.rpc/shop.Wallet/Pay", "etcd:///pay.rpc", "pay.rpc"),
+        ("discovery:///pay/shop.Wallet/Pay", "discovery:///pay", "pay"),
+    ],
+)
+def test_the_participant_of_a_grpc_method(run: Run, fake: FakeCoordinator, url, address, host) -> None:
+    fake.add(stuck_saga() | {"calls": [call("01", "action", url, attempts=6, failures=6)]})
+    assert f"whoever runs {host};" in ok(run("show", "order-4711", at=fake))
+    rows = participant_rows(
+        [participant(address), participant(f"{address}/shop.Wallet/Pay")], datetime.now(UTC)
+    )
+    assert [row[:2] for row in rows] == [(address, ""), (address, "/shop.Wallet/Pay")]
 
 
 def test_show_says_for_whom_a_transaction_waits(run: Run, fake: FakeCoordinator) -> None:

@@ -192,6 +192,19 @@ async def test_who_must_be_repaired(browser: Browser) -> None:
         assert browser.console == []
 
 
+@pytest.mark.slow
+async def test_the_participant_of_a_grpc_method(browser: Browser) -> None:
+    servers = ["pay:1", "grpcs://pay:1", "etcd://a:1,b:1/pay.rpc", "discovery:///pay"]
+    urls = [*servers, *(f"{server}/shop.Wallet/Pay" for server in servers)]
+    with FakeCoordinator() as fake:
+        await browser.open(f"{fake.url}/")
+        await browser.run(
+            f"import('./participants.js').then((module) => (window.bases = {urls}.map(module.baseOf)))"
+        )
+        await browser.wait("window.bases !== undefined")
+        assert await browser.run("window.bases") == servers * 2
+
+
 async def test_an_operator_pauses_and_removes_a_schedule(browser: Browser) -> None:
     with FakeCoordinator() as fake:
         fake.schedules = {HOSTILE: schedule(HOSTILE), "nightly": schedule("nightly")}
