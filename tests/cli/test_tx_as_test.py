@@ -95,6 +95,8 @@ def step(**fields):
         ({"calls": []}, "no longer kept"),
         (step(op="then"), "follow-up calls"),
         (step(url=""), "without an action"),
+        (step(url="pay:50051/shop.Wallet/Pay"), "a gRPC method"),
+        (step(payload="1234", is_binary=True), "a binary payload"),
         (step(payload="amount=3"), "is not JSON"),
         (step(payload=""), "empty or null"),
         (step(payload="[NaN]"), "does not fit into a float"),

@@ -12,6 +12,7 @@ from decimal import Decimal
 from keyword import iskeyword
 from typing import Any, Final
 
+from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.redaction import MASK
 
 Json = Mapping[str, Any]
@@ -92,6 +93,9 @@ def _untestable_feature(saga: Json) -> str:
         "has a step with a check-back": saga.get("check_backs"),
         "has a step without an action": any(c["op"] == "action" and not c["url"] for c in saga["calls"]),
         "makes its calls by JSON-RPC": saga.get("protocol") == "json-rpc",
+        "has a gRPC method or a binary payload": any(
+            method_of(call["url"]) or call.get("is_binary") for call in saga["calls"]
+        ),
     }
     return next((feature for feature, is_used in features.items() if is_used), "")
 
