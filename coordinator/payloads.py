@@ -45,7 +45,12 @@ def check(transaction: Transaction) -> None:
     branches, options = transaction.branches, transaction.options
     orders = options.orders if options.concurrent else sequential(len(branches))
     bits = {branch.branch_id: 1 << step for step, branch in enumerate(branches)}
-    over_grpc = {branch.branch_id for branch in branches if method_of(branch.urls.get("action", ""))}
+    # A check-back that reports a success supplies the result in place of the action.
+    over_grpc = {
+        each.branch_id
+        for each in branches
+        if any(map(method_of, (each.urls.get("action", ""), each.check_back)))
+    }
     for branch, earlier in zip(branches, steps_before(orders, len(branches)), strict=True):
         if isinstance(branch.payload, bytes):
             continue

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import tracemalloc
 from base64 import b64encode
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -237,6 +238,29 @@ def test_payloads_in_json(payload, said):
         json.dumps({"trans_type": "saga", "steps": [{"action": METHOD}], "payloads": [payload]}).encode()
     )
     assert said in found[0] if said else not found
+
+
+def test_a_result_cannot_come_from_a_check_back_over_grpc():
+    request = {
+        "trans_type": "saga",
+        "custom_data": '{"results": true}',
+        "steps": [{"action": HTTP, "check_back": METHOD}, {"action": HTTP}],
+        "payloads": ["{}", '{"$result": "01"}'],
+    }
+    assert "the result of a gRPC method" in lint(json.dumps(request).encode())[0]
+
+
+def test_a_long_topic_name_is_not_kept_in_memory():
+    request = {"trans_type": "msg", "steps": [{"action": "topic://" + "t" * 500_000}]}
+    lint(json.dumps({**request, "steps": [{"action": "topic://t"}]}).encode())  # fills the bounded caches
+    body = json.dumps(request).encode()
+    tracemalloc.start()
+    try:
+        lint(body)
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept_bytes < 500_000
 
 
 async def test_roles_and_the_audit_log(tmp_path, caplog):

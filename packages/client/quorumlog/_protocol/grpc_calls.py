@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from functools import lru_cache
 from typing import Final, TypeAlias
 
 from .redeliveries import query_and_headers
@@ -32,7 +31,6 @@ _HTTP_ONLY: Final = frozenset({"content-type", "user-agent"})
 """gRPC sets these itself. In a transaction with both kinds of call, only those over HTTP get them."""
 
 
-@lru_cache(maxsize=4096)
 def method_of(url: str) -> str:
     """Return the path of the gRPC method that a URL names, such as /bank.Bank/Pay; "" for any other URL."""
     found = URL.fullmatch(url)
