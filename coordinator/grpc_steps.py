@@ -1,4 +1,4 @@
-"""What a transaction must fulfil so that its gRPC methods can be called."""
+"""The checks that a transaction with gRPC methods must pass before it is stored."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _OLDER_NODE: Final = (
 
 
 def check_metadata(transaction: Transaction) -> None:
-    """Raise BadRequest if a transaction has a gRPC method, and gRPC cannot carry its names or headers."""
+    """Raise BadRequest if a transaction has a gRPC method, but its id or headers are not valid metadata."""
     if not any(map(method_of, transaction.urls())):
         return
-    # The operation with which DTM's workflows are resumed is their name.
+    # The call that resumes a DTM workflow has the workflow's name as its `op`.
     ops = "".join(op for branch in transaction.branches[:1] for op in branch.urls)
     try:
         to_metadata("", {"gid": transaction.gid, "op": ops}, transaction.options.branch_headers, b"", ())

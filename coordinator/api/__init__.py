@@ -1,4 +1,4 @@
-"""The coordinator over HTTP, and DTM's part of that over gRPC too."""
+"""The coordinator's APIs: DTM's over HTTP and gRPC, and our own over HTTP."""
 
 from coordinator.api.app import Settings, build_server
 from coordinator.api.token_file import read_tokens

@@ -1,8 +1,8 @@
 """DTM's API over gRPC: the service `dtmgimp.Dtm`.
 
 Each call becomes the corresponding request of the HTTP API. So it passes the same validation, roles, audit
-log and ack policy, and is carried out even if its client leaves. The status of the response becomes that of
-gRPC, and its headers become trailers.
+log and ack policy, and is carried out even if its client leaves. The HTTP status is mapped to a gRPC
+status, and the response headers become trailers.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def _branch(given: pb.Branch) -> dict[str, Any]:
 
 
 def _payload(data: bytes, urls: Iterable[object]) -> object:
-    """Return a payload as text if it is UTF-8 and only for HTTP, so that it can have results, for example."""
+    """Return a payload as JSON. UTF-8 that goes only to HTTP URLs stays text, so `$result` works in it."""
     if all(not url or str(url).lower().startswith(("http://", "https://")) for url in urls):
         with suppress(UnicodeDecodeError):
             return data.decode()

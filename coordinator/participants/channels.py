@@ -31,8 +31,7 @@ IDLE_CHANNELS_MAX: Final = 64
 IDLE_CHANNEL_S: Final = 30.0
 """A channel without calls is closed after at most twice this time."""
 DEADLINE_MARGIN_S: Final = 0.1
-"""The deadline that the participant is told is this much later than the timeout, so that one always fires
-first."""
+"""The gRPC deadline is this much later than the caller's timeout, so that the timeout always fires first."""
 
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX),

@@ -38,7 +38,7 @@ class Services:
             raise NoConnection(f"the service {name} is not found: {error}") from error
         if not addresses:
             self._last.pop(name, None)
-            where = " in the coordinator's own store, which is the only registry that it asks" * ("/" in name)
+            where = " in the coordinator's own store (no other registry is queried)" if "://" in name else ""
             raise NoConnection(f"no instance of the service {name} is registered{where}")
         start = bisect_right(addresses, self._last.get(name, "")) % len(addresses)
         self._last[name] = addresses[start]

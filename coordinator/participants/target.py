@@ -28,8 +28,8 @@ SERVICE_SUFFIX: Final = ".quorumlog.alt"
 (RFC 9476)."""
 
 NOT_A_URL: Final = (
-    "the url does not begin with http:// or https://, and is no gRPC method: HOST:PORT/SERVICE/METHOD,"
-    " perhaps after grpcs://, or a name of go-zero (etcd://) or Kratos (discovery://) in place of HOST:PORT"
+    "the url does not begin with http:// or https://, and is not a gRPC method:"
+    " [grpcs://]HOST:PORT/SERVICE/METHOD, etcd://HOSTS/KEY/SERVICE/METHOD or discovery:///NAME/SERVICE/METHOD"
 )
 
 
@@ -65,12 +65,13 @@ class Target:
     origin: Origin
     service: str | None
     """The name of the registered service that the host stands for; None if it is an ordinary host.
-    That of go-zero is etcd:///KEY, and that of Kratos discovery:///NAME."""
+    It is etcd:///KEY for go-zero, and discovery:///NAME for Kratos."""
     is_grpc: bool
 
     def at(self, address: str) -> Target:
-        """Return this target at another HOST:PORT, which may bring its own scheme. Raises ValueError."""
-        return parse_url(f"{address if '://' in address else f'{self.scheme}://{address}'}{self.path}")
+        """Return this target at `address`, which is [SCHEME://]HOST:PORT. Raises ValueError."""
+        server = address if "://" in address else f"{self.scheme}://{address}"
+        return parse_url(server + self.path)
 
 
 def host_and_port(host: str, port: int) -> str:

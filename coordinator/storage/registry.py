@@ -39,7 +39,7 @@ def layout_of(name: str) -> Layout:
     registry, _, key = name.partition(":///")
     if not key:
         return Layout(*prefix_range(prefix_of(name)), _read_own)
-    if registry == "etcd":  # only keys that go on with a digit: whoever submits chooses the prefix
+    if registry == "etcd":  # the submitter chooses the prefix, so read only keys with a digit after it
         return Layout(f"{key}/0".encode(), f"{key}/:".encode(), _read_go_zero)
     return Layout(*prefix_range(f"/microservices/{key}/".encode()), _read_kratos)
 

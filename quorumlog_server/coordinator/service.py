@@ -172,7 +172,7 @@ def _host_and_port(url: str) -> tuple[str, int]:
 async def _listening(config: CoordinatorConfig, http: Server) -> AsyncIterator[None]:
     tls = None if config.tls is None else server_credentials(*config.tls)
     if tls is not None:
-        tls.set_alpn_protocols(["http/1.1", "h2"])  # only clients of gRPC insist on HTTP/2
+        tls.set_alpn_protocols(["http/1.1", "h2"])  # so only gRPC clients negotiate HTTP/2
     server = GrpcServer(http)
     await server.start()
     listening = [

@@ -211,7 +211,7 @@ async def test_tries(bank, tmp_path, urls):
             (move, RollingBack, ": not enough money$"),
             (f"127.0.0.1:{free_port()}/bank.Bank/Move", RollingBack, "Move: gRPC UNAVAILABLE"),
             ("etcd:///bank/bank.Bank/Move", ValueError, "resolves no service names"),
-            (f"http://{address}/move", ValueError, "no gRPC method"),
+            (f"http://{address}/move", ValueError, "not a gRPC method"),
         ]:
             with pytest.raises(error, match=said):
                 await asyncio.to_thread(reserve, url, START)

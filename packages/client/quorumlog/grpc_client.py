@@ -18,12 +18,12 @@ from .io import Io
 from .tracing import current_trace
 
 CHANNELS_MAX: Final = 100
-"""Each has a connection. Beyond this many, the pool starts anew."""
+"""Each channel holds a connection. At this limit, the pool is cleared."""
 
 _OPTIONS: Final = (("grpc.use_local_subchannel_pool", 1),)
 """A new channel must not inherit the reconnect backoff of the one that it replaces."""
 _WAIT_MARGIN_S: Final = 5.0
-"""grpcio enforces the timeout. The wait for its result ends only if that should fail."""
+"""grpcio enforces a call's deadline. As a fallback, waiting for the result times out this much later."""
 
 
 class GrpcReply(NamedTuple):

@@ -68,7 +68,7 @@ def _content_for(url: str, payload: Any) -> Payload:
         if isinstance(content, str):
             raise ValueError("the payload of a gRPC method must be a protobuf message, bytes or None")
     elif isinstance(content, bytes):
-        raise ValueError("the payload is a protobuf message, but the URL is no gRPC method")
+        raise ValueError("the payload is a protobuf message, but the URL is not a gRPC method")
     return content
 
 

@@ -155,7 +155,7 @@ FORMAT_REDELIVERIES: Final = 5
 FORMAT_ATTEMPTS: Final = 6
 """It has no new entries. A node that knows it notes repeated prepares in the transaction that they find."""
 FORMAT_GRPC: Final = FORMAT_ATTEMPTS
-"""The same release has brought calls to gRPC methods, and binary payloads."""
+"""A node that knows this format can call gRPC methods, and send binary payloads."""
 FORMAT: Final = FORMAT_ATTEMPTS
 """The newest that this release knows."""
 

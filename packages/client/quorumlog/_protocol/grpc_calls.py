@@ -88,5 +88,5 @@ def verdict(code: str, details: str) -> str:
 
 
 def describe(code: str, details: str) -> str:
-    """Return a status for people. That of a refusal is only its reason, which callers may parse."""
+    """Return a status as readable text. A refusal is only its reason, which callers may parse."""
     return details if details and verdict(code, details) == "FAILURE" else f"gRPC {code}: {details}"

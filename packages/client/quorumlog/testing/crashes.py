@@ -111,7 +111,7 @@ def _steps_of(saga: Saga) -> Callable[[Run], Any]:
     if any("then" in step for step, _ in steps) or saga.passes_results:
         raise ValueError("only the steps of a saga can be tested, without `then` and `passes_results`")
     if not all(isinstance(payload, str) for _, payload in steps):
-        raise ValueError("only steps over HTTP with JSON payloads can be tested, and no gRPC methods")
+        raise ValueError("only HTTP steps with JSON payloads can be tested, not gRPC methods")
 
     async def run_saga(run: Run) -> None:
         for step, payload in steps:
