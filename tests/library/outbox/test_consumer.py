@@ -123,7 +123,7 @@ async def test_unreadable_messages_are_kept_and_block_only_their_keys(account: A
     assert reasons[:4] == ["its payload is not JSON in UTF-8"] * 3 + [
         "its payload has 1048578 bytes, over 1048576"
     ]
-    assert "no message_id" in reasons[4]
+    assert "no readable message_id" in reasons[4]
     parts = account.select("SELECT payload FROM quorumlog_outbox WHERE id = 'm3@account' ORDER BY number")
     assert b"".join(b64decode(part) for (part,) in parts) == bodies[3]
     async with account.relay():

@@ -53,6 +53,15 @@ class MockKafka:
             self._cluster, ctypes.c_int16(request), ctypes.c_size_t(times), codes
         )
 
+    def produce(self, topic: str, key: bytes, value: bytes, header_name: bytes) -> None:
+        """Store a record with one header. Unlike confluent-kafka, this can send any bytes as its name."""
+        size = ctypes.c_size_t
+        self._c.rd_kafka_brokers_add(self._client, self.address.encode())
+        # Each field begins with its tag in `rd_kafka_vtype_t`.
+        fields = (1, topic.encode(), 4, value, size(len(value)), 5, key, size(len(key)))
+        assert not self._c.rd_kafka_producev(self._client, *fields, 9, header_name, b"1", size(1), 0)
+        assert not self._c.rd_kafka_flush(self._client, 60_000)
+
     def fail_topic(self, topic: str, code: int) -> None:
         """Report an error in the metadata of a topic, until the code is 0."""
         self._c.rd_kafka_mock_topic_set_error(self._cluster, topic.encode(), code)

@@ -56,6 +56,8 @@ class Record(NamedTuple):
     key: bytes
     body: bytes
     headers: Mapping[str, object]
+    problem: str = ""
+    """Why the reader could not decode all of it, so that it must not be delivered."""
 
 
 class Entry(NamedTuple):
@@ -127,8 +129,10 @@ class Unreadable:
 
 def _payload(record: Record) -> str:
     """Return the body as JSON in ASCII, which every database can store. Raises ValueError."""
+    if record.problem:
+        raise ValueError(record.problem)
     if not record.id:
-        raise ValueError("it has no message_id, so its duplicates cannot be recognized")
+        raise ValueError("it has no readable message_id, so its duplicates cannot be recognized")
     if len(record.body) > PAYLOAD_BYTES_MAX:
         raise ValueError(f"its payload has {len(record.body)} bytes, over {PAYLOAD_BYTES_MAX}")
     try:

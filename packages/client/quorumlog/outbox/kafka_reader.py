@@ -110,9 +110,12 @@ class KafkaReader:
 
 
 def _record(found: Any) -> Record:
-    """Without an id, a record is known by its position, and by its time in case the topic is recreated."""
-    headers = dict(found.headers() or ())
+    """Convert a record. Its default id is its position, with its timestamp in case the topic is recreated."""
+    try:
+        headers, problem = dict(found.headers() or ()), ""
+    except (SystemError, UnicodeDecodeError):  # confluent-kafka wraps the latter in the former
+        headers, problem = {}, "the name of a header is not UTF-8, so its id cannot be read"
     position = f"{found.topic()}:{found.partition()}:{found.offset()}:{found.timestamp()[1]}"
     texts = {name: value.decode(errors="replace") for name, value in headers.items() if value}
     message_id = headers.get(KAFKA_ID_HEADER) or position.encode()
-    return Record(message_id, found.key() or b"", found.value() or b"", texts)
+    return Record(message_id, found.key() or b"", found.value() or b"", texts, problem)

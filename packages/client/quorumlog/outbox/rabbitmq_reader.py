@@ -42,9 +42,9 @@ class RabbitMqReader:
 
     @asynccontextmanager
     async def subscribe(self) -> AsyncIterator[None]:
-        from aiormq import Connection
+        from .rabbitmq_frames import TolerantConnection
 
-        connection = Connection(self._url)
+        connection = TolerantConnection(self._url)
         self._arrived = asyncio.Queue()
         try:
             async with asyncio.timeout(self._timeout_s):

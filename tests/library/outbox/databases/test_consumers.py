@@ -28,6 +28,8 @@ from tests.support.servers.kafka import MockKafka
 
 __all__ = ["broker", "mock"]
 
+pamqp = pytest.importorskip("pamqp")
+
 pytestmark = pytest.mark.slow
 
 on_each_server = pytest.mark.parametrize("database", [Postgres, Mariadb], indirect=True)
@@ -141,10 +143,54 @@ async def test_records_of_another_producer_in_a_topic_that_comes_later(
         await until(lambda: "Unknown topic" in caplog.text)
         mock.fail_topic("orders", 0)
         other = kafka.Producer({"bootstrap.servers": mock.address})
-        for headers in (None, [("a", None), ("traceparent", b"\xff")], [(b"\xff", b"1")]):
+        for headers in (None, [("a", None), ("traceparent", b"\xff")]):
             other.produce("orders", b'[7, "pay"]', headers=headers)
         await asyncio.to_thread(other.flush)
-        await until(lambda: account.paid() == [7, 7, 7])
+        await until(lambda: account.paid() == [7, 7])
+
+
+async def test_a_header_name_that_kafkas_client_cannot_decode(account: Account, mock: MockKafka) -> None:
+    mock.produce("orders", b"ann", b'[1, "pay"]', header_name=b"\xff")
+    mock.produce("orders", b"ann", b'[2, "pay"]', header_name=b"a")
+    mock.produce("orders", b"bob", b'[3, "pay"]', header_name=b"a")
+    async with account.consumer("kafka://orders", kafka=mock.settings):
+        await until(lambda: account.paid() == [3] and account.status().waiting == 2)
+    [stuck] = account.status().stuck
+    assert (stuck.key, stuck.behind) == ("ann@account", 1) and "not UTF-8" in stuck.reason
+
+
+@pytest.mark.parametrize("broker", ["classic"], indirect=True)
+async def test_properties_that_rabbitmqs_client_cannot_decode(
+    account: Account, broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    marshal, seconds = pamqp.frame.marshal, 1_800_000_000
+
+    def marshal_badly(*arguments: Any) -> bytes:
+        frame = marshal(*arguments).replace(b"BAD!", b"\xff" * 4)
+        return frame.replace(seconds.to_bytes(8), (seconds * 10**9).to_bytes(8))  # in nanoseconds
+
+    monkeypatch.setattr(pamqp.frame, "marshal", marshal_badly)
+    properties: list[dict[str, Any]] = [
+        {"headers": {"BAD!": 1}},
+        {"headers": {"message-key": "ann"}, "correlation_id": "BAD!"},
+        {"timestamp": seconds},
+        {"app_id": "BAD!"},
+        {},
+    ]
+    async with await aio_pika.connect(broker.settings["rabbitmq"]) as connection:
+        channel = await connection.channel()
+        exchange = await channel.declare_exchange(name := broker.url.removeprefix("rabbitmq://"), "fanout")
+        await (await channel.get_queue(name)).bind(exchange)
+        for number, each in enumerate(properties):
+            message = aio_pika.Message(b'[%d, "pay"]' % number, message_id=f"m{number}", **each)
+            await exchange.publish(message, "" if each else "BAD!")
+    async with account.consumer(broker.url, **broker.settings):
+        await until(lambda: sorted(account.paid()) == [2, 3, 4])
+    stuck = account.status().stuck
+    assert [(each.key, "message_id" in each.reason) for each in stuck] == [
+        ("", True),
+        ("ann@account", True),
+    ]
 
 
 @on_each_broker
