@@ -71,6 +71,17 @@ async def test_a_long_refusal_fits_into_a_request_line(producer: Producer, endpo
     assert len(urlencode(endpoints.requests[-1].query)) < 3_000
 
 
+async def test_a_refusal_without_text_adds_no_empty_parameter(
+    producer: Producer, endpoints: Endpoints
+) -> None:
+    endpoints.answer = lambda request: (409 if request.path == "/pay" else 200, "")
+    message_id = add(producer, endpoints)
+    async with producer.relay():
+        await until(producer.is_done)
+    assert reversals(endpoints) == [Reversal(message_id, "refused", "")]
+    assert all(endpoints.requests[-1].query.values())
+
+
 async def test_a_reversal_that_an_older_relay_has_decided(producer: Producer, endpoints: Endpoints) -> None:
     producer.store([endpoints.url], id="m", state="reversing", reverse_url=f"{endpoints.url}/cancel")
     async with producer.relay():

@@ -99,7 +99,8 @@ def reversal_parameters(metadata: Mapping[str, str]) -> dict[str, str]:
     reason = metadata.get("reason", "").encode()[:_REASON_BYTES_MAX].decode(errors="ignore")
     if metadata["cause"] == FAILED:
         reason = f"gave up after attempt {metadata['attempts']}"
-    return {_CAUSE_PARAMETER: metadata["cause"], _REASON_PARAMETER: reason}
+    # `parse_qs` drops an empty parameter by default, and the call's signature would then not match.
+    return {_CAUSE_PARAMETER: metadata["cause"]} | ({_REASON_PARAMETER: reason} if reason else {})
 
 
 def describe(metadata: Mapping[str, str]) -> str:
