@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Mapping
 from typing import Any, Final, NamedTuple, overload
 
 from ..barrier import check_name, parameter
-from ..databases import AsyncSource, Database, UnstorableText, join
+from ..databases import AsyncSource, Database, join
 from .names import without_consumer
 from .table import KEEP_S, in_ascii, now_ms, printable, with_metadata
 
@@ -81,7 +81,7 @@ class Reversal(NamedTuple):
                 " due_unix_ms = CASE WHEN is_open = 0 THEN due_unix_ms ELSE ? END, is_open = 0"
                 " WHERE number = ?",
                 with_metadata(check_back, metadata),
-                await _storable(database, describe(metadata)),
+                in_ascii(describe(metadata)),  # fits any encoding. `find` reads the text in the metadata
                 now_ms() + int(KEEP_S * 1000),
                 number,
             )
@@ -108,16 +108,3 @@ def describe(metadata: Mapping[str, str]) -> str:
     if metadata.get("cause", UNKNOWN) == UNKNOWN:
         return "the cause is unknown"
     return f"{metadata['cause']}: {metadata.get('reason', '')}".removesuffix(": ")
-
-
-async def _storable(database: Database, reason: str) -> str:
-    """Return the reason, escaped if the database's encoding lacks one of its characters."""
-    if reason.isascii() or database.is_sqlite:
-        return reason
-    await database.execute("SAVEPOINT quorumlog_reason")  # in PostgreSQL, an error would end the transaction
-    try:
-        await database.execute("UPDATE quorumlog_outbox SET reason = ? WHERE number = -1", reason)
-    except UnstorableText:
-        await database.execute("ROLLBACK TO SAVEPOINT quorumlog_reason")
-        return in_ascii(reason)
-    return reason
