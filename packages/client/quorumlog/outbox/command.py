@@ -26,7 +26,7 @@ from .relay import Relay
 from .table import FAILURES_MAX
 
 Command: TypeAlias = Callable[[argparse.Namespace, Source], "str | None"]
-"""Runs a command. Returns a complaint if it was given an id or a key that it could not find."""
+"""Runs a command. Returns an error message if it was given an id or a key that it could not find."""
 
 _EXAMPLES = """\
 SOURCE is MODULE:NAME, what your service passes to the library to open its database, such as shop:connect.
@@ -86,7 +86,7 @@ def build_parser(program: str) -> argparse.ArgumentParser:
     command("relay", _relay, "deliver messages until interrupted")
     text = "deliver the messages of a Kafka topic or a RabbitMQ queue to a service, until interrupted"
     _add_consume_arguments(command("consume", _consume, text))
-    _add_show_arguments(command("show", _show, "show what became of a message, of those of a key, or of all"))
+    _add_show_arguments(command("show", _show, "show what became of messages: by id, by key, or all"))
     listing = command("list", _list, "show how many messages wait, and which keys are stuck, and why")
     listing.add_argument("--json", action="store_true", help="print JSON, for monitors")
     for name, decide, text in (
@@ -113,7 +113,7 @@ def _add_show_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("id", metavar="ID", nargs="?", help="the id of a message")
     add("--key", help="show the messages with this key")
-    add("--consumer", default="", metavar="NAME", help="look for the id or key in what this one has received")
+    add("--consumer", default="", metavar="NAME", help="search the messages that this consumer has received")
     add("--after", type=int, default=0, metavar="NUMBER", help="the last number of the previous page")
     add("--limit", type=int, default=100, metavar="N", help="the page size, up to 1000 (default: 100)")
     add("--json", action="store_true", help="print JSON")
@@ -177,14 +177,15 @@ def _show(args: argparse.Namespace, source: Source) -> str | None:
     except ValueError as error:
         raise _BadSetting(error) from None
     after = found[-1].number if len(found) == args.limit else None
+    is_missing = not found and not args.after and (args.id is not None or args.key is not None)
     if args.json:
         messages = [each._asdict() for each in found]
         sys.stdout.write(json.dumps({"messages": messages, "next_after": after}) + "\n")
     elif found:
         sys.stdout.write(_table(found) + (f"next page: --after {after}\n" if after else ""))
-    elif args.after or (args.id is None and args.key is None):
+    elif not is_missing:
         sys.stdout.write("no messages\n")
-    if found or args.after or (args.id is None and args.key is None):
+    if not is_missing:
         return None
     advice = "" if args.consumer else " For one that a consumer has received, add --consumer NAME."
     return f"no such message. Finished ones are kept for a week by default.{advice}"

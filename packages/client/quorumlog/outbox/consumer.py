@@ -29,14 +29,14 @@ CLOSE_S_MAX: Final = 5.0
 """How long a stopping consumer waits for its broker. What it could not acknowledge is delivered again."""
 LINGER_S: Final = 0.03
 LINGER_DELIVERIES_MIN: Final = 4
-"""With this many deliveries in flight, the next poll waits a moment for all of them. A poll costs as much as
-a delivery, and competes with the participant for the same database."""
+"""With this many deliveries in flight, the next poll waits up to LINGER_S for them, to record their results
+in one commit. A poll costs as much as a delivery, and competes with the participant for the same database."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
 
 class Reader(Protocol):
-    """Reads a topic or a queue. After any error, the consumer leaves the subscription and begins another."""
+    """Reads a topic or a queue. After any error, the consumer unsubscribes and subscribes again."""
 
     def subscribe(self) -> AbstractAsyncContextManager[None]: ...
 
@@ -146,7 +146,7 @@ class Consumer(Relay):
                 failures += 1
 
     async def _store(self, records: Sequence[Record], thread: DaemonThread) -> None:
-        """Retry until the records are stored. Returning them would count against a delivery limit."""
+        """Retry until the records are stored. Requeuing would count against RabbitMQ's delivery limit."""
         entries = [self._inbox.entry(record) for record in records]
         store = partial(self._inbox.store, entries)
         for failures in count():

@@ -50,7 +50,7 @@ Columns: TypeAlias = dict[str, str | int]
 
 
 class Record(NamedTuple):
-    """A message as a broker delivers it. Any producer may have sent it, so nothing about it is certain."""
+    """A message as a broker delivers it. Any producer may have sent it, so its fields may hold any bytes."""
 
     id: bytes
     key: bytes

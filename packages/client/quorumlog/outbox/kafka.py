@@ -89,7 +89,7 @@ class _Producer:
                 callback(error)
 
         self.last_error = ""
-        """The last error that librdkafka has reported apart from any record, such as a failed login."""
+        """The last client-level error that librdkafka has reported, such as a failed login."""
         self._producer = Producer({**settings, "error_cb": on_error}, logger=logger)
         self._waiting: set[asyncio.Future[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None

@@ -15,7 +15,7 @@ from urllib.parse import quote, unquote
 _CHARACTERS_MAX: Final = 128
 """The size of the columns."""
 _CONSUMER: Final = re.compile(r"[a-zA-Z0-9._:/-]{1,63}")
-"""That leaves room for a digest before it."""
+"""A SHA-256 digest in hex, an `@` and the longest name fill a column."""
 _UNESCAPED: Final = string.punctuation.replace("%", "")
 
 
@@ -27,7 +27,7 @@ def check_consumer(name: str) -> str:
 
 
 def as_name(value: bytes, characters_max: int = _CHARACTERS_MAX) -> str:
-    """Return any id or key in a form that every database can store: percent-encoded, or else its digest."""
+    """Percent-encode an id or a key, so that any database can store it. Hash it if that is too long."""
     encoded = quote(value, _UNESCAPED)
     return encoded if len(encoded) <= characters_max else sha256(value).hexdigest()
 

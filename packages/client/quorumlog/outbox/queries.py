@@ -1,4 +1,4 @@
-"""Says what became of messages. Each query reads only its own rows, through one of the table's indexes."""
+"""Looks up what became of messages. Every query uses an index, so none scans the table."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .reversals import UNKNOWN
 from .table import ASKING, REVERSING, metadata_in
 
 _PROCESSING_URLS: Final = ("http://", "https://", "topic://")
-"""These answer when the work is done. All others answer when they have stored the message."""
+"""Destinations that respond when the work is done. The others respond when they have stored the message."""
 
 
 class MessageInfo(NamedTuple):
@@ -89,7 +89,7 @@ def find(
     after: int = 0,
     limit: int = 100,
 ) -> list[MessageInfo] | Awaitable[list[MessageInfo]]:
-    """Return what became of the message with an id, of those with a key, or of all: one page, oldest first.
+    """Look messages up by id or by key, or list all of them. Returns one page, oldest first.
 
     A finished message is deleted after the relay's `keep_s`, so an empty result does not prove that a message
     never existed.
@@ -141,8 +141,12 @@ def _as_stored(what: str, value: str | int | None, consumer: str) -> str:
 
 
 async def _with_key(database: Database, key: str, after: int, limit: int) -> list[_Row]:
-    """The index begins with `is_open`. Pending rows come first, so none that ends meanwhile is missed."""
-    # Left to themselves, PostgreSQL and MySQL may walk the primary key, which is in the right order too.
+    """Return up to `limit` pending rows and `limit` finished rows with this key.
+
+    The index begins with `is_open`, so this takes two queries. Pending rows are read first, so that a message
+    that finishes in between is not missed.
+    """
+    # PostgreSQL and MySQL may otherwise scan the primary key, which is in the right order too.
     hint = "IGNORE INDEX (PRIMARY)" if database.is_mysql else ""
     values: list[str | int] = [key, after]
     condition = "message_key = ? AND number > ? ORDER BY number"

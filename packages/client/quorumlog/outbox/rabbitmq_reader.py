@@ -1,6 +1,6 @@
 """Reads a RabbitMQ queue for a `Consumer`.
 
-RabbitMQ deals the messages of a queue out to all its subscribers, which would lose the order of a key. So one
+RabbitMQ distributes a queue's messages among all its subscribers, which would lose the order of a key. So one
 process reads at a time, and the others stand by, while the relays of all of them deliver. The lock is an
 exclusive queue, which the broker deletes when its connection ends. An exclusive subscription would not do:
 quorum queues ignore that flag, and queues with a single active consumer refuse it.
@@ -49,7 +49,7 @@ class RabbitMqReader:
         try:
             async with asyncio.timeout(self._timeout_s):
                 await connection.connect()
-            while (channel := await self._try_lock(connection)) is None:  # noqa: ASYNC110 - nobody tells
+            while (channel := await self._try_lock(connection)) is None:  # noqa: ASYNC110 - no event
                 await asyncio.sleep(STANDBY_S)
             self._channel = channel
             async with asyncio.timeout(self._timeout_s):

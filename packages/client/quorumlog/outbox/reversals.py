@@ -1,4 +1,4 @@
-"""Why a message is reversed: how its row keeps that, and how the producer's compensation learns it."""
+"""The reason for a reversal: how the message's row stores it, and how the compensation receives it."""
 
 from __future__ import annotations
 
