@@ -6,6 +6,7 @@ import re
 
 from tests.style.rules import read_tree
 from tests.support import ROOT
+from tests.support.releases import RELEASES
 
 DOCS = ROOT / "docs"
 
@@ -28,7 +29,12 @@ def test_the_error_messages_are_those_of_the_source() -> None:
 
 
 def test_releases_are_named_by_version() -> None:
-    """A commit's hash belongs only to the method of a measurement."""
+    """A commit's hash belongs only to the method of a measurement, and to the install guide."""
     pages = [ROOT / "CHANGELOG.md", *ROOT.glob("README*.md"), *DOCS.rglob("*.md"), *DOCS.rglob("*.json")]
     by_hash = re.compile(r"\b[Rr]eleases?\s+(?=\w*\d)[0-9a-f]{7,}\b")
     assert [page for page in pages if by_hash.search(page.read_text("utf-8"))] == []
+
+
+def test_the_install_guide_has_the_commit_of_every_release() -> None:
+    rows = re.findall(r"^\| ([\d.]+) \| `(\w+)` \|$", (DOCS / "install.md").read_text("utf-8"), re.MULTILINE)
+    assert rows == [(release.version, release.commit) for release in reversed(RELEASES)]
