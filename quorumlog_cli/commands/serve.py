@@ -152,7 +152,7 @@ def _copy_help(config: ServeConfig) -> str:
     return (
         "To make a separate cluster from the copy, run `quorumlog force-new-cluster` with "
         f"`--data-dir {shlex.quote(config.data_dir)}`, start it, and give it its new peer URL with "
-        "`quorumlog member update` (`quorumlog manual deployment`)"
+        "`quorumlog member update` (`quorumlog manual membership`)"
     )
 
 
@@ -161,7 +161,7 @@ def _removed_help(config: ServeConfig) -> str:
     if config.auto_join and config.target_voters:
         return (
             "A member that the leader has removed as dead rejoins by itself, if it reaches its cluster "
-            "(`quorumlog manual deployment` has the exceptions). One that an operator has removed stays out: "
+            "(`quorumlog manual membership` has the exceptions). One that an operator has removed stays out: "
             f"retire this machine, or start it again once {config.data_dir} is moved away"
         )
     return (

@@ -386,6 +386,7 @@ def test_the_manual_has_each_section_and_each_section_its_state() -> None:
     problems = headings("docs/operations/troubleshooting.md") - overviews
     assert problems - explained == {"A disk fails"}
     assert headings("docs/operations/members.md") - explained == {
+        "When a voter's machine dies",
         "Join and replace automatically",
         "Move the leader",
         "Priorities",
