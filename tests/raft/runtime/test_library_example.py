@@ -24,7 +24,8 @@ from tests.support.ports import free_ports
 ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "docs" / "examples"
 PAGE = (ROOT / "docs/raft/embedding.md").read_text()
-REFERENCE = (ROOT / "docs/reference/raft-library.md").read_text()
+REFERENCE_PAGES = "docs/reference/raft-library.md", "docs/reference/divergence.md"
+REFERENCE = "".join((ROOT / page).read_text() for page in REFERENCE_PAGES)
 
 
 def load(name: str) -> ModuleType:
