@@ -35,7 +35,7 @@ _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__))
 _FILES: Final = _PACKAGE if os.path.isdir(os.path.join(_PACKAGE, "docs")) else os.path.dirname(_PACKAGE)
 """Where docs/, design/, deploy/ and examples/ are: in this package once installed, beside it in a clone."""
 
-_FOLDERS: Final = ("raft", "store", "transactions", "workflows", "operations", "reference")
+_FOLDERS: Final = ("raft", "store", "transactions", "workflows", "operations", "reference", "upgrades")
 _PATTERNS: Final = (
     ("docs", "*.md"),
     *(("docs", f"{folder}/*.md") for folder in _FOLDERS),

@@ -47,9 +47,9 @@ class Section(Enum):
     AUTHORITIES = "operations/security.md", "Rotate a CA"
     FAULTS = "raft/partition-tests.md", "A single member"
     ADDRESS = "operations/members.md", "Change an address"
-    UPGRADE = "operations/deploy.md", "Upgrade a cluster"
-    STORAGE_FORMAT = "reference/upgrading.md", "The storage format"
-    PACKING = "reference/upgrading.md", "Packed transactions"
+    UPGRADE = "reference/upgrading.md", "Upgrade a cluster"
+    STORAGE_FORMAT = "upgrades/from-0.5.0.md", "The storage format"
+    PACKING = "upgrades/from-0.6.0.md", "Packed transactions"
 
     @property
     def page(self) -> str:
