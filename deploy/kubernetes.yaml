@@ -92,7 +92,7 @@ spec:
             - --data-dir=/var/lib/quorumlog/data
             # How far back `history` and `undo` reach. The volume must hold all that is written in this time.
             - --auto-compaction-retention=1h
-            # The founders. Leave this list as it is when you add replicas.
+            # The initial members. Leave this list as it is when you add replicas.
             - "--initial-cluster=\
               quorumlog-0=https://quorumlog-0.$(DOMAIN):2380,\
               quorumlog-1=https://quorumlog-1.$(DOMAIN):2380,\

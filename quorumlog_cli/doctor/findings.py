@@ -33,7 +33,7 @@ class Section(Enum):
     DIFFERS = "reference/failures.md", "A member's state differs"
     NO_SPACE = "operations/troubleshooting.md", "No space for new writes"
     SPACE_FORECAST = "reference/observability.md", "The space forecast"
-    ASIDE = "reference/failures.md", "A member steps aside"
+    ASIDE = "reference/failures.md", "A member stops serving"
     ALARMS = "reference/store.md", "Alarms"
     ETCD_FAILURES = "reference/coordinator-on-etcd.md", "When something fails"
     DISK_HANGS = "operations/troubleshooting.md", "A disk hangs"

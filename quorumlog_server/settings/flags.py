@@ -330,7 +330,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "disk-reserve-bytes",
             "",
-            "step aside when the data directory's disk has less free space than this, or refuse new writes "
+            "stop serving when the data directory's disk has less free space than this, or refuse new writes "
             "if no majority has room (default: twice --log-segment-bytes plus eight times "
             "--state-flush-bytes, so 402653184)",
             "BYTES",
