@@ -1,4 +1,4 @@
-"""The suites of slow tests. CONTRIBUTING.md has their times, and the limit for them."""
+"""The suites of slow tests. CONTRIBUTING.md lists them, and says how long one should take."""
 
 from __future__ import annotations
 
