@@ -85,9 +85,9 @@ class AckOperator:
             policy = AckPolicy(
                 required,
                 WaitPoint.BEFORE_APPLY,
-                wait_timeout_ms=self._random.choice((300, 4000)),
+                wait_timeout_ms=self._random.choice((3000, 40_000)),
                 on_timeout=self._random.choice((OnTimeout.FAIL, OnTimeout.DEGRADE)),
-                recover_hold_ms=300,
+                recover_hold_ms=3000,
             )
             self._ask(node, MembershipChange(ack=policy))
         else:
@@ -129,11 +129,11 @@ class AckOperator:
                 counts_learners=random.random() < 0.3,
             ),
             wait_point=wait_point,
-            # A tick is 50 ms.
-            wait_timeout_ms=random.choice((50, 50, 300, 1000)),
+            # A tick is 500 ms.
+            wait_timeout_ms=random.choice((500, 500, 3000, 10_000)),
             on_timeout=random.choice((OnTimeout.FAIL, OnTimeout.DEGRADE)),
             wait_no_replica=random.random() < 0.7,
-            recover_hold_ms=random.choice((50, 50, 300, 1000)),
+            recover_hold_ms=random.choice((500, 500, 3000, 10_000)),
         )
 
     # The liveness phase

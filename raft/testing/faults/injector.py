@@ -104,8 +104,8 @@ class FaultInjector:
             world.clock.call_later(self._soon(), self._end_if_still, node, node.life)
 
     def at_critical_moment(self, node: SimNode) -> None:
-        """Perhaps crash a node, or cut it off, shortly after it was elected or has committed as the
-        leader."""
+        """Perhaps crash a node, or cut it off, shortly after it was elected or was the first to commit
+        an entry."""
         world, random = self._world, self._random
         if world.faults_stopped:
             return

@@ -30,6 +30,9 @@ THIN_LINKS_SHARE = 0.15
 PRIORITIES_SHARE = 0.2
 """Shares of the seeds whose links have a limited bandwidth, and in which members get priorities."""
 
+FOLLOWER_COMMIT_SHARE = 0.85
+"""Share of the seeds that leave follower commit on."""
+
 LASTING_SHARE = 0.6
 """Share of the seeds in which faults stop for a quorum only (lasting.py)."""
 
@@ -201,6 +204,9 @@ class Profile:
     acks: AckFaults = AckFaults()
     priority_ticks: float = 0.0
     """Mean interval between requests to change a member's priority."""
+    follower_commit: bool = True
+    orders_proposals: bool = True
+    """The options of raft.NodeConfig. The store turns the second one off."""
 
     @property
     def has_ack_operator(self) -> bool:
@@ -286,7 +292,11 @@ def _draw_optional_faults(profile: Profile, random: Random) -> Profile:
         profile = links_are_thin(profile, random)
     if random.random() < PRIORITIES_SHARE:
         profile = replace(profile, priority_ticks=random.choice((5.0, 30.0)))
-    return profile
+    return replace(
+        profile,
+        follower_commit=random.random() < FOLLOWER_COMMIT_SHARE,
+        orders_proposals=random.random() < 0.5,
+    )
 
 
 def links_are_thin(profile: Profile, random: Random) -> Profile:

@@ -30,13 +30,15 @@ from raft.core.ready import Ready, Role, StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, NodeId, SnapshotMeta, Term
 from raft.runtime.startup import is_state_ahead
 from raft.runtime.state_machine import Command, finish_write
+from raft.storage.log_store import LogOptions
 from raft.storage.record import Identity
 from raft.storage.recovery import open_log
 from raft.testing.checkers.linearizability import Operation
 from raft.testing.faults.lost_data import maybe_lose_data
 from raft.testing.nodes.log_writer import SimLogWriter
-from raft.testing.nodes.node import CLUSTER_ID, INBOX_MESSAGES_MAX, SimNode, small_options
+from raft.testing.nodes.node import INBOX_MESSAGES_MAX, SimNode
 from raft.testing.nodes.requests import Caller, RequestTable
+from raft.testing.nodes.settings import CLUSTER_ID, log_options
 from raft.testing.nodes.snapshots import Receiver, Sender
 from raft.testing.nodes.state_machine import ORIGIN_BYTES, decode_origin
 from raft.testing.world.clock import TICK, Time
@@ -128,7 +130,7 @@ class CoreNode(SimNode):
 
     def _recover(self) -> None:
         """Read the log and the state back, and make them fit each other. Raises PowerCut."""
-        options = small_options(self.world.profile.snapshots.segment_bytes)
+        options = log_options(LogOptions(), self.world.profile.snapshots.segment_bytes)
         self.store = open_log(self.power, LOG_DIRECTORY, self._identity, options)
         self._recovered(self.store)
         self._finish_installation()

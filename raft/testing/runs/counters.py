@@ -25,6 +25,8 @@ GROUPS: dict[str, tuple[str, ...]] = {
     ),
     "the log": (
         "entries_committed",
+        "commit_offers",
+        "commits_by_followers",
         "entries_applied",
         "tail_truncations",
         "entries_lost_unsynced",
@@ -186,6 +188,8 @@ NOT_WITH_CORE_NODES = frozenset(
         "answers_of_a_second_history",
         "calm_but_stalled",
         "changes_told_of",
+        "commit_offers",
+        "commits_by_followers",
         "disks_emptied",
         "disks_rolled_back",
         "ends_by_stall",

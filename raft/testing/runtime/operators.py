@@ -17,7 +17,8 @@ from raft.testing.actors.ack_operator import AckOperator
 from raft.testing.actors.membership_operator import Operator
 from raft.testing.checkers.invariants import Violation
 from raft.testing.nodes.node import SimNode
-from raft.testing.runtime.node import RuntimeNode, peer_url
+from raft.testing.nodes.settings import peer_url
+from raft.testing.runtime.node import RuntimeNode
 from raft.testing.runtime.replaced_disks import cut_off, is_grown
 from raft.testing.world.event_loop import TICK_S
 from raft.testing.world.interface import World

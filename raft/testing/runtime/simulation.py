@@ -28,7 +28,8 @@ from raft.testing.faults.injector import repeat
 from raft.testing.faults.parts import STOPS
 from raft.testing.faults.profile import Profile, draw_profile, grows_from_one
 from raft.testing.nodes.node import SimNode
-from raft.testing.runtime.node import RuntimeNode, initial_members
+from raft.testing.nodes.settings import initial_members
+from raft.testing.runtime.node import RuntimeNode
 from raft.testing.runtime.operators import GrowthOperator, RuntimeAckOperator, RuntimeOperator
 from raft.testing.simulator import LIVENESS_STEPS_MAX, STEPS, Result, Simulation
 from raft.testing.world.clock import TICK

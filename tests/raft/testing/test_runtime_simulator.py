@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from random import Random
 
@@ -68,19 +67,6 @@ def test_commands_that_wait_for_each_other_survive_all_faults(monkeypatch) -> No
     monkeypatch.setattr(shared_rounds.SharedRounds, "begin", counted)
     runs = safe_runs(partial(run_runtime_seed, steps=STEPS, node_class=_PatientNode))
     assert any(sizes[1] and sizes[2] for _ in runs)
-
-
-class _OrderedNode(Node):
-    def _make_driver(self) -> Driver:
-        self.config = replace(self.config, orders_proposals=True)
-        return super()._make_driver()
-
-
-@pytest.mark.slow
-def test_ordered_proposals_survive_all_faults() -> None:
-    run_until_counted(
-        partial(run_runtime_seed, steps=STEPS, node_class=_OrderedNode), "reproposals", times=30
-    )
 
 
 class _Stumbles(Driver):

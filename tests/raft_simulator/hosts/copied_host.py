@@ -22,7 +22,7 @@ from raft.runtime.node import Node
 from raft.storage.directory import DataDirectory
 from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.invariants import Violation
-from raft.testing.nodes.node import CLUSTER_ID
+from raft.testing.nodes.settings import CLUSTER_ID
 from raft.testing.world.clock import TICK, Time
 from raft.testing.world.event_loop import TICK_S, VirtualLoop, VirtualWorker
 from raft.transport.copies import PeerProcesses

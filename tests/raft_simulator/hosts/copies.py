@@ -24,7 +24,7 @@ from typing import Final
 from raft.core.errors import RaftError
 from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.invariants import Violation
-from raft.testing.runtime.node import initial_members
+from raft.testing.nodes.settings import initial_members
 from raft.testing.world.clock import Time, VirtualClock
 from raft.testing.world.event_loop import VirtualLoop
 from tests.raft_simulator.hosts.copied_host import KEEPALIVE_S, SECOND, Host, Process

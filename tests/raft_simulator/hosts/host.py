@@ -27,7 +27,7 @@ from raft.storage.directory import DataDirectory
 from raft.storage.errors import WrongIdentity
 from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.invariants import Violation
-from raft.testing.nodes.node import CLUSTER_ID
+from raft.testing.nodes.settings import CLUSTER_ID
 from raft.testing.world.event_loop import VirtualLoop, VirtualWorker
 from raft.transport.codec import PROTOCOL_VERSION, Handshake
 from raft.transport.describe import JoinHandler

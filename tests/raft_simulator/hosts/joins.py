@@ -40,7 +40,7 @@ from raft.runtime.membership.spares import displaced, provisional
 from raft.runtime.node import Node
 from raft.storage.directory import InitialMember
 from raft.testing.checkers.invariants import Violation
-from raft.testing.runtime.node import initial_members
+from raft.testing.nodes.settings import initial_members
 from raft.testing.world.clock import TICK, Time, VirtualClock
 from raft.testing.world.event_loop import TICK_S, VirtualLoop
 from tests.raft_simulator.hosts.host import Host, Process

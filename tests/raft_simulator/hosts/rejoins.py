@@ -16,7 +16,7 @@ from raft.runtime.membership.joining import Place
 from raft.runtime.membership.rejoining import Rejoining
 from raft.storage.directory import DataDirectory
 from raft.storage.unusable import Owner
-from raft.testing.nodes.node import CLUSTER_ID
+from raft.testing.nodes.settings import CLUSTER_ID
 from raft.transport.interface import ClusterDescription, JoinRequest, MemberEmpty
 from tests.raft_simulator.hosts.host import PATH, RETRY_S, Host, Process
 from tests.raft_simulator.hosts.joins import SECOND, JoinSimulation
