@@ -5,7 +5,7 @@ leader. It appends commands to its log and copies them to the others. An entry t
 *committed*: every later leader has it too, so every member can apply it.
 
 The core is a pure state machine, so that its rules can be read, and tested exhaustively. It does not await,
-log, or read a clock. Its *driver*, the asyncio runtime or a simulator, gives it messages (`step`) and time
+log, or read a clock. Its *driver*, the asyncio runtime or a test, gives it messages (`step`) and time
 (`tick`), and carries out the effects that it returns (`ready`). `ready.py` is the contract between the two.
 
 The first half of this file follows Figure 2 of the paper (Ongaro and Ousterhout, 2014), and leader.py

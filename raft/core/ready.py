@@ -1,6 +1,6 @@
 """The contract between the core and its driver: effects as values.
 
-The driver is whoever runs the core: the asyncio runtime, the simulator, or a test. It runs this loop, and
+The driver is whoever runs the core: the asyncio runtime, the explorer, or a test. It runs this loop, and
 nothing else in it is about Raft:
 
     1. Feed the core: tick(), step(message), propose(...), read_index(), append_done(...), apply_done(...).

@@ -101,7 +101,7 @@ def member_acks(core: Raft, leadership: Leadership, *, includes_applied: bool = 
 
 class AckTracker:
     """One member's part in ack policies: it tracks each member's replication progress, and exchanges progress
-    reports with the others. It is as pure as the core, so the simulator and tests drive it too.
+    reports with the others. It is as pure as the core, so the explorer and tests drive it too.
 
     The driver calls `on_tick`, `on_message`, `append_done` and `apply_done` after the core has had the same
     event. It takes a Ready also if `has_work`, and shows each Ready to `on_ready`. While `is_needed` is

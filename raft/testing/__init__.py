@@ -6,12 +6,11 @@ whole run.
 
     world           clock, network and disk, all virtual.
     faults          the faults that a seed plans, and their injection.
-    nodes           the simulated nodes, which run the real code.
+    nodes           the simulated nodes, each of which runs a raft.Node.
     actors          clients and operators.
     checkers        invariants after each step, and which responses clients may get.
     planted_bugs    bugs that the simulator must find.
     runs            one run with its counters and trace, many seeds, and the shrinking of a failing run.
-    runtime         the same simulation with complete nodes (raft.Node).
 
 VirtualClock, VirtualNetwork and PowerCutDisk know nothing of the simulator. Cluster and AnswerChecker can
 check any other run that reports its events to them.
@@ -23,15 +22,15 @@ from raft.testing.check import CheckFailed, check
 from raft.testing.checkers.cluster import Cluster
 from raft.testing.checkers.invariants import Violation
 from raft.testing.checkers.linearizability import AnswerChecker
-from raft.testing.core_bug import CoreBug
 from raft.testing.faults.profile import CoreSettings, NetworkFaults, Profile, draw_profile
+from raft.testing.planted_bug import PlantedBug as CoreBug
 from raft.testing.simulator import STEPS, Result, Simulation, run_seed
 from raft.testing.world.clock import TICK, VirtualClock
 from raft.testing.world.disk import PowerCut, PowerCutDisk
 from raft.testing.world.network import VirtualNetwork
 
 if TYPE_CHECKING:
-    from raft.testing.planted_bugs.catalog import CORE_BUGS
+    from raft.testing.planted_bugs.catalog import PLANTED_BUGS as CORE_BUGS
 
 __all__ = [
     "CORE_BUGS",
@@ -61,6 +60,6 @@ def __getattr__(name: str) -> object:
     """Load the planted bugs only for a program that asks for them."""
     if name != "CORE_BUGS":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from raft.testing.planted_bugs.catalog import CORE_BUGS
+    from raft.testing.planted_bugs.catalog import PLANTED_BUGS
 
-    return CORE_BUGS
+    return PLANTED_BUGS

@@ -4,7 +4,6 @@
 --seed 17 --trace             run one, and print its events
 --seed 17 --without crashes   run one without some of its faults (--list-parts)
 --plant NAME --seeds 0:100    run with a planted bug, which must be found (--list-plants)
---runtime                     real nodes (raft.Node), not only the core; with any of these
 
 For each failing seed it prints a command that runs it again. For the first few of them it prints a second
 one, for the smallest run that it could find that fails in the same way.
@@ -20,8 +19,9 @@ import sys
 import time
 from dataclasses import replace
 
-from raft.testing.faults.parts import PARTS, STOPS
-from raft.testing.runs.case import Case, planted_bugs
+from raft.testing.faults.parts import PARTS
+from raft.testing.planted_bugs.catalog import PLANTED_BUGS
+from raft.testing.runs.case import Case
 from raft.testing.runs.minimise import minimise
 from raft.testing.runs.summary import (
     Summary,
@@ -44,11 +44,11 @@ MINIMISED_MAX = 3
 def main(arguments: list[str] | None = None) -> int:
     options = _parse(arguments)
     if options.list_bugs:
-        for name, about in planted_bugs(runtime=options.runtime).items():
-            print(f"{name:26} {about}")
+        for name, bug in PLANTED_BUGS.items():
+            print(f"{name:30} {bug.about}")
         return 0
     if options.list_parts:
-        print("\n".join((*PARTS, *((STOPS,) if options.runtime else ()))))
+        print("\n".join(PARTS))
         return 0
     if options.trace:
         return _trace(options)
@@ -69,7 +69,7 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
     which.add_argument("--seed", type=int, metavar="N", help="one seed")
     parser.add_argument("--jobs", type=_positive, default=os.cpu_count() or 1, help="worker processes")
     parser.add_argument("--steps", type=_positive, default=STEPS, help=f"steps of each run ({STEPS})")
-    parser.add_argument("--runtime", action="store_true", help="run raft.Node, not only the core")
+    parser.add_argument("--runtime", action="store_true", help="has no effect: every node is a raft.Node")
     parser.add_argument("--plant", dest="bug", metavar="NAME", help="run with this planted bug")
     parser.add_argument(
         "--indirect",
@@ -101,19 +101,16 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
         parser.error("--trace needs --seed")
     if options.indirect and not options.bug:
         parser.error("--indirect needs --plant")
-    known = planted_bugs(runtime=options.runtime)
-    if options.bug and options.bug not in known:
-        parser.error(f"no such plant: {options.bug}; choose from {', '.join(sorted(known))}")
+    if options.bug and options.bug not in PLANTED_BUGS:
+        parser.error(f"no such plant: {options.bug}; choose from {', '.join(sorted(PLANTED_BUGS))}")
     return options
 
 
 def _parts(text: str) -> tuple[str, ...]:
     names = tuple(text.split(","))
     for name in names:
-        if name not in PARTS and name != STOPS:
-            raise argparse.ArgumentTypeError(
-                f"no such part: {name}; choose from {', '.join((*PARTS, STOPS))}"
-            )
+        if name not in PARTS:
+            raise argparse.ArgumentTypeError(f"no such part: {name}; choose from {', '.join(PARTS)}")
     return names
 
 
@@ -123,7 +120,6 @@ def _case(options: argparse.Namespace) -> Case:
         steps=options.steps,
         bug=options.bug or "",
         indirect=options.indirect,
-        runtime=options.runtime,
         without=options.without,
     )
 
@@ -175,9 +171,9 @@ def _run(options: argparse.Namespace, seeds: range) -> int:
                     print(_reproduce("MINIMISED", *minimise(failed, result)), file=out, flush=True)
         progress.show(summary.seeds)
     seconds = time.monotonic() - started
-    blind = "" if case.bug or case.without else missing_coverage(summary, runtime=case.runtime)
+    blind = "" if case.bug or case.without else missing_coverage(summary)
     if options.json:
-        print(json.dumps(as_json(summary, seconds, runtime=case.runtime)))
+        print(json.dumps(as_json(summary, seconds)))
     else:
         verdict = f"{len(summary.failures)} FAILED" if summary.failures else "no violation"
         print("\n".join(table(summary)), file=out)

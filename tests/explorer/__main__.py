@@ -16,9 +16,10 @@ from dataclasses import replace
 from itertools import product
 
 from raft.testing.checkers.invariants import Violation
+from raft.testing.planted_bug import NO_BUG
 from tests.explorer.member import EVENTS, PADDING
 from tests.explorer.models import MODELS, Model
-from tests.explorer.planted_bugs import BUGS, NO_BUG
+from tests.explorer.planted_bugs import BUGS
 from tests.explorer.search import STATES_MAX, Result, explore
 from tests.explorer.states import StateSpace, parse_events
 from tests.explorer.walks.trace import minimise, show_setup

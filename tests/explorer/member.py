@@ -19,7 +19,7 @@ from raft.core.messages import Message, ReadIndex, ReadIndexReply
 from raft.core.ready import Ready
 from raft.core.types import NO_NODE, Entry, LogIndex, Membership, MembershipChange, NodeId, SnapshotMeta
 from raft.testing.checkers.invariants import Violation
-from raft.testing.core_bug import CoreBug
+from raft.testing.planted_bug import PlantedBug
 from tests.explorer.objects import clone
 from tests.explorer.policies import POLICIES, degrading, in_zone
 from tests.explorer.properties import Log, Observation, Proposal
@@ -107,7 +107,7 @@ class _ShortestTimeout:
 
 
 class Member(Node):
-    def __init__(self, node_id: NodeId, setup: Setup, bug: CoreBug) -> None:
+    def __init__(self, node_id: NodeId, setup: Setup, bug: PlantedBug) -> None:
         self.bug = bug
         self.older, self.forwards = tuple(setup.older), setup.forwards
         self.has_slow_disk = self.applies_slowly = self.is_batching = False

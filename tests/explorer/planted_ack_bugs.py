@@ -5,11 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raft.core.messages import Acks
-from raft.core.raft import Raft
 from raft.core.types import NO_NODE
 from raft.semisync.tracker import AckTracker
 from raft.semisync.waits import AckWaits
-from raft.testing.core_bug import CoreBug
+from raft.testing.planted_bug import PlantedBug
 
 
 def _assuming(copies):
@@ -107,4 +106,4 @@ _TRACKERS = {
     "ignores-requests-under-a-policy": IgnoresRequests,
 }
 
-ACK_BUGS = {name: CoreBug(name, Raft, tracker=tracker) for name, tracker in _TRACKERS.items()}
+ACK_BUGS = {name: PlantedBug(name, tracker=tracker) for name, tracker in _TRACKERS.items()}

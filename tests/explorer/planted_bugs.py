@@ -21,9 +21,9 @@ from raft.core.messages import (
 from raft.core.raft import Raft
 from raft.core.reads import ReadRounds, Waiter
 from raft.core.types import Membership, NodeId, Term
-from raft.testing.core_bug import CoreBug
-from raft.testing.nodes.core_node import CoreNode
-from raft.testing.planted_bugs.catalog import CORE_BUGS
+from raft.runtime.node import Node
+from raft.testing.planted_bug import PlantedBug
+from raft.testing.planted_bugs.catalog import PLANTED_BUGS
 from tests.explorer.mutants import mutant
 from tests.explorer.planted_ack_bugs import ACK_BUGS
 from tests.explorer.planted_offer_bugs import OFFER_BUGS, OPEN_OFFER_BUGS
@@ -163,29 +163,27 @@ class AppendsEveryCopy(Raft):
         super()._step_propose(message, leadership)
 
 
-NO_BUG = CoreBug("none", Raft)
-
 BUGS = {
     bug.name: bug
     for bug in (
-        CoreBug("keeps-deposed-goal", KeepsDeposedGoal),
-        CoreBug("uncommitted-goal", UncommittedGoal),
-        CoreBug("takes-goal-of-earlier-run", TakesGoalOfEarlierRun),
-        CoreBug("takes-read-of-earlier-run", TakesReadOfEarlierRun),
-        CoreBug("any-member-confirms", _confirming(_any_member)),
-        CoreBug("new-voters-confirm", _confirming(_new_voters)),
-        CoreBug("recovering-member-confirms", _confirming(_even_if_recovering)),
-        CoreBug("trusts-transfer-target", TrustsTransferTarget),
-        CoreBug("suspicion-skips-log-check", SuspicionSkipsLogCheck),
-        CoreBug("follower-commits-own-tail", FollowerCommitsOwnTail),
-        CoreBug("read-joins-running-round", ReadJoinsRunningRound),
-        CoreBug("vote-request-before-sync", VoteRequestBeforeSync),
-        CoreBug("takes-over-while-recovering", TakesOverWhileRecovering),
-        CoreBug("appends-every-copy", AppendsEveryCopy),
+        PlantedBug("keeps-deposed-goal", KeepsDeposedGoal),
+        PlantedBug("uncommitted-goal", UncommittedGoal),
+        PlantedBug("takes-goal-of-earlier-run", TakesGoalOfEarlierRun),
+        PlantedBug("takes-read-of-earlier-run", TakesReadOfEarlierRun),
+        PlantedBug("any-member-confirms", _confirming(_any_member)),
+        PlantedBug("new-voters-confirm", _confirming(_new_voters)),
+        PlantedBug("recovering-member-confirms", _confirming(_even_if_recovering)),
+        PlantedBug("trusts-transfer-target", TrustsTransferTarget),
+        PlantedBug("suspicion-skips-log-check", SuspicionSkipsLogCheck),
+        PlantedBug("follower-commits-own-tail", FollowerCommitsOwnTail),
+        PlantedBug("read-joins-running-round", ReadJoinsRunningRound),
+        PlantedBug("vote-request-before-sync", VoteRequestBeforeSync),
+        PlantedBug("takes-over-while-recovering", TakesOverWhileRecovering),
+        PlantedBug("appends-every-copy", AppendsEveryCopy),
         *OFFER_BUGS.values(),
         *OPEN_OFFER_BUGS.values(),
         *ACK_BUGS.values(),
         *RECOVERY_BUGS.values(),
-        *(bug for bug in CORE_BUGS.values() if bug.node is CoreNode),
+        *(bug for bug in PLANTED_BUGS.values() if bug.node is Node),
     )
 }

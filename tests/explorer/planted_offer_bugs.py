@@ -11,7 +11,7 @@ from raft.core.raft import Raft
 from raft.core.reads import ReadRequests, ReadRounds
 from raft.core.ready import ReadState
 from raft.core.types import LogPosition
-from raft.testing.core_bug import CoreBug
+from raft.testing.planted_bug import PlantedBug
 from tests.explorer.mutants import mutant
 
 
@@ -88,7 +88,7 @@ _CORES = {
     "change-withdraws-offer": ChangeWithdrawsOffer,
 }
 
-OFFER_BUGS = {name: CoreBug(name, core) for name, core in _CORES.items()}
+OFFER_BUGS = {name: PlantedBug(name, core) for name, core in _CORES.items()}
 
 
 class HoldsAnswerOfEarlierRun(Raft):
@@ -180,8 +180,8 @@ _WITH_OPEN_OFFERS = {
     "late-offer-replaces-newer": _receiving(lambda _, offer: offer.index),
 }
 
-OPEN_OFFER_BUGS = {name: CoreBug(name, core) for name, core in _WITH_OPEN_OFFERS.items()}
+OPEN_OFFER_BUGS = {name: PlantedBug(name, core) for name, core in _WITH_OPEN_OFFERS.items()}
 """These show only if more happens while an offer is open. No model was made for them."""
 
-OFFERS_WHILE_VOTERS_LAG = CoreBug("offers-while-voters-lag", _offers(_voters_keep_up=lambda *_: True))
+OFFERS_WHILE_VOTERS_LAG = PlantedBug("offers-while-voters-lag", _offers(_voters_keep_up=lambda *_: True))
 """Slow, but safe. That guard hides most offers before an acknowledgement, so their mutant lacks it too."""

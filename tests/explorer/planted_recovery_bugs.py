@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raft.core.raft import Raft
 from raft.core.recovery import RecoveringPeers, Recovery
-from raft.testing.core_bug import CoreBug
+from raft.testing.planted_bug import PlantedBug
 from tests.explorer.mutants import mutant
 
 
@@ -51,4 +51,4 @@ _CORES = {
     "counts-after-any-reply": mutant(RecoveringPeers, observe=_observe_the_end),
 }
 
-RECOVERY_BUGS = {name: CoreBug(name, core) for name, core in _CORES.items()}
+RECOVERY_BUGS = {name: PlantedBug(name, core) for name, core in _CORES.items()}

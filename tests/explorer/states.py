@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Generic, NamedTuple, TypeVar
 
 from raft.core.types import NodeId
-from raft.testing.core_bug import CoreBug
+from raft.testing.planted_bug import PlantedBug
 from tests.explorer.member import Member, NotEnabled, Packet, show_packet
 from tests.explorer.models import Model
 from tests.explorer.objects import IGNORED, IGNORED_WITHOUT_TIME, clone, fingerprint
@@ -109,7 +109,7 @@ def _spend(budgets: tuple[int, ...], position: int) -> tuple[int, ...]:
 class StateSpace:
     """The states of one model, computed on demand."""
 
-    def __init__(self, model: Model, bug: CoreBug) -> None:
+    def __init__(self, model: Model, bug: PlantedBug) -> None:
         self._model = model
         self._bug = bug
         self._interned: dict[object, Interned] = {}

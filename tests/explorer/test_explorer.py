@@ -12,11 +12,12 @@ from pathlib import Path
 import pytest
 
 from raft.testing.checkers.invariants import Violation
+from raft.testing.planted_bug import NO_BUG
 from tests.explorer.__main__ import main, parse_arguments, widened
 from tests.explorer.member import Member
 from tests.explorer.models import MODELS
 from tests.explorer.objects import fingerprint
-from tests.explorer.planted_bugs import BUGS, NO_BUG
+from tests.explorer.planted_bugs import BUGS
 from tests.explorer.planted_offer_bugs import OFFER_BUGS
 from tests.explorer.search import explore, replay
 from tests.explorer.states import Delay, Event, StateSpace

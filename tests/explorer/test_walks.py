@@ -10,11 +10,11 @@ import pytest
 
 from raft.core.raft import Raft
 from raft.testing.checkers.invariants import Violation
-from raft.testing.core_bug import CoreBug
+from raft.testing.planted_bug import NO_BUG, PlantedBug
 from tests.explorer.__main__ import main
 from tests.explorer.member import EVENTS
 from tests.explorer.planted_ack_bugs import ACK_BUGS
-from tests.explorer.planted_bugs import BUGS, NO_BUG
+from tests.explorer.planted_bugs import BUGS
 from tests.explorer.planted_offer_bugs import OFFERS_WHILE_VOTERS_LAG, OPEN_OFFER_BUGS
 from tests.explorer.planted_recovery_bugs import RECOVERY_BUGS
 from tests.explorer.walks.swarm import ACK_CHANGES, ALWAYS, FEATURES, draw_swarm
@@ -90,7 +90,7 @@ def test_a_cluster_that_never_serves_fails():
         def campaign(self):
             pass
 
-    bug = CoreBug("never-campaigns", NeverCampaigns)
+    bug = PlantedBug("never-campaigns", NeverCampaigns)
     failure = minimise(walk(0, bug, steps=1), bug)
     assert (failure.violation.invariant, failure.trace) == ("liveness", [HEAL])
 

@@ -1,15 +1,15 @@
 """An operator that changes the ack policy (ADR 0015), and the labels of members, including their priorities.
 
-It sets policies and labels, satisfiable or not, at any node, and queries the members' status. In the
-liveness phase it leaves a policy on if all members are healthy, because the cluster must return to it by
-itself. If a member stays faulty it switches the policy off, as an operator would who cannot repair the
-member.
+It sets policies and labels, satisfiable or not, at any node. In the liveness phase it leaves a policy on if
+all members are healthy, because the cluster must return to it by itself. If a member stays faulty it switches
+the policy off, as an operator would who cannot repair the member.
 
 Its settings are drawn last, from a separate generator, so they do not affect seeds without a policy.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import pairwise
 from random import Random
 from typing import TYPE_CHECKING
@@ -24,9 +24,9 @@ from raft.core.acks.types import (
     WaitPoint,
 )
 from raft.core.changes import unsatisfiable_reasons
-from raft.core.errors import ChangeRefused, NotLeader
 from raft.core.placement import PRIORITY_LABEL
 from raft.core.types import LogIndex, Membership, MembershipChange, NodeId
+from raft.testing.actors.requests import PendingRequests
 from raft.testing.faults.injector import repeat
 from raft.testing.world.interface import World
 
@@ -40,15 +40,14 @@ class AckOperator:
     def __init__(self, world: World, seed: int) -> None:
         self._world = world
         self._random = Random(f"acks of {seed}")
+        self._requests = PendingRequests(world, self._random)
         self._seen_index: LogIndex = 0
         """Index of the newest committed configuration that was counted."""
         self._held: dict[NodeId, LogIndex] = {}
         """By leader: the index that a majority has, and that the policy does not let it commit yet."""
 
     def start(self) -> None:
-        settings = self._world.profile.acks
-        repeat(self._world, self._random, settings.change_ticks, self._change)
-        repeat(self._world, self._random, settings.interest_ticks, self._want)
+        repeat(self._world, self._random, self._world.profile.acks.change_ticks, self._change)
         repeat(self._world, self._random, self._world.profile.priority_ticks, self._set_priority)
 
     # Requests
@@ -59,12 +58,6 @@ class AckOperator:
         leaders = [node for node in nodes if world.cluster.nodes[node.node_id].leader_in]
         some = leaders if leaders and random.random() < 0.8 else nodes
         return random.choice(some) if some else None
-
-    def _want(self) -> None:
-        node = self._draw_node()
-        if node is not None:
-            node.tracker.want(applied=self._random.random() < 0.5)
-            node.turn()
 
     def _set_priority(self) -> None:
         node = self._draw_node()
@@ -96,12 +89,7 @@ class AckOperator:
     def _ask(self, node: SimNode, change: MembershipChange) -> None:
         self._world.counts["policies_asked"] += 1
         self._world.note(node.node_id, "is asked for the ack policy {}, labels {}", change.ack, change.labels)
-        try:
-            node.core.propose_change(change)
-        except (ChangeRefused, NotLeader) as error:
-            self._world.counts["policies_refused"] += 1
-            self._world.note(node.node_id, "refuses: {}", error)
-        node.turn()
+        node.loop.post(self._requests.change, node, change, "policies_refused", partial(_has_policy, change))
 
     def _draw(self, view: Membership) -> MembershipChange:
         random = self._random
@@ -190,3 +178,10 @@ class AckOperator:
                 AckState.SYNC: "ack_returns",
             }
             counts[name[after.ack.state]] += 1
+
+
+def _has_policy(change: MembershipChange, membership: Membership) -> bool:
+    if change.leaves:
+        return not membership.is_joint
+    is_labelled = all((member, labels) in membership.labels or not labels for member, labels in change.labels)
+    return is_labelled and (change.ack is None or change.ack == membership.ack.policy)

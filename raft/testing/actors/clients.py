@@ -56,7 +56,7 @@ class Client:
         world.note(node.node_id, "is asked by client {}: {} (call {})", self._number, what, number)
         timeout = int(self._timeout_ticks() * TICK)
         world.clock.call_later(timeout, self._give_up, operation, node.life)
-        node.submit(operation, self, command)
+        node.calls.begin(operation, self, command)
 
     def _timeout_ticks(self) -> float:
         # In the liveness phase a client waits as long as it takes. Otherwise a cluster with small windows
@@ -109,6 +109,11 @@ class Client:
         self._seen[operation.key] = value
         self._done()
 
+    def refused(self, operation: Operation) -> None:
+        """The node says that the call certainly had no effect."""
+        if operation is self._open:
+            self._lost(operation, certain=True)
+
     def connection_lost(self, operation: Operation) -> None:
         if operation is self._open:
             self._lost(operation, certain=False)
@@ -119,7 +124,7 @@ class Client:
         node = self._world.nodes.get(self._node_id)
         # A node that is not running cannot say what it knows.
         talks = node is not None and node.life == life and not node.paused
-        self._lost(operation, certain=talks and node is not None and node.requests.give_up(operation))
+        self._lost(operation, certain=talks and node is not None and node.calls.give_up(operation))
 
     def _lost(self, operation: Operation, *, certain: bool) -> None:
         world = self._world
@@ -188,8 +193,3 @@ class Probe(Client):
         if operation is self._open:
             self._answered.add(True)
         super().read_returned(operation, value)
-
-    def refused(self, operation: Operation) -> None:
-        """A real node says that the call certainly had no effect."""
-        if operation is self._open:
-            self._lost(operation, certain=True)

@@ -13,13 +13,18 @@ removes a member whose state is needed by members that have lost theirs.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from raft.core.errors import ChangeRefused, NotLeader, TransferFailed
 from raft.core.types import NO_NODE, LogIndex, Membership, MembershipChange, NodeId
+from raft.runtime.membership.members import encode_details
+from raft.testing.actors.requests import PendingRequests
 from raft.testing.checkers.configurations import described
 from raft.testing.faults.injector import repeat
+from raft.testing.faults.replaced_disks import cut_off, is_grown
+from raft.testing.nodes.settings import peer_url
 from raft.testing.world.clock import TICK
 from raft.testing.world.interface import World
 
@@ -39,6 +44,7 @@ class Operator:
         """`begin` switches a node on, and `end` switches it off."""
         self._world = world
         self._random = world.split_random()
+        self._requests = PendingRequests(world, self._random)
         self._begin = begin
         self._end = end
         self._begun = set(world.cluster.named)
@@ -135,15 +141,11 @@ class Operator:
         self._ask(node, change)
 
     def _ask(self, node: SimNode, change: MembershipChange) -> None:
-        try:
-            node.core.propose_change(change)
-        except (ChangeRefused, NotLeader) as error:
-            self._refused("changes_refused", node, error)
-        node.turn()
-
-    def _refused(self, count: str, node: SimNode, error: Exception) -> None:
-        self._world.counts[count] += 1
-        self._world.note(node.node_id, "refuses: {}", error)
+        known = node.core.membership.effective.members
+        added = sorted((change.voters | change.learners) - known)
+        details = tuple((node_id, encode_details((peer_url(node_id),))) for node_id in added)
+        change = replace(change, details=details)
+        node.loop.post(self._requests.change, node, change, "changes_refused", partial(_has_members, change))
 
     def _draw_node(self) -> SimNode | None:
         """Draw a node: half the time a leader, if there is one."""
@@ -219,14 +221,46 @@ class Operator:
         target = random.choice(targets)
         world.counts["transfers_asked"] += 1
         world.note(node.node_id, "is asked to hand over to {}", target or "anybody")
-        self._hand_over(node, target)
+        node.loop.post(self._begin_transfer, node, target)
 
-    def _hand_over(self, node: SimNode, target: NodeId) -> None:
-        try:
-            node.core.transfer_leadership(target)
-        except (TransferFailed, NotLeader) as error:
-            self._refused("transfers_refused", node, error)
-        node.turn()
+    def _begin_transfer(self, node: SimNode, target: NodeId) -> None:
+        requests = self._requests
+        transfer = node.node.transfer_leadership(target, timeout_s=requests.timeout_s())
+        requests.begin(node, "transfers_refused", lambda: node.loop.create_task(transfer), lambda: None)
+
+
+class GrowthOperator(Operator):
+    """Adds one voter after the other to a cluster that begins with one member. It stops that first member
+    before, so that its disk can be copied, and again and again afterwards, often while it cannot reach the
+    others."""
+
+    def _change(self) -> None:
+        first = self._world.nodes[min(self._world.cluster.initial.voters)]
+        if is_grown(self._world):
+            if first.up and first.replaced_disks.may_change():
+                cut_off(self._world, first.node_id, self._random.choice((0, 10, 100)) * self._random.random())
+                first.stop()
+        elif first.replaced_disks.has_copy or not self._world.profile.older_disks:
+            super()._change()
+        else:
+            first.stop()
+
+    def _draw(self, view: Membership) -> MembershipChange:
+        if view.is_joint:
+            return MembershipChange(leaves=True)
+        return MembershipChange(voters=frozenset(self._fresh(view)[:1]), is_strict=False)
+
+
+def _has_members(change: MembershipChange, membership: Membership) -> bool:
+    if change.leaves:
+        return not membership.is_joint
+    learners = membership.learners | membership.learners_next
+    return (
+        not (membership.is_joint and change.auto_leave)
+        and change.voters <= membership.voters
+        and change.learners <= learners
+        and not change.removes & (membership.voters | learners)
+    )
 
 
 def _told(change: MembershipChange) -> str:

@@ -145,8 +145,8 @@ class Cluster:
     its consequences, and not only where it occurs.
     """
 
-    def __init__(self, voters: Iterable[NodeId], ignored: frozenset[str] = frozenset()) -> None:
-        self.initial = Membership(frozenset(voters))
+    def __init__(self, voters: Iterable[NodeId] | Membership, ignored: frozenset[str] = frozenset()) -> None:
+        self.initial = voters if isinstance(voters, Membership) else Membership(frozenset(voters))
         """The configuration of every log at index 0."""
         self.nodes: dict[NodeId, NodeRecord] = {}
         for node_id in sorted(self.initial.voters):

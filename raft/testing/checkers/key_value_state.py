@@ -16,6 +16,7 @@ class KeyValueApplication:
     must contain."""
 
     is_durable = False
+    can_snapshot = True
 
     def __init__(
         self, answers: AnswerChecker, chunk_bytes: int, ignored: frozenset[str] = frozenset()

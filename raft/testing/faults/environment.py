@@ -2,7 +2,7 @@
 clocks, and partitions of unusual shapes.
 
 They are drawn separately from the rest of a profile (profile.py), and after it, so they do not affect seeds
-without them. Lengths are in ticks. A tick of a real node is half a virtual second here, so a stall of 0.2 to
+without them. Lengths are in ticks. A tick is half a virtual second here, so a stall of 0.2 to
 60 ticks takes 0.1 to 30 s.
 """
 

@@ -1,4 +1,4 @@
-"""Injects most faults: crashes, partitions, pauses, hanging and slow disks, at times drawn from the profile.
+"""Injects most faults: crashes, stops, partitions, pauses, hanging and slow disks, as the profile says.
 
 Most bugs of consensus code live in the few steps after an election, a vote or a commit, where a fault at a
 random time seldom strikes. The simulation calls `at_critical_moment` and `at_vote` at those steps.
@@ -51,6 +51,7 @@ class FaultInjector:
     def start(self) -> None:
         profile = self._world.profile
         self._repeat(profile.crash_ticks, self._crash)
+        self._repeat(profile.stop_ticks, self._stop)
         self._repeat(profile.partition_ticks, self._make_partition)
         self._repeat(profile.pause_ticks, self._pause)
         self._repeat(profile.slow_disk_ticks, self._slow_disk)
@@ -96,6 +97,9 @@ class FaultInjector:
     def _end(self, node: SimNode, *, power_cut: bool) -> None:
         node.crash(power_cut=power_cut)
         self._world.restart_later(node)
+
+    def _stop(self) -> None:
+        self._random.choice(self._all()).stop()
 
     def at_vote(self, node: SimNode) -> None:
         """Perhaps crash a node shortly after it gave its vote."""
@@ -258,7 +262,7 @@ class FaultInjector:
     def _send_snapshot(self) -> None:
         sender, receiver = self._random.choice(self._all()), self._random.choice(self._all())
         if sender is not receiver and sender.up and not sender.paused:
-            sender.sender.want(receiver.node_id)
+            sender.send_snapshot(receiver.node_id)
 
     def _send_to_the_deposed(self) -> None:
         """Send snapshots to nodes that do not know yet that their logs have diverged."""
@@ -267,7 +271,7 @@ class FaultInjector:
         newest = [node for node in nodes if node.core.term == term]
         for node in nodes:
             if node not in newest:
-                self._random.choice(newest).sender.want(node.node_id)
+                self._random.choice(newest).send_snapshot(node.node_id)
 
     def _all(self) -> list[SimNode]:
         return [self._world.nodes[node_id] for node_id in sorted(self._world.nodes)]

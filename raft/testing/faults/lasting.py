@@ -10,7 +10,7 @@ faults stop for a quorum only, as in TigerBeetle's simulator. The other nodes st
     deaf                sends messages, but receives none: it keeps asking for votes (known bug 24, 25 c).
     few_links           connected to too few nodes to form a majority (known bug 25 a).
     slow                has a disk fifty times as slow; but it is connected, and must catch up too.
-    stalled             has a disk that never answers, and so must not lead (known bug 31). Real nodes only.
+    stalled             has a disk that never answers, and so must not lead (known bug 31).
 
 Nodes that can still ask for votes are harmless only with pre-vote and with leaders that check their quorum.
 Without these Raft promises nothing (dissertation 6.4.2 and 9.6), and they are cut off instead.
@@ -72,8 +72,6 @@ def draw_lasting_faults(world: World, random: Random) -> LastingFaults:
         kind = random.choice(kinds)
         if kind in NEED_PRE_VOTE and not is_patient:
             kind = "cut_off"
-        elif kind == "stalled" and not world.sees_stalls:
-            kind = "slow"
         lasting.kinds[node_id] = kind
     for node_id in some:
         lasting.links += _links(node_id, lasting.kinds[node_id], some, voters, random)

@@ -13,9 +13,6 @@ from typing import Any
 
 from raft.testing.faults.profile import AckFaults, MembershipSettings, Profile
 
-STOPS = "stops"
-"""Regular stops of nodes: real nodes only, and no setting of a profile."""
-
 
 def _fields(**values: Any) -> Callable[[Profile], Profile]:
     return lambda profile: replace(profile, **values)
@@ -43,6 +40,7 @@ PARTS: dict[str, Callable[[Profile], Profile]] = {
     "changes": _fields(membership=MembershipSettings()),
     "transfers": _within("membership", transfer_ticks=0.0),
     "crashes": _without_crashes,
+    "stops": _fields(stop_ticks=0.0),
     "partitions": _fields(partition_ticks=0.0),
     "cuts-at-moments": _fields(cut_at_moment=0.0),
     "shapes": _within("environment", shape_ticks=0.0),
@@ -62,7 +60,7 @@ PARTS: dict[str, Callable[[Profile], Profile]] = {
     "acks": _fields(acks=AckFaults()),
     "priorities": _fields(priority_ticks=0.0),
     "thin-links": _within("network", bytes_per_tick=0),
-    "unasked-snapshots": _within("snapshots", unasked_ticks=0.0, send_again=0.0),
+    "unasked-snapshots": _within("snapshots", unasked_ticks=0.0),
     "broken-pipes": _within("snapshots", break_piece=0.0, piece_delay_max=0),
     "drops": _within("network", drop=0.0),
     "duplicates": _within("network", duplicate=0.0),
@@ -87,6 +85,5 @@ def parts_of(profile: Profile) -> list[str]:
 def left_out(profile: Profile, names: Iterable[str]) -> Profile:
     """Return `profile` without these parts."""
     for name in names:
-        if name != STOPS:
-            profile = PARTS[name](profile)
+        profile = PARTS[name](profile)
     return profile

@@ -23,6 +23,12 @@ OLDER_DISKS_SHARE = 0.3
 """Shares of the seeds with fixed members in which disks lose synced data (lost_data.py), or are replaced by
 older ones."""
 
+GROWN_SHARE = 0.4
+"""Share of the seeds with replaced disks whose clusters begin with one member."""
+
+RESUMED_SHARE = 0.3
+"""Share of the seeds in which snapshots often break off, and are resumed."""
+
 ACKS_SHARE = 0.25
 """Share of the seeds that have ack policies (actors/ack_operator.py)."""
 
@@ -32,6 +38,9 @@ PRIORITIES_SHARE = 0.2
 
 FOLLOWER_COMMIT_SHARE = 0.85
 """Share of the seeds that leave follower commit on."""
+
+OVERLOAD_SHARE = 0.1
+"""Share of the seeds with fixed members whose main fault is an overloaded disk or link."""
 
 LASTING_SHARE = 0.6
 """Share of the seeds in which faults stop for a quorum only (lasting.py)."""
@@ -98,13 +107,9 @@ class SnapshotSettings:
     """Probability that the connection breaks at a chunk."""
     keep_ticks_max: float = 0.0
     """How long both sides keep what was transferred after a break."""
-    send_again: float = 0.0
-    """Probability that a snapshot is sent once more, later, when nobody wants it."""
     unasked_ticks: float = 0.0
     """Mean interval between snapshots that a random node sends to another, wanted or not: a core must judge
     any snapshot from any sender."""
-    looks_at_header: bool = True
-    """Whether an unneeded snapshot is refused before it is sent. If not, only the core can refuse it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,8 +145,6 @@ class AckFaults:
 
     change_ticks: float = 0.0
     """Mean interval between requests for another policy or other labels."""
-    interest_ticks: float = 0.0
-    """Mean interval between queries for each member's progress."""
     for_good: bool = False
     """The first policy that is set stays, with before_apply."""
     replicas: int = 0
@@ -199,11 +202,15 @@ class Profile:
     lose_data: float = 0.0
     """Probability that a starting node has lost the end of its log (lost_data.py)."""
     older_disks: float = 0.0
-    """Probability that a node starts with an older copy of its disk, or an empty one.
-    Only in runs of the real runtime, where some nodes also start for the first time long after the others."""
+    """Probability that a node starts with an older copy of its disk, or an empty one (replaced_disks.py). If
+    it is above 0, some nodes also start for the first time long after the others."""
     acks: AckFaults = AckFaults()
     priority_ticks: float = 0.0
     """Mean interval between requests to change a member's priority."""
+    stop_ticks: float = 0.0
+    """Mean interval between graceful stops of a node."""
+    notices_cuts: float = 0.5
+    """Probability that a sender knows it when a message cannot reach the other end."""
     follower_commit: bool = True
     orders_proposals: bool = True
     """The options of raft.NodeConfig. The store turns the second one off."""
@@ -253,10 +260,11 @@ def draw_profile(random: Random) -> Profile:
         read_share=random.choice((0.2, 0.4, 0.6)),
         compare_share=random.choice((0.0, 0.2, 0.4)),
         padding_bytes_max=random.choice((0, 0, 40, 400)),
+        stop_ticks=random.choice((0.0, 0.0, 20.0, 60.0)),
     )
     kind = random.random()
     if kind < 0.18:
-        profile = _leaders_die_young(profile, random)
+        profile = leaders_die_young(profile, random)
     elif kind < 0.36:
         profile = _old_leaders_linger(profile, random)
     elif kind < 0.46:
@@ -265,7 +273,7 @@ def draw_profile(random: Random) -> Profile:
     if kind >= 0.80:
         profile = draw_short_logs(profile, random)
     elif kind >= 0.75:
-        profile = _logs_grow_apart(profile, random)
+        profile = logs_grow_apart(profile, random)
     elif kind >= 0.71:
         profile = _states_are_lost(profile, random)
     return _draw_optional_faults(profile, random)
@@ -292,10 +300,53 @@ def _draw_optional_faults(profile: Profile, random: Random) -> Profile:
         profile = links_are_thin(profile, random)
     if random.random() < PRIORITIES_SHARE:
         profile = replace(profile, priority_ticks=random.choice((5.0, 30.0)))
-    return replace(
+    if random.random() < RESUMED_SHARE:
+        profile = _snapshots_are_resumed(profile, random)
+    if profile.older_disks and random.random() < GROWN_SHARE:
+        profile = grows_from_one(profile, random)
+    profile = replace(
         profile,
         follower_commit=random.random() < FOLLOWER_COMMIT_SHARE,
         orders_proposals=random.random() < 0.5,
+        notices_cuts=random.choice((0.0, 0.5, 0.5, 0.5)),
+    )
+    if profile.membership.is_fixed and random.random() < OVERLOAD_SHARE:
+        profile = random.choice((_disks_are_overloaded, _links_are_overloaded))(_leaders_last(profile))
+    return profile
+
+
+def _leaders_last(profile: Profile) -> Profile:
+    """Remove the faults that replace leaders. A node reacts to overload only after several election
+    timeouts."""
+    return replace(
+        profile,
+        voters=3,
+        core=CoreSettings(election_timeout_ticks=6),
+        network=NetworkFaults(),
+        crash_ticks=0.0,
+        crash_at_moment=0.0,
+        cut_at_moment=0.0,
+        stop_ticks=0.0,
+        partition_ticks=0.0,
+        pause_ticks=0.0,
+        disk_error_ticks=0.0,
+        campaign_ticks=0.0,
+        write_delay_max=TICK // 8,
+        think_ticks_max=0.3,
+        timeout_ticks=20.0,
+    )
+
+
+def _disks_are_overloaded(profile: Profile) -> Profile:
+    """For leaders that hand over because their disks are slow."""
+    return replace(profile, slow_disk_ticks=20.0, clients=3)
+
+
+def _links_are_overloaded(profile: Profile) -> Profile:
+    """For proposals that are shed: many clients write over thin links."""
+    network = replace(profile.network, bytes_per_tick=100)
+    return replace(
+        profile, network=network, clients=24, timeout_ticks=60.0, read_share=0.1, padding_bytes_max=400
     )
 
 
@@ -305,10 +356,17 @@ def links_are_thin(profile: Profile, random: Random) -> Profile:
     return replace(profile, network=network, padding_bytes_max=400)
 
 
+def _snapshots_are_resumed(profile: Profile, random: Random) -> Profile:
+    """Snapshots have many chunks and break off, and neither side forgets them soon."""
+    snapshots = replace(
+        profile.snapshots, chunk_bytes=8, break_piece=random.choice((0.03, 0.1)), keep_ticks_max=40.0
+    )
+    return replace(profile, snapshots=snapshots)
+
+
 def draw_acks(random: Random) -> AckFaults:
     return AckFaults(
         change_ticks=random.choice((10.0, 30.0, 100.0)),
-        interest_ticks=random.choice((0.0, 10.0)),
         for_good=random.random() < 0.5,
     )
 
@@ -372,7 +430,7 @@ def grows_from_one(profile: Profile, random: Random) -> Profile:
     )
 
 
-def _leaders_die_young(profile: Profile, random: Random) -> Profile:
+def leaders_die_young(profile: Profile, random: Random) -> Profile:
     """For Figure 8: leaders are struck right after they are elected or have committed, and entries travel one
     by one, so that logs with tails of many terms meet."""
     core = replace(
@@ -486,7 +544,7 @@ def draw_short_logs(profile: Profile, random: Random) -> Profile:
     )
 
 
-def _logs_grow_apart(profile: Profile, random: Random) -> Profile:
+def logs_grow_apart(profile: Profile, random: Random) -> Profile:
     """For conflicts: a leader that is cut off appends on and on, and first hears of its successor by a
     snapshot that ends in the middle of its log."""
     core = replace(profile.core, election_timeout_ticks=6, check_quorum=False)
@@ -527,7 +585,6 @@ def _states_are_lost(profile: Profile, random: Random) -> Profile:
         chunk_bytes=100,
         piece_delay_max=1,
         break_piece=0.0,
-        looks_at_header=True,
     )
     return replace(profile, crash_ticks=20.0, write_delay_max=2 * TICK, snapshots=snapshots)
 
@@ -611,16 +668,14 @@ def _draw_snapshots(random: Random) -> SnapshotSettings:
         piece_delay_max=random.choice((1, TICK // 10, TICK, 6 * TICK)),
         break_piece=random.choice((0.0, 0.0, 0.05, 0.3)),
         keep_ticks_max=random.choice((0.0, 10.0, 40.0)),
-        send_again=random.choice((0.0, 0.0, 0.3)),
         unasked_ticks=random.choice((0.0, 0.0, 3.0, 20.0)),
-        looks_at_header=random.random() < 0.5,
     )
 
 
 def _draw_core(random: Random) -> CoreSettings:
     small_appends = random.random() < 0.5
     pre_vote, check_quorum = random.choices(
-        ((True, True), (True, False), (False, True), (False, False)), weights=(60, 10, 10, 20)
+        ((True, True), (True, False), (False, True), (False, False)), weights=(76, 6, 6, 12)
     )[0]
     return CoreSettings(
         election_timeout_ticks=random.choice((6, 10, 10, 16)),
@@ -641,11 +696,11 @@ def _draw_network(random: Random) -> NetworkFaults:
     low, high = random.choice(((5, 20), (10, 100), (50, 800), (200, 2500)))
     return NetworkFaults(
         drop=random.choice((0.0, 0.0, 0.01, 0.05, 0.2)),
-        duplicate=random.choice((0.0, 0.0, 0.02, 0.2)),
+        duplicate=random.choice((0.0, 0.0, 0.0, 0.0, 0.02, 0.2)),
         delay_min=low,
         delay_max=high,
         slow=random.choice((0.0, 0.0, 0.02, 0.1)),
         slow_max=int(TICK * random.choice((5, 30))),
-        in_order=random.random() < 0.4,
+        in_order=random.random() < 0.7,
         cut_in_flight=random.random() < 0.5,
     )

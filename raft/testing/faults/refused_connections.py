@@ -81,7 +81,7 @@ class Refusals:
             world.counts["leaders_suspected"] += 1
             leader = world.nodes.get(node_id)
             self._suspicions[told] = (node.core.term, node_id, leader.life if leader is not None else 0)
-        node.refused(node_id)
+        node.transport.missed(node_id)
         return True
 
     def leads(self, node_id: NodeId, term: Term) -> None:

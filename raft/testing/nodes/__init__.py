@@ -1,4 +1,1 @@
-"""The simulated nodes: the real code on a virtual clock, network and disk.
-
-Begin with node.py, which says what the two kinds are and has their shared code.
-"""
+"""The simulated nodes: raft.Node on a virtual event loop, network and disk. Begin with node.py."""

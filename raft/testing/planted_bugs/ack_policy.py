@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
+from raft.core.acks.types import AckSettings
 from raft.core.leader import Leadership
+from raft.core.ready import Ready
 from raft.core.types import NO_NODE, LogIndex, Membership
+from raft.runtime.driver import Driver
+from raft.runtime.node import Node
+from raft.semisync.plugin import SemiSync
 from raft.semisync.policy import AckView, policy_index
 from raft.semisync.tracker import AckTracker, AckWatch
+from raft.semisync.verdict import Verdict
+from raft.semisync.waits import AckWaits
+from raft.testing.faults.parts import PARTS, left_out
 from raft.testing.faults.profile import AckFaults, MembershipSettings, Profile
 from raft.testing.planted_bugs.lost_data import disks_lose_much
+from raft.testing.planted_bugs.membership import members_change_often
 
 
 class _OtherWatch(AckTracker):
@@ -125,12 +135,62 @@ class BelievesAnOldLeader(AckTracker):
         self._heard = heard
 
 
+class _LiftsWhenAppended(SemiSync):
+    def on_ready(self, ready: Ready) -> None:
+        super().on_ready(ready)
+        if ready.membership is not None:
+            self.waits.policy_committed(ready.membership.effective.ack, 0)
+
+
+class LiftedByWhatIsAppended(Node):
+    """Answers writes by a state of the policy that is only appended, and may be rolled back."""
+
+    def _make_driver(self) -> Driver:
+        driver = super()._make_driver()
+        driver.components.semisync.__class__ = _LiftsWhenAppended
+        return driver
+
+
+class _WaitsForNobody(AckWaits):
+    def policy_committed(self, settings: AckSettings, index: LogIndex) -> None:
+        super().policy_committed(settings, index)
+        self.is_on = False
+
+
+class PolicyForThoseWhoAsk(Node):
+    """Lets only those writes wait whose callers ask for it, though the policy is for all."""
+
+    def _make_driver(self) -> Driver:
+        driver = super()._make_driver()
+        driver.components.semisync.waits.__class__ = _WaitsForNobody
+        return driver
+
+
+class _DegradesAlone(AckWaits):
+    def overdue(self, sequences: Sequence[int]) -> None:
+        super().overdue(sequences)
+        for sequence in sequences:
+            waiter = self._waiters.get(sequence)
+            if waiter is not None:
+                self._end_all(self._rule(waiter.kind), [(waiter, Verdict.LIFTED)])
+
+
+class DegradesAlone(Node):
+    """Answers each write when its time is over, without waiting for the entry that allows it (as MySQL's
+    rpl_semi_sync_source_timeout)."""
+
+    def _make_driver(self) -> Driver:
+        driver = super()._make_driver()
+        driver.components.semisync.waits.__class__ = _DegradesAlone
+        return driver
+
+
 def policies_are_set(profile: Profile, random: Random) -> Profile:
     """The policy changes often, and members are sometimes missing."""
     return replace(
         profile,
         voters=random.choice((3, 3, 5)),
-        acks=AckFaults(change_ticks=random.choice((30.0, 80.0)), interest_ticks=20.0),
+        acks=AckFaults(change_ticks=random.choice((30.0, 80.0))),
         partition_ticks=random.choice((15.0, 30.0)),
         partition_length_ticks=random.choice((10.0, 30.0)),
         think_ticks_max=min(profile.think_ticks_max, 1.0),
@@ -156,14 +216,11 @@ def policies_and_lasting_faults(profile: Profile, random: Random) -> Profile:
 
 
 def policies_and_members_change(profile: Profile, random: Random) -> Profile:
-    membership = MembershipSettings(spares=16, change_ticks=6.0, explicit=0.8, lax=0.5, join_ticks_max=1.0)
-    return replace(
-        policies_are_set(profile, random),
-        membership=membership,
-        acks=AckFaults(change_ticks=15.0),
-        crash_ticks=0.0,
-        crash_at_moment=0.0,
-    )
+    """Joint configurations last while a policy is on."""
+    profile = members_change_often(profile, random)
+    membership = replace(profile.membership, change_ticks=6.0, explicit=0.8)
+    acks = AckFaults(change_ticks=2.0, for_good=True)
+    return replace(profile, membership=membership, acks=acks, crash_ticks=0.0, cut_at_moment=0.0, clients=4)
 
 
 def policies_and_lost_data(profile: Profile, random: Random) -> Profile:
@@ -173,4 +230,19 @@ def policies_and_lost_data(profile: Profile, random: Random) -> Profile:
         clients=6,
         think_ticks_max=0.3,
         read_share=0.1,
+    )
+
+
+def policies_are_missed(profile: Profile, random: Random) -> Profile:
+    """There is a leader most of the time, many clients write, and some member is cut off."""
+    profile = policies_are_set(left_out(profile, PARTS), random)
+    return replace(
+        profile,
+        voters=3,
+        core=replace(profile.core, pre_vote=True, check_quorum=True),
+        acks=AckFaults(change_ticks=10.0),
+        clients=6,
+        timeout_ticks=60.0,
+        read_share=0.0,
+        compare_share=0.0,
     )

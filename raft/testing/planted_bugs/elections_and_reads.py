@@ -1,7 +1,7 @@
 """Planted bugs of elections, of reads, and of liveness.
 
-The last five violate no safety property. Only the liveness phase finds them, and four of them only if
-something stays broken in it (faults/lasting.py): otherwise the cluster stays available.
+Some violate no safety property. Only the liveness phase finds them, and mostly only if something stays broken
+in it (faults/lasting.py): otherwise the cluster stays available.
 """
 
 from __future__ import annotations
@@ -14,10 +14,18 @@ from raft.core.leader import Leadership
 from raft.core.messages import Heartbeat, HeartbeatReply, Message, PreVote, RequestVote, RequestVoteReply
 from raft.core.raft import Raft
 from raft.core.ready import ReadState, Ready, Role
-from raft.core.types import NO_NODE, HardState, NodeId, Term
+from raft.core.types import NO_NODE, HardState, LogIndex, NodeId, Term
+from raft.runtime.driver import Driver
+from raft.runtime.log_stalls import StallDetector
+from raft.runtime.node import Node
+from raft.runtime.reads import Reads
 from raft.testing.faults.environment import EnvironmentFaults
 from raft.testing.faults.parts import PARTS, left_out
-from raft.testing.faults.profile import MembershipSettings, Profile
+from raft.testing.faults.profile import (
+    MembershipSettings,
+    Profile,
+    leaders_die_young,
+)
 from raft.testing.world.clock import TICK
 
 
@@ -159,6 +167,20 @@ class ReadsByOldReplies(_OtherLeadership):
     planted = _TakesAnyReply
 
 
+class _ServesWhatIsThere(Reads):
+    def confirmed(self, state: ReadState, applied_index: LogIndex) -> None:
+        super().confirmed(ReadState(state.position, 0), applied_index)
+
+
+class ReadsBeforeApplied(Node):
+    """Answers a read when it is confirmed, before its index is applied (dissertation 6.4)."""
+
+    def _make_driver(self) -> Driver:
+        driver = super()._make_driver()
+        driver.reads.__class__ = _ServesWhatIsThere
+        return driver
+
+
 class _StaysPaused(Leadership):
     __slots__ = ()
 
@@ -213,22 +235,29 @@ class AnyRequestResetsTimer(Raft):
         super().step(message)
 
 
+class _SeesNoStall(StallDetector):
+    def tick(self, ticks: int, job: int, flush_progress: object = None) -> None:
+        pass
+
+
+class LeadsWithHungDisk(Node):
+    """Does not notice that a write of its log never returns, and leads on (hashicorp/raft #503; known bug
+    31)."""
+
+    def _make_driver(self) -> Driver:
+        driver = super()._make_driver()
+        driver.components.stall_detector.__class__ = _SeesNoStall
+        return driver
+
+
 # Conditions that make these bugs show
 
 
 def terms_rise_apart(profile: Profile, random: Random) -> Profile:
     """Members that are cut off campaign, and return with higher terms."""
+    profile = left_out(profile, PARTS)
     core = replace(profile.core, pre_vote=False, check_quorum=True, election_timeout_ticks=10)
-    return replace(
-        profile,
-        voters=3,
-        core=core,
-        membership=MembershipSettings(),
-        crash_ticks=0.0,
-        crash_at_moment=0.0,
-        partition_ticks=20.0,
-        partition_length_ticks=40.0,
-    )
+    return replace(profile, voters=3, core=core, partition_ticks=20.0, partition_length_ticks=80.0)
 
 
 def replies_are_late(profile: Profile, random: Random) -> Profile:
@@ -267,4 +296,18 @@ def somebody_stays_deaf(profile: Profile, random: Random) -> Profile:
     """No faults, except for members that everybody hears and that hear nobody, forever (known bug 25 c)."""
     profile = left_out(profile, PARTS)
     core = replace(profile.core, pre_vote=True, check_quorum=True)
-    return replace(profile, voters=5, core=core, environment=EnvironmentFaults(lasting=("deaf",)))
+    environment = EnvironmentFaults(lasting=("deaf",))
+    return replace(profile, voters=5, core=core, environment=environment, clock_skew=0.5, notices_cuts=0.0)
+
+
+def a_disk_hangs(profile: Profile, random: Random) -> Profile:
+    """No faults, except for disks that hang forever."""
+    profile = left_out(profile, PARTS)
+    core = replace(profile.core, pre_vote=True, check_quorum=True)
+    return replace(profile, voters=3, core=core, environment=EnvironmentFaults(lasting=("stalled",)))
+
+
+def leaders_change_often(profile: Profile, random: Random) -> Profile:
+    """No faults, except that leaders are struck right after they are elected or have committed."""
+    profile = leaders_die_young(left_out(profile, PARTS), random)
+    return replace(profile, voters=3, clients=6, keys=1, read_share=0.5, timeout_ticks=6.0)

@@ -11,7 +11,6 @@ from raft.core.leader import Leadership
 from raft.core.raft import Raft
 from raft.core.reconfiguration import Reconfiguration
 from raft.core.types import LogIndex, Membership, StoredLog
-from raft.testing.core_bug import CoreBug
 
 
 class _CountsNewVoters(Leadership):
@@ -72,15 +71,3 @@ class ChangesAllAtOnce(Raft):
     def become_leader(self) -> None:
         super().become_leader()
         self.reconfiguration.__class__ = _SkipsJoint
-
-
-JOINT_BUGS = {
-    bug.name: bug
-    for bug in (
-        CoreBug("commits-by-new-voters", CommitsByNewVoters),
-        CoreBug("elects-by-new-voters", ElectsByNewVoters),
-        CoreBug("forgets-configurations", ForgetsConfigurations),
-        CoreBug("snapshot-has-newest-members", SnapshotHasNewestMembers),
-        CoreBug("changes-all-at-once", ChangesAllAtOnce),
-    )
-}

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
+from random import Random
+from typing import Any, cast
 
 from raft.core.leader import Leadership
-from raft.core.messages import AppendEntries
+from raft.core.messages import AppendEntries, Message
 from raft.core.raft import Raft
-from raft.core.ready import Ready, Role
-from raft.core.types import Entry, LogIndex, LogPosition, SnapshotMeta, Term
-from raft.runtime.state_machine import SnapshotSource
-from raft.testing.nodes.core_node import CoreNode
-from raft.testing.nodes.snapshots import Receiver
-from raft.testing.nodes.state_machine import KeyValueMachine, KeyValueSource
+from raft.core.ready import Ready, Role, StorageAppend
+from raft.core.types import Entry, LogIndex, LogPosition, SnapshotMeta
+from raft.runtime.driver import Driver
+from raft.runtime.log_writer import LogWriter
+from raft.runtime.node import Node
+from raft.runtime.snapshots.compaction import LogCompaction
+from raft.testing.faults.parts import PARTS, left_out
+from raft.testing.faults.profile import Profile, logs_grow_apart
+from raft.testing.nodes.state_machine import KeyValueSource
+from raft.testing.world.clock import TICK
 
 
 class _CountsOldTerms(Leadership):
@@ -20,7 +27,7 @@ class _CountsOldTerms(Leadership):
 
     def quorum_commit_index(self) -> LogIndex:
         index = self.membership.quorum_index(
-            {member: self.progress[member].match_index for member in self._members}
+            {member: self.progress[member].counted_index for member in self._members}
         )
         return max(index, self._log.commit_index)
 
@@ -101,47 +108,84 @@ class SnapshotDropsAcknowledged(Raft):
         return True
 
 
-class CompactsWhatIsApplied(CoreNode):
+class _RepliesAtOnce(Driver):
+    def _carry_out(self, ready: Ready, outgoing: list[Message]) -> None:
+        if ready.append is not None:
+            outgoing.extend(ready.append.replies)
+            ready.append = replace(ready.append, replies=())
+        super()._carry_out(ready, outgoing)
+
+
+class RepliesBeforeWrite(Node):
+    """Sends votes and acknowledgements with the other messages, while it still writes (known bug 14)."""
+
+    def _make_driver(self) -> Driver:
+        driver = super()._make_driver()
+        driver.__class__ = _RepliesAtOnce
+        return driver
+
+
+class _CutsBehindApplied(LogCompaction):
+    def compact(self) -> None:
+        self._applier.flushed_index = self._parts.core.applied_index
+        super().compact()
+
+
+class CompactsWhatIsApplied(Node):
     """Cuts the log up to what is applied, even if it is not flushed (known bug 18)."""
 
-    def _apply(self) -> None:
-        super()._apply()
-        if self.world.profile.snapshots.compacts:
-            self.later(0, self.writer.compact, self.machine.applied_index)
+    def _make_driver(self) -> Driver:
+        driver = super()._make_driver()
+        driver.components.compaction.__class__ = _CutsBehindApplied
+        return driver
 
 
-class _MarksFirst(Receiver):
-    def may_write_mark(self) -> bool:
-        return self._node.is_apply_idle
-
-    def mark_published(self) -> None:
-        incoming = self._install
-        assert incoming is not None
-        super().mark_published()
-        if self._node.up:
-            incoming.sink.commit()
-            self._node.snapshot_machine.restore(incoming.sink, incoming.meta.index)
-            self._node.world.cluster.state_restored(self._node.node_id, incoming.meta.index)
-            self._node.world.cluster.state_flushed(self._node.node_id, incoming.meta.index)
-            self._node.state_replaced(incoming.meta)
+class _HoldsNothing(LogWriter):
+    def submit(self, append: StorageAppend) -> bool:
+        is_done = super().submit(append)
+        self.release()
+        return is_done
 
 
-class MarkBeforeState(CoreNode):
-    """Lets the log start after a snapshot before that is the state (etcd #10219, PR 11888; known bug 19)."""
+class MarkBeforeState(Node):
+    """Lets the log start after a snapshot that is not the state yet (etcd #10219, PR 11888; known bug 19)."""
 
-    make_receiver = _MarksFirst
-
-
-class RepeatsWhatWasSkipped(CoreNode):
-    """Retries a proposal because no entry told of it, although a snapshot replaced the entries."""
-
-    def _skip_proposals(self, term: Term) -> None:
-        pass
+    def _make_driver(self) -> Driver:
+        driver = super()._make_driver()
+        driver.writer.__class__ = _HoldsNothing
+        return driver
 
 
-class SnapshotOfNewest(CoreNode):
+class _WritesLast(LogWriter):
+    def _write_next(self) -> None:
+        if len(self._waiting) > 1 and not any(append.snapshot for append in self._waiting):
+            kept: Sequence[StorageAppend] = self._waiting[-1:]
+            self._written(self._waiting[:-1])
+            self._waiting = list(kept)
+        super()._write_next()
+
+
+class WritesTheLastOfMany(Node):
+    """Writes only the last of the appends that have gathered, as if it stood for all."""
+
+    def _make_driver(self) -> Driver:
+        driver = super()._make_driver()
+        driver.writer.__class__ = _WritesLast
+        return driver
+
+
+class SnapshotOfNewest(Node):
     """Labels a snapshot with the newest entry instead of the last one applied (known bug 22)."""
 
-    def open_snapshot(self) -> SnapshotSource:
-        assert isinstance(self.machine, KeyValueMachine)
-        return KeyValueSource(self.machine.state, self.core.last_index)
+    def _make_driver(self) -> Driver:
+        driver = super()._make_driver()
+        core, machine = driver.components.parts.core, cast(Any, driver.components.parts.machine)
+        machine.open_snapshot = lambda: KeyValueSource(machine.inner.state, core.last_index)
+        return driver
+
+
+def snapshots_overtake_messages(profile: Profile, random: Random) -> Profile:
+    """Messages are slow and snapshots fast, so that a snapshot often ends in the middle of a log."""
+    profile = logs_grow_apart(left_out(profile, PARTS), random)
+    network = replace(profile.network, delay_max=20, slow=0.8, slow_max=3 * TICK)
+    return replace(profile, voters=3, network=network, cut_at_moment=0.05, timeout_ticks=1.5)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from random import Random
 
 from raft.core.changes import apply_change, leave_joint
@@ -14,6 +15,9 @@ from raft.core.messages import PreVote, RequestVote
 from raft.core.raft import Raft
 from raft.core.reconfiguration import Reconfiguration
 from raft.core.types import Entry, HardState, LogIndex, Membership, MembershipChange, NodeId, StoredLog
+from raft.testing.faults.parts import PARTS, left_out
+from raft.testing.faults.profile import MembershipSettings, Profile
+from raft.testing.world.clock import TICK
 
 
 class _OneServerAtOnce(Reconfiguration):
@@ -114,7 +118,7 @@ class _CountsItself(Leadership):
 
     def quorum_commit_index(self) -> LogIndex:
         own, log = self._config.node_id, self._log
-        match = {member: self.progress[member].match_index for member in self._members}
+        match = {member: self.progress[member].counted_index for member in self._members}
         match[own] = log.stable_index
 
         def held(half: frozenset[NodeId]) -> LogIndex:
@@ -132,3 +136,32 @@ class RemovedLeaderCountsItself(Raft):
         super().become_leader()
         assert self.leadership is not None
         self.leadership.__class__ = _CountsItself
+
+
+def members_change_often(profile: Profile, random: Random) -> Profile:
+    """Many changes are requested, joint configurations last, and members crash or are cut off in them."""
+    membership = MembershipSettings(
+        spares=16,
+        change_ticks=2.0,
+        learners_max=3,
+        explicit=0.5,
+        lax=1.0,
+        join_ticks_max=1.0,
+        linger_ticks_max=20.0,
+    )
+    profile = left_out(profile, PARTS)
+    return replace(
+        profile,
+        voters=3,
+        core=replace(profile.core, election_timeout_ticks=6, heartbeat_ticks=1),
+        network=replace(profile.network, delay_min=10, delay_max=300),
+        membership=membership,
+        write_delay_max=TICK // 4,
+        crash_ticks=20.0,
+        down_ticks_max=2.0,
+        cut_at_moment=0.1,
+        partition_length_ticks=30.0,
+        clients=2,
+        think_ticks_max=1.0,
+        timeout_ticks=6.0,
+    )

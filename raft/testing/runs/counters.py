@@ -183,41 +183,6 @@ GROUPS: dict[str, tuple[str, ...]] = {
 }
 """Every counter, in the order of the summary."""
 
-NOT_WITH_CORE_NODES = frozenset(
-    {
-        "answers_of_a_second_history",
-        "calm_but_stalled",
-        "changes_told_of",
-        "commit_offers",
-        "commits_by_followers",
-        "disks_emptied",
-        "disks_rolled_back",
-        "ends_by_stall",
-        "late_starts",
-        "log_stalls",
-        "proposals_expired",
-        "proposals_shed",
-        "second_histories",
-        "second_histories_ended",
-        "sinks_failed",
-        "states_ahead",
-        "stops",
-        "ticks_skipped",
-        "writes_lifted",
-        "writes_met",
-        "writes_met_unknown",
-        "writes_refused_for_acks",
-        "writes_unmet",
-        "writes_with_wishes",
-    }
-)
-"""What only real nodes have or report."""
-
-NOT_WITH_RUNTIME_NODES = frozenset(
-    {"messages_duplicated", "messages_reordered", "proposals_skipped", "snapshots_restarted"}
-)
-"""What a Transport never does, or a real node does not report."""
-
 REACHED = tuple(name for names in GROUPS.values() for name in names)
 
 

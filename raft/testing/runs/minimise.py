@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raft.testing.faults.parts import STOPS, parts_of
+from raft.testing.faults.parts import parts_of
 from raft.testing.runs.case import Case
-from raft.testing.simulator import Result
+from raft.testing.simulator import ACTIONS_PER_STEP, Result
 
 RUNS_MAX = 60
 """Limit of runs for one failing seed."""
@@ -43,7 +43,7 @@ class _Search:
     def _leave_out_parts(self) -> bool:
         """Try the run without each part. Returns whether one of them was not needed."""
         is_smaller = False
-        for name in parts_of(self._best.simulation().profile) + ([STOPS] if self._best.runtime else []):
+        for name in parts_of(self._best.simulation().profile):
             if name not in self._best.without:
                 is_smaller |= self._try(replace(self._best, without=(*self._best.without, name)))
         return is_smaller
@@ -67,7 +67,6 @@ class _Search:
 
     def _cut_after_violation(self) -> None:
         """Drop the steps after the violation."""
-        factor = self._best.simulation().steps // self._best.steps
-        steps = -(-self._result.step // factor)
+        steps = -(-self._result.step // ACTIONS_PER_STEP)
         if 0 < steps < self._best.steps:
             self._best = replace(self._best, steps=steps)

@@ -9,14 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raft.testing.runs.case import Case
-from raft.testing.runs.counters import (
-    GROUPS,
-    NOT_WITH_CORE_NODES,
-    NOT_WITH_RUNTIME_NODES,
-    REACHED,
-    add_counts,
-    new_counts,
-)
+from raft.testing.runs.counters import GROUPS, REACHED, add_counts, new_counts
 from raft.testing.simulator import Result
 
 CHUNK_SEEDS = 10
@@ -75,27 +68,26 @@ def _line(summary: Summary, name: str) -> str:
     return f"{name:32} {summary.counts[name]:>12,} {summary.reached_by[name]:>8,}"
 
 
-def never_reached(summary: Summary, *, runtime: bool) -> list[str]:
-    """Return the counters that this simulator can reach and these seeds have not."""
-    impossible = NOT_WITH_RUNTIME_NODES if runtime else NOT_WITH_CORE_NODES
-    return [name for name in REACHED if not summary.counts[name] and name not in impossible]
+def never_reached(summary: Summary) -> list[str]:
+    """Return the counters that these seeds have not reached."""
+    return [name for name in REACHED if not summary.counts[name]]
 
 
-def missing_coverage(summary: Summary, *, runtime: bool) -> str:
+def missing_coverage(summary: Summary) -> str:
     """Return a sentence on the counters that many seeds have never reached, or ""."""
-    missing = never_reached(summary, runtime=runtime)
+    missing = never_reached(summary)
     if not missing or summary.seeds < COVERAGE_SEEDS_MIN:
         return ""
     return f"NEVER REACHED in {summary.seeds} seeds: {', '.join(missing)}"
 
 
-def as_json(summary: Summary, seconds: float, *, runtime: bool) -> dict[str, Any]:
+def as_json(summary: Summary, seconds: float) -> dict[str, Any]:
     return {
         "seeds": summary.seeds,
         "seconds": round(seconds, 3),
         "counts": dict(summary.counts),
         "reached_by_seeds": dict(summary.reached_by),
-        "never_reached": never_reached(summary, runtime=runtime),
+        "never_reached": never_reached(summary),
         "failures": [
             {"seed": r.seed, "invariant": r.violation, "detail": r.detail, "step": r.step}
             for r in summary.failures

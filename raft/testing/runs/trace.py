@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TextIO
 
 from raft.core.messages import (
@@ -25,6 +29,7 @@ from raft.core.messages import (
 )
 from raft.core.types import NodeId
 from raft.testing.world.clock import TICK, Time
+from raft.testing.world.interface import World
 
 
 def describe(message: Message) -> str:
@@ -93,3 +98,30 @@ class TextTrace:
         else:
             who, direction, other = message.to, "<-", message.sender
         self._out.write(f"{now / TICK:9.3f}  node {who}      {direction} {other}  {describe(message)}\n")
+
+
+class _TraceHandler(logging.Handler):
+    def __init__(self, world: World) -> None:
+        super().__init__()
+        self._world = world
+
+    def emit(self, record: logging.LogRecord) -> None:
+        loop = asyncio._get_running_loop()
+        for node in self._world.nodes.values():
+            if node.life and node.loop is loop and not node.loop.is_dead:
+                self._world.note(node.node_id, "  logs: {}", record.getMessage())
+
+
+@contextmanager
+def logs_into_trace(world: World) -> Iterator[None]:
+    """Write the library's log messages into the trace, and nowhere else."""
+    logger = logging.getLogger("raft")
+    before = logger.level, logger.propagate, logger.handlers[:]
+    logger.setLevel(logging.INFO if world.trace is not None else logging.CRITICAL + 1)
+    logger.propagate = False
+    logger.handlers[:] = [_TraceHandler(world)]
+    try:
+        yield
+    finally:
+        logger.setLevel(before[0])
+        logger.propagate, logger.handlers[:] = before[1], before[2]

@@ -18,12 +18,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 from asyncio import events
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import Context
 from math import ceil
 from typing import Any
+from weakref import WeakSet
 
 from raft.runtime.worker import Done, Job
 from raft.testing.checkers.invariants import Violation
@@ -32,6 +34,19 @@ from raft.testing.world.disk import PowerCut
 
 TICK_S = 0.5
 """Seconds in a tick of the clock. With this, the runtime's fixed limits in seconds are a few ticks long."""
+
+
+@contextlib.contextmanager
+def outside_of_current_task() -> Iterator[None]:
+    """Let virtual loops run although the caller is a task of a real loop. Since Python 3.14 a thread has one
+    current task, whatever its loop."""
+    loop = events._get_running_loop()
+    task = asyncio.current_task(loop) if loop is not None else None
+    with contextlib.ExitStack() as stack:
+        if loop is not None and task is not None:
+            asyncio._leave_task(loop, task)
+            stack.callback(asyncio._enter_task, loop, task)
+        yield
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
@@ -62,6 +77,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._is_held = False
         self._held: list[Callable[[], None]] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._futures: WeakSet[asyncio.Future[Any]] = WeakSet()
         self._finding: BaseException | None = None
         self.never_retrieved: list[str] = []
         """Errors that nobody has retrieved. The garbage collector reports them, when it runs."""
@@ -119,6 +135,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Record a finding. The first one counts."""
         if self._finding is None:
             self._finding = error
+
+    def collect_garbage(self) -> None:
+        """Complete `never_retrieved`. A collection is slow, so there is none unless it may find something."""
+        if any(future._log_traceback for future in self._futures):
+            gc.collect()
 
     def release(self) -> None:
         """Let go of the tasks of a dead process. Whatever they still do has no effect."""
@@ -178,13 +199,16 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Do nothing: a cancelled timer is skipped when its time comes."""
 
     def create_future(self) -> asyncio.Future[Any]:
-        return asyncio.Future(loop=self)
+        future: asyncio.Future[Any] = asyncio.Future(loop=self)
+        self._futures.add(future)
+        return future
 
     def create_task(
         self, coro: Any, *, name: str | None = None, context: Context | None = None
     ) -> asyncio.Task[Any]:
         task = asyncio.Task(coro, loop=self, name=name, context=context)
         self._tasks[task] = None
+        self._futures.add(task)
         task.add_done_callback(self._forget)
         return task
 

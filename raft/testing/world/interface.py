@@ -7,14 +7,13 @@ from collections.abc import Sequence
 from random import Random
 from typing import TYPE_CHECKING, Protocol
 
-from raft.core.config import Config
 from raft.core.messages import Message
 from raft.core.types import Entry, LogIndex, NodeId, Term
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSource, StateMachine
-from raft.semisync.tracker import AckTracker
 from raft.testing.checkers.cluster import Cluster
 from raft.testing.checkers.linearizability import AnswerChecker
 from raft.testing.faults.profile import Profile
+from raft.testing.planted_bug import PlantedBug
 from raft.testing.world.clock import Time, VirtualClock
 from raft.testing.world.network import VirtualNetwork
 
@@ -35,6 +34,8 @@ class Application(Protocol):
 
     is_durable: bool
     """Whether a flushed state is always found again. If not, it may vanish where the log has all of it."""
+    can_snapshot: bool
+    """Whether the machines are SnapshotMachines."""
 
     def open_machine(self, node_id: NodeId) -> StateMachine:
         """Open the node's machine with what is on its disk."""
@@ -69,8 +70,7 @@ class Application(Protocol):
 class World(Protocol):
     """The simulation, as its nodes, clients and faults see it."""
 
-    make_tracker: type[AckTracker]
-    """AckTracker, or a subclass with a planted bug."""
+    bug: PlantedBug
     profile: Profile
     clock: VirtualClock
     network: VirtualNetwork
@@ -83,9 +83,6 @@ class World(Protocol):
     faults_stopped: bool
     """True in the liveness phase, in which clients also wait longer."""
 
-    sees_stalls: bool
-    """Whether nodes notice that a write of their log does not return."""
-
     @property
     def still_broken(self) -> frozenset[NodeId]:
         """Nodes that stay broken in the liveness phase (faults/lasting.py), and need not work."""
@@ -94,8 +91,6 @@ class World(Protocol):
     def split_random(self) -> Random:
         """Return a new random generator, so that its user does not disturb the others."""
         ...
-
-    def core_config(self, node_id: NodeId, run_id: int) -> Config: ...
 
     def send(self, message: Message) -> None:
         """Hand a message to the network."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raft.testing.core_bug import CoreBug
+from raft.testing.planted_bug import PlantedBug
 from tests.explorer.member import Member, NotEnabled, Packet, Setup, show_packet
 from tests.explorer.properties import History, check_step
 from tests.explorer.states import Event
@@ -32,7 +32,7 @@ Step = Event | Envelope
 
 
 class Cluster:
-    def __init__(self, setup: Setup, bug: CoreBug) -> None:
+    def __init__(self, setup: Setup, bug: PlantedBug) -> None:
         self.members = {node_id: MemberWithCallers(node_id, setup, bug) for node_id in setup.members}
         self.seen = {node_id: member.observe() for node_id, member in self.members.items()}
         self.history = History(self.members[1].membership)

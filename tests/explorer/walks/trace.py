@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from raft.testing.core_bug import CoreBug
+from raft.testing.planted_bug import PlantedBug
 from tests.explorer.member import Setup
 from tests.explorer.states import parse_events
 from tests.explorer.walks.cluster import Cluster, Envelope
@@ -19,7 +19,7 @@ from tests.explorer.walks.liveness import check_liveness
 from tests.explorer.walks.walk import HEAL, Failure
 
 
-def replay(setup: Setup, bug: CoreBug, trace: Sequence[str]) -> Failure | None:
+def replay(setup: Setup, bug: PlantedBug, trace: Sequence[str]) -> Failure | None:
     """Take the steps of `trace`. If a line names a message that was not sent, take the newest one of its
     type on that link, or else skip the line. The failure has the steps that were really taken."""
     cluster, taken = Cluster(setup, bug), []
@@ -47,7 +47,7 @@ def _link_and_type(line: str) -> str:
     return " ".join(line.split()[:2])
 
 
-def minimise(failure: Failure, bug: CoreBug) -> Failure:
+def minimise(failure: Failure, bug: PlantedBug) -> Failure:
     """Leave out ever smaller runs of lines, as long as the rest fails in the same way. This is delta
     debugging (Zeller, Hildebrandt 2002)."""
     size = len(failure.trace) // 2

@@ -19,7 +19,7 @@ from raft.core.messages import (
     ReadIndexReply,
 )
 from raft.core.types import NodeId
-from raft.testing.core_bug import CoreBug
+from raft.testing.planted_bug import PlantedBug
 from tests.explorer.member import Member, Setup
 from tests.explorer.policies import POLICIES
 from tests.explorer.states import Event
@@ -56,7 +56,7 @@ class Failure(NamedTuple):
     trace: list[str]
 
 
-def walk(seed: int, bug: CoreBug, steps: int = STEPS) -> Failure | None:
+def walk(seed: int, bug: PlantedBug, steps: int = STEPS) -> Failure | None:
     """Take the walk that `seed` determines."""
     walker = Walker(seed, bug)
     cluster, end = walker.cluster, None
@@ -72,7 +72,7 @@ def walk(seed: int, bug: CoreBug, steps: int = STEPS) -> Failure | None:
 
 
 class Walker:
-    def __init__(self, seed: int, bug: CoreBug) -> None:
+    def __init__(self, seed: int, bug: PlantedBug) -> None:
         self._random = Random(seed)
         self.swarm = draw_swarm(self._random)
         self.cluster = Cluster(self.swarm.setup, bug)

@@ -18,7 +18,7 @@ import pytest
 import raft
 from raft.testing import crash_points, reference
 from raft.testing.checkers import invariants
-from raft.testing.nodes import snapshots
+from raft.testing.nodes import instrumented
 from tests.support.ports import free_ports
 
 ROOT = Path(__file__).parents[3]
@@ -123,7 +123,7 @@ def test_check_explains_its_failures() -> None:
     """Except those of the library's own invariants, which no state machine can cause."""
     check = importlib.import_module("raft.testing.check")  # the module, not the function of that name
     named = set(re.findall(r"^ {8}([a-z_]+)  ", str(check.check.__doc__), re.M))
-    source = "".join(map(inspect.getsource, (check, crash_points, reference, snapshots, invariants)))
+    source = "".join(map(inspect.getsource, (check, crash_points, reference, instrumented, invariants)))
     raised = set(re.findall(r'Violation\(\s*"(\w+)"', source))
     assert named <= raised, named - raised
     own = set(re.findall(r'Violation\(\s*"(\w+)"', inspect.getsource(check) + inspect.getsource(reference)))

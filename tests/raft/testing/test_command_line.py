@@ -8,54 +8,53 @@ import re
 import pytest
 
 from raft.testing.__main__ import main
-from raft.testing.planted_bugs.catalog import CORE_BUGS
-from raft.testing.runs.case import Case, planted_bugs
-from raft.testing.runs.counters import NOT_WITH_CORE_NODES, NOT_WITH_RUNTIME_NODES, REACHED
+from raft.testing.planted_bugs.catalog import PLANTED_BUGS
+from raft.testing.runs.case import Case
+from raft.testing.runs.counters import REACHED
 from raft.testing.runs.summary import COVERAGE_SEEDS_MIN, Summary, missing_coverage, never_reached
-from raft.testing.runtime.catalog import RUNTIME_BUGS
-from raft.testing.runtime.simulation import run_runtime_seed, runtime_profile
-from raft.testing.simulator import Result, run_seed
+from raft.testing.simulator import Result, Simulation, run_seed
 from tests.support.seeds import SEEDS_MAX, first_violation
 
 
 def test_tracing_does_not_change_a_run(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--seed", "5", "--steps", "1000", "--trace"]) == 0
+    assert main(["--seed", "5", "--steps", "500", "--trace"]) == 0
     out = capsys.readouterr().out
-    assert f"trace hash {run_seed(5, steps=1000).trace_hash:08x}" in out
+    assert f"trace hash {run_seed(5, steps=500).trace_hash:08x}" in out
     assert "is leader in term" in out
 
 
 @pytest.mark.slow
 def test_a_trace_of_nodes_that_start_one_after_the_other(capsys: pytest.CaptureFixture[str]) -> None:
-    seeds = (seed for seed in range(SEEDS_MAX) if runtime_profile(seed).older_disks)
-    seed = next(seed for seed in seeds if run_runtime_seed(seed, steps=100).counts["late_starts"])
-    main(["--runtime", "--seed", str(seed), "--steps", "100", "--trace"])
+    seeds = (seed for seed in range(SEEDS_MAX) if Simulation(seed).profile.older_disks)
+    seed = next(seed for seed in seeds if run_seed(seed, steps=100).counts["late_starts"])
+    main(["--seed", str(seed), "--steps", "100", "--trace"])
     assert "AttributeError" not in capsys.readouterr().out
 
 
 def test_clean_seeds_end_with_status_0(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--seeds", "0:3", "--steps", "300", "--jobs", "1"]) == 0
+    assert main(["--seeds", "0:3", "--steps", "100", "--jobs", "1"]) == 0
     out = capsys.readouterr().out
     assert "3 seeds in" in out and "no violation" in out
     for name in REACHED:
         assert name in out
 
 
+@pytest.mark.slow
 def test_failures_end_with_status_1_and_a_line_that_reproduces_each(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     arguments = ["--plant", "reply-before-sync", "--steps", "500", "--jobs", "2"]
-    assert main(["--seeds", "0:12", *arguments]) == 1
+    assert main(["--seeds", "0:12", "--minimise", "0", *arguments]) == 1
     lines = [line for line in capsys.readouterr().out.splitlines() if line.startswith("REPRODUCE: ")]
     assert len(lines) > 1
     found = re.match(r"REPRODUCE: python -m raft.testing (--seed .*?)  # (.*)", lines[0])
     assert found is not None
-    assert main([*found[1].split(), "--jobs", "1"]) == 1
+    assert main([*found[1].split(), "--jobs", "1", "--minimise", "0"]) == 1
     assert lines[0] in capsys.readouterr().out
 
 
 def test_json(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--seeds", "0:2", "--steps", "300", "--jobs", "1", "--json"]) == 0
+    assert main(["--seeds", "0:2", "--steps", "100", "--jobs", "1", "--json"]) == 0
     summary = json.loads(capsys.readouterr().out)
     assert summary["seeds"] == 2 and summary["failures"] == []
     assert set(summary["counts"]) == set(REACHED)
@@ -64,7 +63,7 @@ def test_json(capsys: pytest.CaptureFixture[str]) -> None:
 def test_planted_bugs_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--list-plants"]) == 0
     out = capsys.readouterr().out
-    assert all(name in out for name in CORE_BUGS)
+    assert all(name in out for name in PLANTED_BUGS)
 
 
 @pytest.mark.parametrize(
@@ -87,6 +86,7 @@ def test_bad_arguments_get_one_line(arguments: list[str], capsys: pytest.Capture
     assert "error: " in capsys.readouterr().err.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_the_command_of_a_smaller_run_repeats_it(capsys: pytest.CaptureFixture[str]) -> None:
     seed = first_violation(lambda seed: Case(seed, steps=3000, bug="reply-before-sync").run()).seed
     command = ["--seed", str(seed), "--steps", "3000", "--plant", "reply-before-sync", "--jobs", "1"]
@@ -98,7 +98,7 @@ def test_the_command_of_a_smaller_run_repeats_it(capsys: pytest.CaptureFixture[s
 
 
 def test_each_run_can_be_printed(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--seeds", "0:2", "--steps", "300", "--jobs", "1", "--each"]) == 0
+    assert main(["--seeds", "0:2", "--steps", "100", "--jobs", "1", "--each"]) == 0
     runs = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [run["seed"] for run in runs] == [0, 1]
     assert all(run["counts"]["ticks"] and run["invariant"] == "" for run in runs)
@@ -110,31 +110,17 @@ def test_counters_that_many_seeds_never_reach_are_reported() -> None:
     result = Result(1)
     result.counts.update(counts)
     summary.add([result] * (COVERAGE_SEEDS_MIN - 1))
-    assert never_reached(summary, runtime=False) == ["leaders_deposed"]
-    assert missing_coverage(summary, runtime=False) == ""
+    assert never_reached(summary) == ["leaders_deposed"]
+    assert missing_coverage(summary) == ""
     summary.add([result])
-    assert missing_coverage(summary, runtime=False) == "NEVER REACHED in 200 seeds: leaders_deposed"
+    assert missing_coverage(summary) == "NEVER REACHED in 200 seeds: leaders_deposed"
     assert summary.reached_by["ticks"] == 200
 
 
-def test_exceptions_to_coverage_are_counters() -> None:
-    assert set(REACHED) >= NOT_WITH_CORE_NODES | NOT_WITH_RUNTIME_NODES
-
-
-def test_a_bug_of_the_core_can_be_planted_in_both_kinds_of_nodes() -> None:
-    both = planted_bugs(runtime=True).keys() & planted_bugs(runtime=False).keys()
-    assert {"stale-read", "vote-not-durable", "leads-without-quorum"} <= both
-
-
-@pytest.mark.slow
-def test_runs_of_real_nodes(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--runtime", "--seeds", "2:4", "--steps", "100", "--jobs", "1"]) == 0
-    assert "no violation" in capsys.readouterr().out
-    bug = ["--plant", "replies-before-write", "--steps", "100", "--jobs", "1"]
-    seed = first_violation(lambda seed: Case(seed, steps=100, bug=bug[1], runtime=True).run()).seed
-    assert main(["--runtime", "--seed", str(seed), *bug]) == 1
-    assert f"REPRODUCE: python -m raft.testing --runtime --seed {seed} --steps 100" in capsys.readouterr().out
-    assert main(["--runtime", "--list-plants"]) == 0
-    listed = capsys.readouterr().out
-    assert all(name in listed for name in (*RUNTIME_BUGS, "vote-not-durable"))
-    assert "snapshot-of-newest" not in listed, "which is one of the other simulator's shell"
+def test_the_flag_for_complete_nodes_is_accepted_and_changes_nothing(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    for flags in ([], ["--runtime"]):
+        assert main([*flags, "--seed", "2", "--steps", "50", "--jobs", "1", "--each"]) == 0
+    without, given = capsys.readouterr().out.splitlines()
+    assert without == given

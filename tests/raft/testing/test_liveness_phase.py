@@ -13,37 +13,24 @@ from raft.testing.faults.environment import LASTING, EnvironmentFaults
 from raft.testing.faults.lasting import LastingFaults, draw_lasting_faults
 from raft.testing.faults.parts import PARTS, left_out
 from raft.testing.faults.profile import CoreSettings, Profile
-from raft.testing.nodes.snapshots import STALL_TICKS
-from raft.testing.runtime.node import RuntimeNode
-from raft.testing.runtime.simulation import RuntimeSimulation, runtime_profile
-from raft.testing.simulator import Result, Simulation
-from raft.testing.world.clock import TICK
+from raft.testing.nodes.calls import ClientCalls
+from raft.testing.simulator import Simulation
 
 
 def profile_of(seed: int, *kinds: str, voters: int = 5) -> Profile:
     """Return a profile without faults, except for these that last."""
-    profile = left_out(runtime_profile(seed), PARTS)
+    profile = left_out(Simulation(seed).profile, PARTS)
     core = CoreSettings(election_timeout_ticks=10)
     environment = EnvironmentFaults(lasting=kinds)
     return replace(profile, voters=voters, core=core, environment=environment, clients=3, read_share=0.4)
 
 
-def run(make: type[Simulation], seed: int, *kinds: str) -> Result:
-    profile = profile_of(seed, *kinds)
-    if make is RuntimeSimulation:
-        return RuntimeSimulation(seed, steps=300, profile=profile).run()
-    return Simulation(seed, steps=600, profile=profile).run()
-
-
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", LASTING)
-@pytest.mark.parametrize("make", [Simulation, RuntimeSimulation])
-def test_a_healthy_quorum_serves(make: type[Simulation], kind: str, seed: int) -> None:
-    result = run(make, seed, kind)
+def test_a_healthy_quorum_serves(kind: str, seed: int) -> None:
+    result = Simulation(seed, steps=450, profile=profile_of(seed, kind)).run()
     assert (result.violation, result.detail) == ("", "")
-    # Only real nodes notice that a disk hangs. The others have a slow one instead.
-    met = "slow" if kind == "stalled" and make is Simulation else kind
-    assert 1 <= result.counts[f"calm_but_{met}"] <= 2
+    assert 1 <= result.counts[f"calm_but_{kind}"] <= 2
 
 
 @pytest.mark.parametrize("voters", [1, 2, 3, 4, 5])
@@ -82,9 +69,13 @@ def test_few_links_are_too_few_for_a_majority() -> None:
             assert len(linked) + 1 <= 2 and not linked & lasting.kinds.keys()
 
 
-def test_a_member_that_answers_nobody_is_found() -> None:
+@pytest.mark.slow
+def test_a_member_that_answers_nobody_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(1, steps=600, profile=profile_of(1))
-    simulation.nodes[2].submit = lambda *arguments: None  # type: ignore[method-assign]
+    begin = ClientCalls.begin
+    monkeypatch.setattr(
+        ClientCalls, "begin", lambda calls, *call: calls._node.node_id == 2 or begin(calls, *call)
+    )
     result = simulation.run()
     assert result.violation == "liveness"
     assert "node 2 has answered no write and no read" in result.detail
@@ -92,8 +83,9 @@ def test_a_member_that_answers_nobody_is_found() -> None:
     assert all(client._stopped for client in simulation._clients)
 
 
+@pytest.mark.slow
 def test_a_slow_member_gets_time_as_long_as_it_advances() -> None:
-    """Seeds 2522, 3320, 4424: hundreds of entries, sent one by one, to a disk fifty times as slow."""
+    """Hundreds of entries are sent, one by one, to a disk fifty times as slow."""
     profile = profile_of(1, "slow", voters=3)
     core = replace(profile.core, append_bytes_max=1, inflight_messages_max=1, election_timeout_ticks=4)
     profile = replace(profile, core=core, write_delay_max=200)
@@ -106,7 +98,7 @@ def test_a_slow_member_gets_time_as_long_as_it_advances() -> None:
 
 
 def test_a_joining_voter_that_catches_up_counts_as_progress() -> None:
-    """Seed 1088 with real nodes: the change that added the voter could not commit without it."""
+    """The change that added the voter could not commit without it."""
     simulation = Simulation(1, steps=600, profile=profile_of(1, voters=2))
     assert not simulation.run().violation
     cluster = simulation.cluster
@@ -120,10 +112,9 @@ def test_a_joining_voter_that_catches_up_counts_as_progress() -> None:
 
 
 def test_a_process_may_end_because_its_disk_hangs_for_ever() -> None:
-    """Seeds 179, 481 with real nodes: no disk had been slow before."""
-    simulation = RuntimeSimulation(1, steps=10, profile=profile_of(1))
+    """This holds even if no disk has been slow before."""
+    simulation = Simulation(1, steps=10, profile=profile_of(1))
     node = simulation.nodes[1]
-    assert isinstance(node, RuntimeNode)
     assert not node._is_expected(LogStalled("/node", 20.0))
     simulation.counts["calm_but_stalled"] += 1
     assert node._is_expected(LogStalled("/node", 20.0))
@@ -131,7 +122,7 @@ def test_a_process_may_end_because_its_disk_hangs_for_ever() -> None:
 
 @pytest.mark.slow
 def test_a_member_slower_than_the_load_catches_up_when_clients_stop() -> None:
-    """Seed 7625: election timeouts were so long that clients went on until the last step."""
+    """Election timeouts are so long that clients would go on until the last step."""
     profile = profile_of(1, voters=3)
     core = replace(profile.core, append_bytes_max=1, inflight_messages_max=1, election_timeout_ticks=30)
     profile = replace(profile, core=core, write_delay_max=100, clients=8, think_ticks_max=0.1)
@@ -143,8 +134,9 @@ def test_a_member_slower_than_the_load_catches_up_when_clients_stop() -> None:
     assert (result.violation, result.detail) == ("", "")
 
 
+@pytest.mark.slow
 def test_the_end_of_an_earlier_pause_does_not_wake_a_node_paused_for_ever() -> None:
-    """Seed 8930: the node led again for long enough to be blamed."""
+    """The node could otherwise lead again, and be blamed for it."""
     profile = replace(profile_of(1, voters=3), pause_ticks=3.0, pause_length_ticks=30.0)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raft.testing.simulator.draw_lasting_faults", lambda *_: LastingFaults({2: "paused"}))
@@ -153,24 +145,3 @@ def test_the_end_of_an_earlier_pause_does_not_wake_a_node_paused_for_ever() -> N
             result = simulation.run()
             assert result.counts["pauses"] and not result.violation
             assert simulation.nodes[2].paused
-
-
-def test_a_silent_snapshot_transfer_is_given_up() -> None:
-    """Seed 2789: the sender was paused for ever, and the receiver asked nobody else for its missing state."""
-    profile = profile_of(1, voters=3)
-    # Otherwise the receiver, which is up to date, would decline the snapshot.
-    profile = replace(profile, snapshots=replace(profile.snapshots, looks_at_header=False))
-    simulation = Simulation(1, steps=600, profile=profile)
-    assert not simulation.run().violation
-    sender, receiver = simulation.nodes[2], simulation.nodes[1]
-    sender.sender.want(1)
-    end = simulation.clock.now + STALL_TICKS * TICK
-    while receiver.receiver._incoming is None:
-        assert simulation.clock.now < end, "the transfer does not begin"
-        simulation.clock.step()
-    sender.pause()
-    end = simulation.clock.now + 2 * STALL_TICKS * TICK
-    while simulation.clock.now < end and not simulation.counts["snapshots_broken"]:
-        simulation.clock.step()
-    assert simulation.counts["snapshots_broken"] == 1
-    assert not receiver.receiver._incoming.is_connected

@@ -11,8 +11,8 @@ from raft.core.leader import Leadership
 from raft.core.raft import Raft
 from raft.core.reconfiguration import Reconfiguration
 from raft.core.types import NodeId
-from raft.testing.core_bug import CoreBug
 from raft.testing.faults.profile import MembershipSettings, Profile, SnapshotSettings
+from raft.testing.planted_bug import PlantedBug
 from raft.testing.simulator import Result, Simulation
 from tests.support.seeds import SEEDS_MAX, first_violation, run_until_counted
 
@@ -53,6 +53,7 @@ class _Watched(Simulation):
         assert node_id not in self.nodes
 
 
+@pytest.mark.slow
 def test_members_come_and_go() -> None:
     def run(seed: int) -> Result:
         simulation = _Watched(seed, profile=quiet_profile(seed, transfer_ticks=20.0))
@@ -104,8 +105,9 @@ class _NeverLeaves(Raft):
         self.reconfiguration.__class__ = _NeverAdvances
 
 
+@pytest.mark.slow
 def test_staying_joint_is_a_finding() -> None:
-    bug = CoreBug("stays-joint", _NeverLeaves, frozenset())
+    bug = PlantedBug("stays-joint", _NeverLeaves, frozenset())
     for seed in range(SEEDS_MAX):
         simulate = partial(Simulation, seed, steps=1000, profile=quiet_profile(seed))
         result = simulate(bug=bug).run()
@@ -125,6 +127,6 @@ class _KeepsQuiet(Raft):
 
 
 def test_a_configuration_that_the_core_does_not_report_is_a_finding() -> None:
-    bug = CoreBug("quiet", _KeepsQuiet, frozenset())
+    bug = PlantedBug("quiet", _KeepsQuiet, frozenset())
     result = first_violation(lambda seed: Simulation(seed, bug=bug, profile=quiet_profile(seed)).run())
     assert result.violation == "newest_configuration_counts"

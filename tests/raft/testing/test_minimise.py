@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
-from raft.testing.faults.parts import PARTS, STOPS, parts_of
+from raft.testing.faults.parts import PARTS, parts_of
 from raft.testing.runs.case import Case
 from raft.testing.runs.minimise import minimise
-from raft.testing.simulator import Simulation
+from raft.testing.simulator import ACTIONS_PER_STEP, Simulation
 
 FAILS = Case(0, steps=3000, bug="reply-before-sync")
 
@@ -24,16 +25,10 @@ def test_a_failing_run_is_made_smaller_and_fails_in_the_same_way() -> None:
         assert replace(small, without=(*small.without, name)).run().violation != result.violation
 
 
-def test_stops_of_real_nodes_are_left_out() -> None:
-    case = Case(2, steps=300, bug="replies-before-write", runtime=True)
-    small, how = minimise(case, case.run())
-    assert STOPS in small.without and how.violation == small.run().violation != ""
-
-
 def test_the_number_of_runs_is_limited() -> None:
     result = FAILS.run()
     small, _ = minimise(FAILS, result, runs_max=0)
-    assert small == replace(FAILS, steps=result.step) and small.run() == result
+    assert small == replace(FAILS, steps=math.ceil(result.step / ACTIONS_PER_STEP)) and small.run() == result
 
 
 def test_parts_left_out_do_not_happen() -> None:
@@ -42,6 +37,7 @@ def test_parts_left_out_do_not_happen() -> None:
     assert result.violation == "" and counts["writes_acknowledged"]
     for name in (
         "crashes",
+        "stops",
         "partitions",
         "pauses",
         "disk_stalls",

@@ -1,4 +1,4 @@
-"""Mutation tests: the simulators find each bug that `--list-plants` lists.
+"""Mutation tests: the simulator finds each bug that `--list-plants` lists.
 
 A test tries one seed after another until it finds the bug. The same seed must then pass without the bug. All
 bugs share one generous limit (tests/support/seeds.py), so that none depends on a lucky seed.
@@ -19,10 +19,9 @@ import pytest
 from raft.testing import planted_bugs
 from raft.testing.checkers.invariants import INVARIANTS
 from raft.testing.checkers.linearizability import RULES
-from raft.testing.planted_bugs.elections_and_reads import somebody_stays_deaf
-from raft.testing.runs.case import CORE_BUGS, Case
-from raft.testing.runtime.catalog import RUNTIME_BUGS
-from raft.testing.runtime.simulation import RuntimeSimulation
+from raft.testing.planted_bugs.catalog import PLANTED_BUGS
+from raft.testing.planted_bugs.elections_and_reads import a_disk_hangs, somebody_stays_deaf
+from raft.testing.runs.case import Case
 from raft.testing.simulator import STEPS, Result, Simulation
 from tests.support.seeds import first_violation
 
@@ -41,13 +40,8 @@ FOUND_DIRECTLY_ONLY = {
 and no client notices that an ack policy was not met."""
 
 FOUND_BY_CONSEQUENCES = [
-    name for name, bug in CORE_BUGS.items() if bug.direct and name not in FOUND_DIRECTLY_ONLY
+    name for name, bug in PLANTED_BUGS.items() if bug.direct and name not in FOUND_DIRECTLY_ONLY
 ]
-
-ALSO_IN_REAL_NODES = ("vote-not-durable", "heartbeat-tells-raw-commit")
-"""Bugs of the core that the tests also look for in real nodes."""
-
-RUNTIME_STEPS = 2000
 
 BROKEN = {f"no_exception.{error}" for error in ("AttributeError", "NameError", "TypeError")}
 """The planted code no longer fits the code around it, so the bug itself was not found."""
@@ -56,27 +50,24 @@ STEPS_OF_LASTING_FAULTS = 1000
 """For runs whose only faults last through the liveness phase."""
 
 
-def hunt(name: str, *, indirect: bool = False, runtime: bool = False) -> Result:
+def hunt(name: str, *, indirect: bool = False) -> Result:
     """Return the first finding, and fail if there is none. Without the bug the same run must pass: otherwise
     something else was found."""
-    bug = RUNTIME_BUGS[name] if runtime and name in RUNTIME_BUGS else CORE_BUGS[name]
-    steps = STEPS_OF_LASTING_FAULTS if bug.conditions is somebody_stays_deaf else STEPS
-    steps = RUNTIME_STEPS if runtime else steps
-    case = partial(Case, steps=steps, bug=name, indirect=indirect, runtime=runtime)
+    bug = PLANTED_BUGS[name]
+    steps = STEPS_OF_LASTING_FAULTS if bug.conditions in (somebody_stays_deaf, a_disk_hangs) else STEPS
+    case = partial(Case, steps=steps, bug=name, indirect=indirect)
     result = first_violation(lambda seed: case(seed).run())
     assert result.violation not in BROKEN, result.detail
     assert not indirect or result.violation not in bug.direct
-    make = RuntimeSimulation if runtime else Simulation
     ignored = bug.direct if indirect else frozenset[str]()
-    clean = make(
-        result.seed, steps=steps, ignored=ignored, profile=case(result.seed).simulation().profile
-    ).run()
+    profile = case(result.seed).simulation().profile
+    clean = Simulation(result.seed, steps=steps, ignored=ignored, profile=profile).run()
     assert not clean.violation, f"seed {result.seed} without the bug: {clean.detail}"
     return result
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", CORE_BUGS)
+@pytest.mark.parametrize("name", PLANTED_BUGS)
 def test_a_bug_is_found(name: str) -> None:
     hunt(name)
 
@@ -88,17 +79,6 @@ def test_a_bug_is_found_by_its_consequences(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [*RUNTIME_BUGS, *ALSO_IN_REAL_NODES])
-def test_a_bug_is_found_in_real_nodes(name: str) -> None:
-    hunt(name, runtime=True)
-
-
-@pytest.mark.slow
-def test_replies_before_the_write_are_found_by_their_consequences() -> None:
-    hunt("replies-before-write", indirect=True, runtime=True)
-
-
-@pytest.mark.slow
 def test_a_stale_read_is_found_by_the_answers_to_clients() -> None:
     assert hunt("stale-read").violation == "reads_are_linearizable"
 
@@ -107,7 +87,7 @@ def test_a_planted_bug_replaces_only_methods_that_exist() -> None:
     """After a method is renamed, the bug that replaces it would otherwise do nothing."""
     found = 0
     shipped = [each.name for each in pkgutil.iter_modules(planted_bugs.__path__, f"{planted_bugs.__name__}.")]
-    for module in (*shipped, "raft.testing.runtime.planted_bugs"):
+    for module in shipped:
         for cls in vars(importlib.import_module(module)).values():
             if not inspect.isclass(cls) or cls.__module__ != module or cls.__base__ is object:
                 continue
@@ -119,11 +99,10 @@ def test_a_planted_bug_replaces_only_methods_that_exist() -> None:
 
 def test_every_invariant_that_a_bug_ignores_exists() -> None:
     known = {invariant.__name__ for invariant in INVARIANTS} | set(RULES)
-    assert all(bug.direct <= known for bug in CORE_BUGS.values())
-    direct = {name for name, bug in CORE_BUGS.items() if bug.direct}
+    assert all(bug.direct <= known for bug in PLANTED_BUGS.values())
+    direct = {name for name, bug in PLANTED_BUGS.items() if bug.direct}
     assert direct >= FOUND_DIRECTLY_ONLY
 
 
 def test_at_least_fifteen_known_bugs_are_planted() -> None:
-    bugs = [*CORE_BUGS.values(), *RUNTIME_BUGS.values()]
-    assert len({number for bug in bugs for number in bug.traps}) >= 15
+    assert len({number for bug in PLANTED_BUGS.values() for number in bug.traps}) >= 15

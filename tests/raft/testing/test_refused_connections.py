@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from raft.testing.runtime.simulation import run_runtime_seed
 from raft.testing.simulator import Simulation, run_seed
 from tests.support.seeds import safe_runs
 
@@ -21,11 +20,7 @@ def test_refusals_replace_leaders_that_are_gone_and_some_that_are_not() -> None:
     )
 
 
-def test_transports_tell_real_nodes_of_refusals() -> None:
-    runs = safe_runs(partial(run_runtime_seed, steps=2000))
-    assert any(run.counts["refusals_told"] > run.counts["leaders_suspected"] > 0 for run in runs)
-
-
+@pytest.mark.slow
 def test_refusals_can_be_left_out() -> None:
     seed = next(run.seed for run in safe_runs(partial(run_seed, steps=1000)) if run.counts["refusals_told"])
     run = Simulation(seed, without=("refusals",), steps=1000)

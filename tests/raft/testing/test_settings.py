@@ -7,18 +7,18 @@ from dataclasses import fields, replace
 from raft import NodeConfig
 from raft.testing.faults.parts import PARTS, left_out
 from raft.testing.faults.profile import CoreSettings
-from raft.testing.runtime.simulation import RuntimeSimulation, runtime_profile
+from raft.testing.simulator import Simulation
 from tests.support.seeds import run_until_counted
 
 IDENTITY = ("data_dir", "node_id", "cluster_id", "members", "name", "peer_urls")
 LIMITS_AND_TIMING = ("_max", "_min", "_ticks", "_ms", "_s")
 
 
-def simulation(seed: int = 0, **options: bool) -> RuntimeSimulation:
+def simulation(seed: int = 0, **options: bool) -> Simulation:
     """Return a short run without faults, in which the seed has disabled nothing but `options`."""
-    profile = replace(left_out(runtime_profile(seed), PARTS), voters=3, clients=3, core=CoreSettings())
+    profile = replace(left_out(Simulation(seed).profile, PARTS), voters=3, clients=3, core=CoreSettings())
     options = {"follower_commit": True, "orders_proposals": True} | options
-    return RuntimeSimulation(seed, steps=500, profile=replace(profile, **options))
+    return Simulation(seed, steps=500, profile=replace(profile, **options))
 
 
 def other_options(simulated: object, shipped: object) -> list[str]:
@@ -49,4 +49,4 @@ def test_followers_commit_unless_the_seed_disables_that() -> None:
 
 
 def test_most_seeds_have_follower_commit() -> None:
-    assert 200 < sum(runtime_profile(seed).follower_commit for seed in range(300)) < 300
+    assert 200 < sum(Simulation(seed).profile.follower_commit for seed in range(300)) < 300

@@ -1,7 +1,7 @@
 """Known bug 25: partitions that every member sees differently. In each there is one stable leader, with
-pre-vote and a leader that checks its quorum, for 15 election timeouts, with both kinds of nodes. The same is
-in tests/raft/core/scenarios, step by step (partial_partition_five, partial_partition_chain,
-one_way_isolation, leader_in_a_minority)."""
+pre-vote and a leader that checks its quorum, for 15 election timeouts. The same is in
+tests/raft/core/scenarios, step by step (partial_partition_five, partial_partition_chain, one_way_isolation,
+leader_in_a_minority)."""
 
 from __future__ import annotations
 
@@ -14,11 +14,10 @@ from raft.core.acks.types import AckPolicy, AckRequirement, WaitPoint
 from raft.core.placement import LeaderReason
 from raft.core.raft import Raft
 from raft.core.types import MembershipChange
-from raft.testing.core_bug import CoreBug
 from raft.testing.faults.partitions import Link, all_but
-from raft.testing.faults.parts import PARTS, STOPS, left_out
-from raft.testing.faults.profile import CoreSettings, NetworkFaults, Profile
-from raft.testing.runtime.simulation import RuntimeSimulation, runtime_profile
+from raft.testing.faults.parts import PARTS, left_out
+from raft.testing.faults.profile import CoreSettings, NetworkFaults
+from raft.testing.planted_bug import PlantedBug
 from raft.testing.simulator import Simulation
 from raft.testing.world.clock import TICK
 
@@ -34,10 +33,10 @@ CHAIN = all_but({frozenset((1, 2)), frozenset((2, 3))}, IDS[:3])
 class Watched:
     """A cluster without faults, except for links that are cut."""
 
-    def __init__(self, make: type[Simulation], seed: int, voters: int, *, sticky: bool = True) -> None:
+    def __init__(self, seed: int, voters: int, *, sticky: bool = True, bug: PlantedBug | None = None) -> None:
         core = CoreSettings(election_timeout_ticks=ELECTION_TICKS, pre_vote=sticky, check_quorum=sticky)
         network = NetworkFaults(delay_min=10, delay_max=100)
-        profile = left_out(runtime_profile(seed), PARTS)
+        profile = left_out(Simulation(seed).profile, PARTS)
         profile = replace(
             profile,
             voters=voters,
@@ -48,7 +47,7 @@ class Watched:
             think_ticks_max=8.0,
             timeout_ticks=ELECTION_TICKS / 2,  # so that clients soon leave a member without a leader
         )
-        self.simulation = make(seed, profile=profile, without=(STOPS,) if make is RuntimeSimulation else ())
+        self.simulation = Simulation(seed, profile=profile, bug=bug)
         for node in self.simulation.nodes.values():
             node.start()
 
@@ -80,19 +79,12 @@ class Watched:
 
 SEEDS = (0, 1)
 """These are enough: without stickiness each of them shows it."""
-BOTH = pytest.mark.parametrize("make", [Simulation, RuntimeSimulation])
-BOTH_AT_LENGTH = pytest.mark.parametrize(
-    "make", [Simulation, pytest.param(RuntimeSimulation, marks=pytest.mark.slow)]
-)
-"""The core decides here, and it is the same in both kinds of nodes."""
 
 
-def elections_in(
-    cut: Sequence[Link], make: type[Simulation], voters: int, *, sticky: bool = True, seed: int = 1
-) -> int:
+def elections_in(cut: Sequence[Link], voters: int, *, sticky: bool = True, seed: int = 1) -> int:
     """Return how many leaders were elected in LASTS election timeouts, after those in which one may be
     found."""
-    watched = Watched(make, seed, voters, sticky=sticky)
+    watched = Watched(seed, voters, sticky=sticky)
     watched.write()
     watched.run(SETTLES)  # A new cluster begins when all its members have met.
     watched.cut(cut)
@@ -102,18 +94,19 @@ def elections_in(
     return elected
 
 
-@BOTH
-def test_a_partial_partition_has_one_stable_leader(make: type[Simulation]) -> None:
-    assert elections_in(BLOG, make, 5) == 0
+@pytest.mark.slow
+def test_a_partial_partition_has_one_stable_leader() -> None:
+    assert elections_in(BLOG, 5) == 0
 
 
+@pytest.mark.slow
 def test_without_pre_vote_those_with_one_link_depose_leaders_for_ever() -> None:
-    assert elections_in(BLOG, Simulation, 5, sticky=False) > 2
+    assert elections_in(BLOG, 5, sticky=False) > 2
 
 
-@BOTH_AT_LENGTH
-def test_a_chain_has_one_stable_leader(make: type[Simulation]) -> None:
-    assert [elections_in(CHAIN, make, 3, seed=seed) for seed in SEEDS] == [0, 0]
+@pytest.mark.slow
+def test_a_chain_has_one_stable_leader() -> None:
+    assert [elections_in(CHAIN, 3, seed=seed) for seed in SEEDS] == [0, 0]
 
 
 class _NotSticky(Raft):
@@ -123,16 +116,9 @@ class _NotSticky(Raft):
         return False
 
 
-class _Loose(Simulation):
-    def __init__(self, seed: int, *, profile: Profile, without: Sequence[str]) -> None:
-        super().__init__(
-            seed, profile=profile, without=without, bug=CoreBug("loose", _NotSticky, frozenset())
-        )
-
-
-def deposed_at_the_end_of_a_chain(make: type[Simulation], seed: int) -> int:
+def deposed_at_the_end_of_a_chain(seed: int, bug: PlantedBug | None = None) -> int:
     """Cut a leader off from one other member. Returns how many leaders follow it."""
-    watched = Watched(make, seed, 3)
+    watched = Watched(seed, 3, bug=bug)
     watched.run(SETTLES)
     old = watched.leader()
     end = old % 3 + 1
@@ -140,21 +126,22 @@ def deposed_at_the_end_of_a_chain(make: type[Simulation], seed: int) -> int:
     return watched.run(LASTS)[0]
 
 
-@BOTH_AT_LENGTH
-def test_one_that_does_not_hear_the_leader_is_refused_by_those_that_do(make: type[Simulation]) -> None:
-    assert [deposed_at_the_end_of_a_chain(make, seed) for seed in SEEDS] == [0, 0]
+@pytest.mark.slow
+def test_one_that_does_not_hear_the_leader_is_refused_by_those_that_do() -> None:
+    assert [deposed_at_the_end_of_a_chain(seed) for seed in SEEDS] == [0, 0]
 
 
+@pytest.mark.slow
 def test_with_pre_vote_alone_it_deposes_a_leader_that_serves() -> None:
     """Pre-vote asks for a majority, and with the third member it has one. Stickiness refuses it."""
-    assert all(deposed_at_the_end_of_a_chain(_Loose, seed) for seed in SEEDS)
+    assert all(deposed_at_the_end_of_a_chain(seed, PlantedBug("loose", _NotSticky)) for seed in SEEDS)
 
 
-@BOTH_AT_LENGTH
+@pytest.mark.slow
 @pytest.mark.parametrize("is_deaf", [True, False])
-def test_who_is_isolated_one_way_disturbs_nobody(make: type[Simulation], is_deaf: bool) -> None:
+def test_who_is_isolated_one_way_disturbs_nobody(is_deaf: bool) -> None:
     """This also holds for a leader: if it hears nobody it steps down, though all hear it."""
-    watched = Watched(make, 2, 5)
+    watched = Watched(2, 5)
     watched.write()
     watched.run(SETTLES)
     one = watched.leader()
@@ -165,9 +152,9 @@ def test_who_is_isolated_one_way_disturbs_nobody(make: type[Simulation], is_deaf
     assert (elected, watched.leader() != one) == (0, True) and answered
 
 
-@BOTH_AT_LENGTH
-def test_a_leader_that_reaches_only_a_minority_steps_down(make: type[Simulation]) -> None:
-    watched = Watched(make, 3, 5)
+@pytest.mark.slow
+def test_a_leader_that_reaches_only_a_minority_steps_down() -> None:
+    watched = Watched(3, 5)
     watched.write()
     watched.run(SETTLES)
     old = watched.leader()
@@ -183,13 +170,10 @@ def test_a_leader_that_reaches_only_a_minority_steps_down(make: type[Simulation]
 
 
 @pytest.mark.slow
-@BOTH
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("voters", [3, 5])
-def test_a_cut_link_that_defeats_the_ack_policy_costs_one_election(
-    make: type[Simulation], voters: int, seed: int
-) -> None:
-    watched = Watched(make, seed, voters)
+def test_a_cut_link_that_defeats_the_ack_policy_costs_one_election(voters: int, seed: int) -> None:
+    watched = Watched(seed, voters)
     watched.write()
     watched.run(SETTLES)
     nodes, old = watched.simulation.nodes, watched.leader()

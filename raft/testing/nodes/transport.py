@@ -2,9 +2,8 @@
 their own.
 
 Everything that the contract allows (raft/transport/interface.py) happens: messages are lost, with or without
-a report, and a node that is gone or a link that is cut is sometimes noticed before anything has left. On one
-link messages keep their order and never arrive twice; the profile of a run of the runtime makes the network
-do so.
+a report, and a node that is gone or a link that is cut is sometimes noticed before anything has left. Some
+seeds go beyond the contract, and duplicate or reorder messages, which Raft must tolerate.
 
 A pipe connects two processes, and survives the restart of neither. Its frames travel one by one and in order,
 each with its own delay, and at most INBOX_FRAMES_MAX may wait to be read. A pipe breaks when one end dies,
@@ -41,10 +40,7 @@ if TYPE_CHECKING:
 
     from raft.runtime.driver import Driver
     from raft.storage.directory import DataDirectory
-    from raft.testing.runtime.replaced_disks import ReplacedDisks
-
-NOTICED = 0.5
-"""Share of sends in which the sender knows that nothing can reach the other end just now."""
+    from raft.testing.faults.replaced_disks import ReplacedDisks
 
 REPORTED = 0.5
 """Share of losses that are reported to a sender that could not know before."""
@@ -101,11 +97,12 @@ class VirtualTransport:
         process = self.process
         if self.handler is None or process.loop.is_dead:
             return
+        notices = process.world.profile.notices_cuts
         unsent: list[Message] = []
         lost: dict[NodeId, None] = {}
         for message in messages:
             to = message.to
-            if self._is_dialled(to) and (self._reaches(to) or process.random.random() >= NOTICED):
+            if self._is_dialled(to) and (self._reaches(to) or process.random.random() >= notices):
                 self._stats.messages_sent += 1
                 process.world.send(message)
                 continue

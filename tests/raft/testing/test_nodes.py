@@ -1,7 +1,8 @@
-"""Runs of real nodes: replaced disks, second histories, and nodes that end by themselves."""
+"""Replaced disks, second histories, and nodes that end by themselves."""
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -15,10 +16,11 @@ from raft.runtime import node
 from raft.runtime.driver import Driver
 from raft.runtime.node import Node
 from raft.runtime.proposals import shared_rounds
+from raft.testing.faults.parts import PARTS
 from raft.testing.faults.profile import Profile, grows_from_one
-from raft.testing.runtime.planted_bugs import disks_are_old
-from raft.testing.runtime.simulation import RuntimeSimulation, run_runtime_seed, runtime_profile
-from raft.testing.simulator import Result
+from raft.testing.planted_bug import PlantedBug
+from raft.testing.planted_bugs.lost_data import disks_are_old
+from raft.testing.simulator import Result, Simulation, run_seed
 from raft.testing.world.event_loop import TICK_S
 from tests.support.seeds import run_until_counted, safe_runs
 
@@ -26,7 +28,7 @@ STEPS = 2000
 
 
 def run_under(conditions: Callable[[Profile, Random], Profile], seed: int) -> Result:
-    return RuntimeSimulation(seed, steps=STEPS, profile=conditions(runtime_profile(seed), Random(seed))).run()
+    return Simulation(seed, steps=STEPS, profile=conditions(Simulation(seed).profile, Random(seed))).run()
 
 
 @pytest.mark.slow
@@ -53,6 +55,7 @@ class _PatientNode(Node):
         return super().propose_nowait(command, timeout_s=timeout_s, patience_s=2 * TICK_S)
 
 
+@pytest.mark.slow
 def test_commands_that_wait_for_each_other_survive_all_faults(monkeypatch) -> None:
     monkeypatch.setattr(node, "BATCH_DELAY_S_MAX", 2 * TICK_S)
     monkeypatch.setattr(shared_rounds, "BATCH_DELAY_S_MAX", 2 * TICK_S)
@@ -65,7 +68,7 @@ def test_commands_that_wait_for_each_other_survive_all_faults(monkeypatch) -> No
         return begin(rounds)
 
     monkeypatch.setattr(shared_rounds.SharedRounds, "begin", counted)
-    runs = safe_runs(partial(run_runtime_seed, steps=STEPS, node_class=_PatientNode))
+    runs = safe_runs(partial(run_seed, steps=STEPS, bug=PlantedBug("patient", node=_PatientNode)))
     assert any(sizes[1] and sizes[2] for _ in runs)
 
 
@@ -82,6 +85,22 @@ class _StumblingNode(Node):
 
 
 def test_a_node_that_ends_by_itself_is_a_finding() -> None:
-    result = run_runtime_seed(2, steps=100, node_class=_StumblingNode)
+    result = run_seed(2, steps=100, bug=PlantedBug("stumbles", node=_StumblingNode))
     assert result.violation == "no_exception.InvariantViolation"
     assert "two and two are five" in result.detail
+
+
+class _CarelessNode(Node):
+    def _make_driver(self) -> Driver:
+        future = asyncio.get_running_loop().create_future()
+        future.set_exception(ValueError("nobody looks"))
+        cycle: list[object] = [future]
+        cycle.append(cycle)
+        return super()._make_driver()
+
+
+def test_an_error_that_nobody_retrieves_is_a_finding() -> None:
+    """Even if only the garbage collector can free its future."""
+    simulation = Simulation(2, steps=10, bug=PlantedBug("careless", node=_CarelessNode), without=tuple(PARTS))
+    result = simulation.run()
+    assert result.violation == "no_error_is_lost" and "nobody looks" in result.detail

@@ -8,28 +8,24 @@ from random import Random
 from typing import TypeAlias
 
 from raft.core.raft import Raft
+from raft.runtime.node import Node
 from raft.semisync.tracker import AckTracker
 from raft.testing.faults.profile import Profile
-from raft.testing.nodes.core_node import CoreNode
 
 Conditions: TypeAlias = Callable[[Profile, Random], Profile]
 """Changes a seed's profile so that the run often meets what a rare bug needs."""
 
 
-def one_line(described: type) -> str:
-    return " ".join((described.__doc__ or "").split())
-
-
 @dataclass(frozen=True, slots=True)
-class CoreBug:
-    """A bug in the core, in the ack tracker, or in how a CoreNode uses the log and the state machine."""
+class PlantedBug:
+    """A subclass with one mistake in place of the core, the node or the ack tracker."""
 
     name: str
-    raft: type[Raft]
+    raft: type[Raft] = Raft
     direct: frozenset[str] = frozenset()
     """Invariants that check for the bug directly. Without them the simulator must still find the bug by
     its consequences, since nobody has written an invariant for the next unknown bug."""
-    node: type[CoreNode] = CoreNode
+    node: type[Node] = Node
     traps: tuple[int, ...] = ()
     """Numbers in tests/raft/known-bugs.md."""
     conditions: Conditions | None = None
@@ -37,6 +33,10 @@ class CoreBug:
 
     @property
     def about(self) -> str:
-        if self.tracker is not AckTracker:
-            return one_line(self.tracker)
-        return one_line(self.raft if self.node is CoreNode else self.node)
+        """The docstring of the class with the mistake, in one line."""
+        classes = {AckTracker: self.tracker, Node: self.node}
+        planted = next((other for real, other in classes.items() if other is not real), self.raft)
+        return " ".join((planted.__doc__ or "").split())
+
+
+NO_BUG = PlantedBug("none")

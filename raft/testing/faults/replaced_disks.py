@@ -25,13 +25,13 @@ from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.cluster import NodeRecord
 from raft.testing.checkers.key_value_state import KeyValueApplication
 from raft.testing.faults.partitions import both_ways
+from raft.testing.faults.second_history import SecondHistory, carry_over
 from raft.testing.nodes.state_machine import DurableState
-from raft.testing.runtime.second_history import SecondHistory, carry_over
 from raft.testing.world.clock import TICK
 from raft.transport.interface import IdentityRefused
 
 if TYPE_CHECKING:
-    from raft.testing.runtime.node import RuntimeNode
+    from raft.testing.nodes.node import SimNode
     from raft.testing.world.interface import World
 
 COPIES_KEPT_MAX = 3
@@ -78,7 +78,7 @@ class _Own(NamedTuple):
 class ReplacedDisks:
     """The copies of one node's disk, and the replacement that it has now."""
 
-    def __init__(self, node: RuntimeNode) -> None:
+    def __init__(self, node: SimNode) -> None:
         self._node = node
         self._world = node.world
         self._copies: list[tuple[int, _Data]] = []

@@ -1,4 +1,4 @@
-"""The clients' calls at a RuntimeNode, during one run of its process."""
+"""The clients' calls at a node, during one run of its process."""
 
 from __future__ import annotations
 
@@ -6,20 +6,22 @@ import asyncio
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from raft.core.acks.types import AckStage
 from raft.core.errors import AcksMissing, NotLeader, Overloaded, ProposalTooLarge, RaftError, Stopping
 from raft.core.ready import Role
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
+from raft.testing.checkers.acknowledgements import AckChecker
 from raft.testing.checkers.linearizability import Operation
-from raft.testing.nodes.requests import Caller
-from raft.testing.runtime.acknowledgements import AckChecker
+from raft.testing.nodes.instrumented import Boxed
+from raft.testing.nodes.state_machine import Origin
 from raft.testing.world.event_loop import TICK_S
 from raft.testing.world.interface import World
 
 if TYPE_CHECKING:
-    from raft.testing.runtime.node import RuntimeNode
+    from raft.testing.actors.clients import Client
+    from raft.testing.nodes.node import SimNode
 
 ACK_REQUESTS_SHARE = 0.4
 """Share of the writes that ask for acknowledgements themselves, while policies are set."""
@@ -36,16 +38,10 @@ def draw_ack_request(world: World, random: Random) -> AckRequest | None:
     )
 
 
-class RefusableCaller(Caller, Protocol):
-    """A client that can also be told that its call was refused."""
-
-    def refused(self, operation: Operation) -> None: ...
-
-
 @dataclass(eq=False, slots=True)
 class _Call:
     operation: Operation
-    caller: RefusableCaller
+    client: Client
     future: asyncio.Future[Any] | None = None
     """None until the node was called."""
     ack_request: AckRequest | None = None
@@ -54,17 +50,17 @@ class _Call:
 class ClientCalls:
     """All calls that wait at one node, in one of its lives."""
 
-    def __init__(self, node: RuntimeNode) -> None:
+    def __init__(self, node: SimNode) -> None:
         self._node = node
         self._open: dict[int, _Call] = {}
         self._acks = AckChecker(node.world)
 
-    def begin(self, operation: Operation, caller: RefusableCaller, command: bytes) -> None:
-        call = self._open[operation.number] = _Call(operation, caller)
+    def begin(self, operation: Operation, client: Client, command: bytes) -> None:
+        call = self._open[operation.number] = _Call(operation, client)
         self._node.loop.post(self._ask, call, command)
 
-    def all_calls(self) -> list[tuple[Caller, Operation]]:
-        return [(call.caller, call.operation) for call in self._open.values()]
+    def all_calls(self) -> list[tuple[Client, Operation]]:
+        return [(call.client, call.operation) for call in self._open.values()]
 
     def give_up(self, operation: Operation) -> bool:
         """Forget a call whose client has timed out. Returns whether it certainly had no effect."""
@@ -93,6 +89,7 @@ class ClientCalls:
                     call.future = node.node.propose_acked_nowait(
                         command, timeout_s=ticks * TICK_S, ack=ack_request
                     )
+                call.operation.origin = Origin(node.core.run_id, node.driver.proposals._sequence)
         except RaftError as error:
             self._failed(call, error)
         else:
@@ -113,22 +110,25 @@ class ClientCalls:
         node, world = self._node, self._node.world
         if node.replaced_disks.history is not None:
             world.counts["answers_of_a_second_history"] += 1
-            call.caller.connection_lost(call.operation)
+            call.client.connection_lost(call.operation)
             return
         if call.operation.write is not None:
             said = error or future.result()
             self._acks.check_answer(call.operation.number, call.ack_request, said)
-            result = said.result if isinstance(said, PolicyUnmet | AckedResult) else said
-            call.caller.write_returned(call.operation, result)
+            boxed = said.result if isinstance(said, PolicyUnmet | AckedResult) else said
+            assert isinstance(boxed, Boxed)
+            call.client.write_returned(call.operation, boxed.result)
             return
         if node.core.role is not Role.LEADER:
             world.counts["reads_served_by_followers"] += 1
-        call.caller.read_returned(call.operation, world.application.read(node.machine, call.operation.key))
+        call.client.read_returned(call.operation, world.application.read(node.machine, call.operation.key))
 
     def _failed(self, call: _Call, error: RaftError) -> None:
         del self._open[call.operation.number]
-        self._node.world.counts["writes_refused_for_acks"] += isinstance(error, AcksMissing)
+        counts = self._node.world.counts
+        counts["writes_refused_for_acks"] += isinstance(error, AcksMissing)
+        counts["proposals_skipped"] += "installed a snapshot" in str(error)
         if isinstance(error, AcksMissing | NotLeader | Overloaded | ProposalTooLarge | Stopping):
-            call.caller.refused(call.operation)
+            call.client.refused(call.operation)
         else:
-            call.caller.connection_lost(call.operation)
+            call.client.connection_lost(call.operation)

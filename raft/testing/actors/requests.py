@@ -1,0 +1,93 @@
+"""An operator's calls of raft.Node, and the check of their answers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Any
+
+from raft.core.errors import ChangeRefused, NotLeader, OutcomeUnknown, Stopping, TransferFailed
+from raft.core.types import Membership, MembershipChange
+from raft.testing.checkers.invariants import Violation
+from raft.testing.nodes.node import SimNode
+from raft.testing.world.event_loop import TICK_S
+from raft.testing.world.interface import World
+
+EXPECTED_ERRORS = (ChangeRefused, NotLeader, OutcomeUnknown, Stopping, TransferFailed)
+"""How a change or a transfer may fail."""
+
+
+class PendingRequests:
+    """An operator's requests that have not been answered. Sometimes the operator gives one up."""
+
+    def __init__(self, world: World, random: Random) -> None:
+        self._world = world
+        self._random = random
+
+    def timeout_s(self) -> float:
+        ticks = self._world.profile.core.election_timeout_ticks
+        return TICK_S * ticks * (0.2 + 5 * self._random.random())
+
+    def change(
+        self,
+        node: SimNode,
+        change: MembershipChange,
+        count: str,
+        is_fulfilled: Callable[[Membership], bool],
+    ) -> None:
+        """Ask for `change`. If the node says that it is done, it must be committed. `count` counts
+        refusals."""
+        self.begin(
+            node,
+            count,
+            lambda: node.node._running().change_membership(change, self.timeout_s()),
+            partial(self._changed, node, change, is_fulfilled),
+        )
+
+    def begin(
+        self,
+        node: SimNode,
+        count: str,
+        call: Callable[[], asyncio.Future[Any]],
+        done: Callable[[], None],
+    ) -> None:
+        """Make a call inside the process of `node`, and run `done` if it succeeds."""
+        try:
+            future = call()
+        except EXPECTED_ERRORS as error:
+            self._refused(count, node, error)
+        else:
+            if self._random.random() < 0.1:
+                node.loop.call_later(self._random.random() * self.timeout_s(), future.cancel)
+            future.add_done_callback(partial(self._answered, node, count, done))
+
+    def _answered(
+        self, node: SimNode, count: str, done: Callable[[], None], future: asyncio.Future[Any]
+    ) -> None:
+        if future.cancelled() or node.loop.is_dead:
+            return
+        error = future.exception()
+        if error is None:
+            done()
+        elif isinstance(error, EXPECTED_ERRORS):
+            self._refused(count, node, error)
+        else:
+            raise error
+
+    def _refused(self, count: str, node: SimNode, error: Exception) -> None:
+        self._world.counts[count] += 1
+        self._world.note(node.node_id, "refuses: {}", error)
+
+    def _changed(
+        self, node: SimNode, change: MembershipChange, is_fulfilled: Callable[[Membership], bool]
+    ) -> None:
+        """The node says that a change is done: some committed configuration must have it."""
+        world = self._world
+        world.counts["changes_told_of"] += 1
+        world.note(node.node_id, "says that it is done: {}", change)
+        if not any(is_fulfilled(membership) for membership in world.cluster.configurations.since(0)):
+            raise Violation(
+                "changes_are_told_of_when_done", f"node {node.node_id}: {change} is not committed"
+            )

@@ -1,0 +1,405 @@
+"""How the checkers see a node: its core, log and state machine report what they do.
+
+Each class here is the real one, and tells checkers/cluster.py what it is asked for and what results.
+Whatever the runtime does in between shows in what reaches these classes, and when.
+
+They also end the process between two steps, or in the middle of a write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from raft.common.origin import ORIGIN_BYTES
+from raft.core.errors import ProposalDropped
+from raft.core.raft import Raft
+from raft.core.ready import MembershipView, Proposed, Ready, Role, SoftState, StorageAppend, StorageAppendDone
+from raft.core.types import Entry, EntryKind, HardState, LogIndex, Membership, SnapshotMeta, Term
+from raft.runtime.state_machine import (
+    Command,
+    SnapshotChunk,
+    SnapshotMachine,
+    SnapshotSink,
+    SnapshotSource,
+    StateMachine,
+    finish_write,
+)
+from raft.storage.log_store import LogStore
+from raft.testing.checkers.configurations import described
+from raft.testing.checkers.invariants import Violation
+from raft.testing.world.clock import TICK
+from raft.testing.world.event_loop import TICK_S
+
+if TYPE_CHECKING:
+    from raft.testing.nodes.node import SimNode
+
+
+def watched(make: type[Raft], node: SimNode) -> type[Raft]:
+    """Return a subclass of `make` that reports to the checkers."""
+
+    observer = _ReadyObserver(node)
+
+    class Watched(make):  # type: ignore[misc, valid-type]
+        def tick(self) -> None:
+            node.world.counts["ticks"] += 1
+            super().tick()
+
+        def propose(self, payloads: Sequence[bytes], max_batch_delay_us: int = 0) -> Proposed:
+            counts = node.world.counts
+            try:
+                proposed: Proposed = super().propose(payloads, max_batch_delay_us)
+            except ProposalDropped:
+                counts["proposals_refused"] += 1
+                raise
+            counts["proposals"] += 1
+            counts["proposals_forwarded"] += bool(proposed.request_id)
+            return proposed
+
+        def ready(self) -> Ready:
+            ready: Ready = super().ready()
+            node.check(observer.observe, ready)
+            return ready
+
+        def offer_snapshot(self, meta: SnapshotMeta) -> bool:
+            node.check(node.world.cluster.snapshot_offered, node.node_id, meta)
+            is_wanted: bool = super().offer_snapshot(meta)
+            node.world.counts["snapshots_refused_as_stale"] += not is_wanted
+            node.world.note(node.node_id, "is offered the snapshot at {}: {}", meta.index, is_wanted)
+            if is_wanted:
+                node.maybe_end("offer")
+            return is_wanted
+
+    return Watched
+
+
+class _ReadyObserver:
+    """Tells the checkers what the core of one life wants done after it has taken its inputs."""
+
+    def __init__(self, node: SimNode) -> None:
+        self._node = node
+        self._role = Role.FOLLOWER
+
+    def observe(self, ready: Ready) -> None:
+        node = self._node
+        node.replaced_disks.check_leadership(node.core)
+        world, core = node.world, node.core
+        if ready.soft_state is not None:
+            self._report_role(ready.soft_state)
+        if ready.append is not None:
+            self._report_append(ready.append)
+        for answer in ready.changes:
+            world.counts["changes_refused"] += answer.refusal is not None
+        if ready.membership is not None:
+            self._report_members(ready.membership)
+        leads = core.role is Role.LEADER
+        world.stepped(node, core.term, leads, core.commit_index, core.last_index)
+        if node.replaced_disks.must_restart():
+            node.end_now(power_cut=False)
+
+    def _report_append(self, append: StorageAppend) -> None:
+        node = self._node
+        world, core = node.world, node.core
+        leads = core.term if core.role is Role.LEADER else 0
+        record = world.cluster.nodes[node.node_id]
+        if append.entries and append.entries[0].index <= record.last_index:
+            world.counts["tail_truncations"] += 1
+            world.note(node.node_id, "replaces its log from {} on", append.entries[0].index)
+            is_replaced = append.entries[0].index <= record.configurations.newest_index
+            world.counts["changes_rolled_back"] += is_replaced
+        world.cluster.append_asked(node.node_id, append, leads)
+
+    def _report_members(self, now: MembershipView) -> None:
+        node, world = self._node, self._node.world
+        before, node.view = node.view, now
+        if world.trace is not None:
+            is_open = now.effective_index > now.committed_index
+            what = f"at {now.effective_index}" + (", not committed" if is_open else "")
+            world.note(node.node_id, "has the members {}, {}", described(now.effective), what)
+        if node.core.role is Role.LEADER and now.effective_index != before.effective_index:
+            world.counts["changes_appended"] += 1
+            node.world.critical_moment(node)
+
+    def _report_role(self, now: SoftState) -> None:
+        node, counts = self._node, self._node.world.counts
+        before, self._role = self._role, now.role
+        if now.role is Role.LEADER and before is not Role.LEADER:
+            counts["leaders_elected"] += 1
+            node.world.critical_moment(node)
+        elif before is Role.LEADER and now.role is not Role.LEADER:
+            counts["leaders_deposed"] += 1
+        if now.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and before is Role.FOLLOWER:
+            counts["elections_started"] += 1
+        if node.world.trace is not None:
+            whom = f", leader {now.leader}" if now.leader not in (0, node.node_id) else ""
+            node.world.note(node.node_id, "is {} in term {}{}", now.role.value, now.term, whom)
+
+
+class WatchedLog(LogStore):
+    """Made by open_log, which sets `node` right after it."""
+
+    node: SimNode
+
+    def write(self, appends: Sequence[StorageAppend]) -> None:
+        node = self.node
+        has_mark = any(append.snapshot is not None for append in appends)
+        node.world.counts["group_commits"] += 1
+        node.world.counts["group_commits_of_many"] += len(appends) > 1
+        if has_mark:
+            node.maybe_cut_power()
+        with node.doing("mark" if has_mark else "write"):
+            super().write(appends)
+        node.check(self._written_as_asked, appends)
+        node.check(node.world.cluster.append_durable, node.node_id, appends)
+        if has_mark:
+            node.maybe_end("mark")
+
+    def publish(self, append: StorageAppend) -> None:
+        self.node.check(self._check_durable, append)
+        super().publish(append)
+        if append.snapshot is not None:
+            counts, cluster = self.node.world.counts, self.node.world.cluster
+            counts["snapshots_installed"] += 1
+            counts["snapshots_with_other_members"] += append.snapshot.membership != cluster.initial
+            self.node.maybe_end("publish")
+
+    def compact(self, index: LogIndex) -> LogIndex:
+        node, cluster = self.node, self.node.world.cluster
+        node.check(cluster.compaction_asked, node.node_id, index)
+        node.maybe_cut_power()
+        with node.doing("compaction"):
+            first_index = super().compact(index)
+        node.check(cluster.compaction_durable, node.node_id, first_index)
+        node.world.counts["compactions"] += 1
+        node.world.note(node.node_id, "drops its log before {}", first_index)
+        node.maybe_end("compaction")
+        return first_index
+
+    def reset(self, index: LogIndex, term: Term, membership: Membership) -> None:
+        node = self.node
+        node.world.counts["marks_set_at_start"] += 1
+        newer = HardState(term, 0, index) if term > self.hard_state.term else None
+        meta = SnapshotMeta(index, term, membership)
+        mark = StorageAppend((), newer, True, (), StorageAppendDone(0, 0, 0), meta)
+        node.check(node.world.cluster.append_asked, node.node_id, mark, 0)
+        super().reset(index, term, membership)
+        node.maybe_end("reset")
+
+    def _written_as_asked(self, appends: Sequence[StorageAppend]) -> None:
+        """Check that the writer leaves nothing out and keeps the order."""
+        pending = self.node.world.cluster.nodes[self.node.node_id].pending
+        for append, asked in zip(appends, pending, strict=False):
+            if append.done != asked.done or append.entries != asked.entries:
+                raise Violation(
+                    "written_as_asked",
+                    f"node {self.node.node_id} writes {append.done}, the next one asked for is {asked.done}",
+                )
+
+    def _check_durable(self, append: StorageAppend) -> None:
+        """Check that everything published is durable: it was written, or there was nothing to write or wait
+        for."""
+        cluster, node_id = self.node.world.cluster, self.node.node_id
+        pending = cluster.nodes[node_id].pending
+        if pending and pending[0].done is append.done:
+            if append.entries or append.hard_state is not None or append.snapshot is not None:
+                raise Violation("published_is_durable", f"node {node_id} publishes {append.done}")
+            cluster.append_durable(node_id, [append])
+        elif any(asked.done is append.done for asked in pending):
+            raise Violation("published_is_durable", f"node {node_id} publishes {append.done} out of turn")
+
+
+class Boxed(NamedTuple):
+    """A command's result on its way through raft.Node. An exception that the machine has returned would
+    otherwise be raised, like an error of the node."""
+
+    result: object
+
+
+def watched_machine(node: SimNode) -> StateMachine:
+    """Return what raft.Node gets in place of the application's machine, which is opened later, with the
+    log."""
+    make = _WatchedSnapshotMachine if node.world.application.can_snapshot else _WatchedMachine
+    return cast(StateMachine, make(node))  # `apply_sliced` stands for `apply`
+
+
+class _WatchedMachine:
+    def __init__(self, node: SimNode) -> None:
+        self._node = node
+
+    @property
+    def applied_index(self) -> LogIndex:
+        return self._node.machine.applied_index
+
+    @property
+    def is_lost(self) -> bool:
+        return getattr(self._node.machine, "is_lost", False)
+
+    def apply_sliced(
+        self, commands: Sequence[Command], applied_index: LogIndex
+    ) -> Generator[float | None, None, Sequence[object]]:
+        node, machine = self._node, self._node.machine
+        if node.world.profile.apply_delay_max > TICK // 20:
+            yield self._draw_pause()
+        entries = node.check(self._check_given, commands, applied_index)
+        # Every command counts as awaited, so that the results of all nodes can be compared.
+        awaited = [Command(*command) for command in commands]
+        try:
+            results = yield from self._apply(awaited, applied_index)
+        except Exception as error:
+            node.loop.add_finding(error)
+            raise
+        node.check(node.world.application.check_applied, node.node_id, machine, entries, results)
+        return [Boxed(result) for result in results]
+
+    def _apply(
+        self, commands: Sequence[Command], applied_index: LogIndex
+    ) -> Generator[float | None, None, Sequence[object]]:
+        """Apply the commands, with a pause wherever the machine yields."""
+        machine = self._node.machine
+        if not hasattr(machine, "apply_sliced"):
+            return machine.apply(commands, applied_index)
+        with closing(machine.apply_sliced(commands, applied_index)) as work:
+            while True:
+                try:
+                    next(work)
+                except StopIteration as done:
+                    return cast("Sequence[object]", done.value)
+                yield self._draw_pause()
+
+    def _draw_pause(self) -> float | None:
+        """Draw the seconds for which the machine's disk is behind, or None if it is not."""
+        node = self._node
+        delay = node.delay(node.world.profile.apply_delay_max)
+        return delay * TICK_S / TICK if node.random.random() < 0.7 else None
+
+    def flush_wanted(self) -> bool:
+        """Flush at random, whatever the machine wants: a node may flush at any time, to compact its log."""
+        node = self._node
+        node.check(node.machine.flush_wanted)
+        return node.random.random() < node.world.profile.snapshots.flush_share
+
+    def finish_write(self) -> None:
+        self._node.check(finish_write, self._node.machine)
+
+    def flush(self) -> LogIndex:
+        node, cluster = self._node, self._node.world.cluster
+        is_lost = cluster.nodes[node.node_id].is_state_lost
+        index = node.check(node.machine.flush)
+        node.world.counts["flushes"] += 1
+        if not is_lost:
+            # A regular stop also flushes while a mark is on its way to the log's disk.
+            noted = node.directory.installing()
+            is_noted = noted is not None and noted[0] == index
+            node.check(cluster.state_flushed, node.node_id, index, is_noted=is_noted)
+        node.maybe_end("flush")
+        return index
+
+    def close(self) -> None:
+        self._node.check(self._node.machine.close)
+
+    def _check_given(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[Entry]:
+        """Check that the machine gets the committed log from where it stands, with nothing left out. Returns
+        that part of the log."""
+        node, cluster = self._node, self._node.world.cluster
+        record = cluster.nodes[node.node_id]
+        low = node.machine.applied_index
+        if low != record.applied_index or not low < applied_index < len(cluster.committed):
+            raise Violation(
+                "state_machine_safety",
+                f"node {node.node_id} at {low} applies through {applied_index}; the commit index is"
+                f" {len(cluster.committed) - 1}",
+            )
+        entries = cluster.committed[low + 1 : applied_index + 1]
+        expected = [
+            Command(entry.index, entry.term, entry.data[ORIGIN_BYTES:])
+            for entry in entries
+            if entry.kind == EntryKind.COMMAND
+        ]
+        if list(commands) != expected:
+            raise Violation(
+                "state_machine_safety",
+                f"node {node.node_id} applies {[command[:2] for command in commands]} where"
+                f" {[command[:2] for command in expected]} are committed",
+            )
+        cluster.applied(node.node_id, entries)
+        node.world.counts["entries_applied"] += len(entries)
+        return entries
+
+
+class _WatchedSnapshotMachine(_WatchedMachine):
+    @property
+    def inner(self) -> SnapshotMachine:
+        return cast(SnapshotMachine, self._node.machine)
+
+    def open_snapshot(self) -> SnapshotSource:
+        node, world = self._node, self._node.world
+        world.counts["snapshots_begun"] += 1
+        return _WatchedSource(node, node.check(world.application.open_snapshot, node.node_id, self.inner))
+
+    def begin_restore(self) -> SnapshotSink:
+        return _WatchedSink(self._node, self._node.check(self.inner.begin_restore))
+
+    def restore(self, sink: _WatchedSink, index: LogIndex) -> None:
+        self._node.check(self._restore, sink.inner, index)
+        self._node.maybe_end("restore")
+
+    def _restore(self, sink: SnapshotSink, index: LogIndex) -> None:
+        node_id, world = self._node.node_id, self._node.world
+        world.cluster.state_restored(node_id, index)
+        self.inner.restore(sink, index)
+        if (at := self.applied_index) != index:
+            raise Violation("restored_index", f"node {node_id} is at {at} by a snapshot of {index}")
+        world.application.check_state(node_id, self.inner, "a restored state")
+        world.note(node_id, "has the state of {} now", index)
+
+
+class _WatchedSource:
+    def __init__(self, node: SimNode, inner: SnapshotSource) -> None:
+        self.index = inner.index
+        self._inner = inner
+        self._node = node
+        self._is_begun = False
+
+    def chunks(self, after: bytes | None) -> Iterator[SnapshotChunk]:
+        node = self._node
+        node.world.counts["snapshots_restarted"] += self._is_begun and after is None
+        self._is_begun = True
+        chunks = node.check(self._inner.chunks, after)
+        while (chunk := node.check(next, chunks, None)) is not None:
+            yield chunk
+
+    def close(self) -> None:
+        self._node.check(self._inner.close)
+
+
+class _WatchedSink:
+    def __init__(self, node: SimNode, inner: SnapshotSink) -> None:
+        self.inner = inner
+        self._node = node
+
+    def write(self, data: bytes) -> None:
+        self._node.maybe_fail()
+        self._node.check(self.inner.write, data)
+        self._node.maybe_end("receive")
+
+    def finish(self) -> None:
+        self._node.maybe_fail()
+        self._node.replaced_disks.takes_state()
+        self._node.check(self.inner.finish)
+        self._node.maybe_end("finish")
+
+    def commit(self) -> None:
+        node, cluster = self._node, self._node.world.cluster
+        noted = node.directory.installing()
+        if noted is not None:
+            node.maybe_end("note")
+        was_lost = cluster.nodes[node.node_id].is_state_lost
+        node.check(self.inner.commit)
+        node.world.counts["states_mended"] += was_lost
+        index = cluster.nodes[node.node_id].offered_index
+        node.check(cluster.state_flushed, node.node_id, index, is_noted=noted is not None)
+        node.maybe_end("commit")
+
+    def discard(self) -> None:
+        self._node.check(self.inner.discard)

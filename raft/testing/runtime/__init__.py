@@ -1,1 +1,0 @@
-"""The simulation with complete nodes (raft.Node). Begin with simulation.py."""
