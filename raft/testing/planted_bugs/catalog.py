@@ -119,7 +119,7 @@ PLANTED_BUGS = {
             membership.KeepsReplacedConfiguration,
             direct=frozenset({"newest_configuration_counts"}),
             traps=(42,),
-            conditions=membership.members_change_often,
+            conditions=membership.changes_are_replaced,
         ),
         PlantedBug(
             "removed-leader-counts-itself",

@@ -12,17 +12,26 @@ from __future__ import annotations
 import importlib
 import inspect
 import pkgutil
+from dataclasses import replace
 from functools import partial
+from random import Random
 
 import pytest
 
 from raft.testing import planted_bugs
 from raft.testing.checkers.invariants import INVARIANTS
 from raft.testing.checkers.linearizability import RULES
+from raft.testing.planted_bug import NO_BUG, PlantedBug
 from raft.testing.planted_bugs.catalog import PLANTED_BUGS
-from raft.testing.planted_bugs.elections_and_reads import a_disk_hangs, somebody_stays_deaf
+from raft.testing.planted_bugs.elections_and_reads import (
+    a_disk_hangs,
+    leaders_change_often,
+    somebody_stays_deaf,
+)
 from raft.testing.runs.case import Case
 from raft.testing.simulator import STEPS, Result, Simulation
+from raft.testing.world.clock import TICK
+from tests.explorer.planted_offer_bugs import OFFER_BUGS
 from tests.support.seeds import first_violation
 
 FOUND_DIRECTLY_ONLY = {
@@ -81,6 +90,22 @@ def test_a_bug_is_found_by_its_consequences(name: str) -> None:
 @pytest.mark.slow
 def test_a_stale_read_is_found_by_the_answers_to_clients() -> None:
     assert hunt("stale-read").violation == "reads_are_linearizable"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", ["offers-before-sync", "takes-offer-before-sync", "round-ignores-offer", "read-ignores-offer"]
+)
+def test_a_missing_guard_of_follower_commit_is_found(name: str) -> None:
+    """The explorer has these bugs, and finds all of their kind."""
+
+    def run(seed: int, bug: PlantedBug = OFFER_BUGS[name]) -> Result:
+        profile = leaders_change_often(Simulation(seed).profile, Random(seed))
+        profile = replace(profile, cut_at_moment=0.02, write_delay_max=2 * TICK, timeout_ticks=20.0)
+        return Simulation(seed, bug=bug, profile=profile).run()
+
+    result = first_violation(run)
+    assert result.violation not in BROKEN and not run(result.seed, NO_BUG).violation
 
 
 def test_a_planted_bug_replaces_only_methods_that_exist() -> None:

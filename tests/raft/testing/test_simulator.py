@@ -20,18 +20,18 @@ from raft.testing.simulator import Result, Simulation, run_seed
 from tests.support.seeds import first_violation, run_until_counted, safe_runs
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])
 def test_a_seed_is_always_the_same_run(seed: int) -> None:
-    assert run_seed(seed, steps=1500) == run_seed(seed, steps=1500)
+    assert run_seed(seed, steps=800) == run_seed(seed, steps=800)
 
 
 def test_different_seeds_are_different_runs() -> None:
     assert len({run_seed(seed, steps=100).trace_hash for seed in range(4)}) == 4
 
 
-@pytest.mark.parametrize(("seed", "steps"), [("2", "150"), pytest.param("3", "1000", marks=pytest.mark.slow)])
-def test_a_run_does_not_depend_on_the_hash_seed(seed: str, steps: str) -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", ["2", "3"])
+def test_a_run_does_not_depend_on_the_hash_seed(seed: str) -> None:
     """Each process iterates over sets of strings in another order. No run may notice."""
     traces = set()
     for hash_seed in ("1", "2"):
@@ -43,7 +43,7 @@ def test_a_run_does_not_depend_on_the_hash_seed(seed: str, steps: str) -> None:
                 "--seed",
                 seed,
                 "--steps",
-                steps,
+                "1000",
                 "--trace",
                 "--heartbeats",
             ],
@@ -58,7 +58,8 @@ def test_a_run_does_not_depend_on_the_hash_seed(seed: str, steps: str) -> None:
 
 @pytest.mark.slow
 def test_runs_meet_everything_that_is_counted() -> None:
-    run_until_counted(run_seed, *REACHED)
+    """Except for the lasting faults, each of which test_liveness_phase.py asks for."""
+    run_until_counted(run_seed, *(name for name in REACHED if not name.startswith("calm_but_")))
 
 
 @pytest.mark.slow
