@@ -71,7 +71,7 @@ class NetworkFaults:
 
 @dataclass(frozen=True, slots=True)
 class CoreSettings:
-    """The settings that are drawn of raft.core.config.Config."""
+    """The limits and timing of raft.core.config.Config that a seed draws (nodes/settings.py)."""
 
     election_timeout_ticks: int = 10
     heartbeat_ticks: int = 1

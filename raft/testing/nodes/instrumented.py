@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 def watched(make: type[Raft], node: SimNode) -> type[Raft]:
     """Return a subclass of `make` that reports to the checkers."""
-
     observer = _ReadyObserver(node)
 
     class Watched(make):  # type: ignore[misc, valid-type]
@@ -296,7 +295,8 @@ class _WatchedMachine:
         return index
 
     def close(self) -> None:
-        self._node.check(self._node.machine.close)
+        if self._node.has_machine:  # a start may fail before that
+            self._node.check(self._node.machine.close)
 
     def _check_given(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[Entry]:
         """Check that the machine gets the committed log from where it stands, with nothing left out. Returns

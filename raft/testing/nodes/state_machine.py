@@ -11,15 +11,13 @@ from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
+from raft.common.origin import ORIGIN
 from raft.core.types import LogIndex
 from raft.runtime.state_machine import Command, SnapshotChunk, SnapshotSink
 
-_ORIGIN = struct.Struct("<QQ")
 _WRITE = struct.Struct("<QBBQ")
 _STATE = struct.Struct("<QI")
 _PAIR = struct.Struct("<QQ")
-
-ORIGIN_BYTES = _ORIGIN.size
 
 CHUNK_BYTES = 8
 """Default chunk size of a snapshot: a state of three keys takes eight chunks."""
@@ -56,12 +54,8 @@ class WriteResult(NamedTuple):
     """The key's value before the write."""
 
 
-def encode_origin(origin: Origin) -> bytes:
-    return _ORIGIN.pack(*origin)
-
-
 def decode_origin(data: bytes) -> Origin:
-    return Origin(*_ORIGIN.unpack_from(data))
+    return Origin(*ORIGIN.unpack_from(data))
 
 
 def encode_write(write: Write, padding: bytes = b"") -> bytes:
@@ -71,11 +65,11 @@ def encode_write(write: Write, padding: bytes = b"") -> bytes:
 
 def encode_payload(origin: Origin, write: Write, padding: bytes) -> bytes:
     """Return the data of a command entry: header, write and meaningless padding."""
-    return encode_origin(origin) + encode_write(write, padding)
+    return ORIGIN.pack(*origin) + encode_write(write, padding)
 
 
 def decode_payload(data: bytes) -> tuple[Origin, Write]:
-    return Origin(*_ORIGIN.unpack_from(data)), decode_write(data, _ORIGIN.size)
+    return Origin(*ORIGIN.unpack_from(data)), decode_write(data, ORIGIN.size)
 
 
 def decode_write(data: bytes, offset: int = 0) -> Write:
