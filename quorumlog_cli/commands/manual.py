@@ -44,6 +44,7 @@ _PATTERNS: Final = (
     ("docs/examples", "*.py"),
     ("examples", "**/*.py"),
     ("examples", "*/*.patch"),
+    ("examples", "*/*.proto"),
     ("examples", "*.ini"),
 )
 
@@ -172,4 +173,4 @@ def _title(path: str) -> str:
         if path.endswith(".json"):
             schema = json.load(page)
             return str(schema.get("info", schema)["title"])
-        return next((line for line in page if not line.startswith("#!")), "").strip('#" \n')
+        return next((line for line in page if not line.startswith("#!")), "").strip('#/" \n')
