@@ -27,7 +27,7 @@ DELAY_MS_MAX: Final = 200
 _WORKLOADS: Final = {"put": "put", "get": "get", "semi-sync": "semi-sync put", "saga": "saga"}
 
 _HELP: Final = """\
-Measure throughput and latency on this machine, and show what more nodes, distance and semi-sync cost.
+Measure throughput and latency on this machine, and show what more members, distance and semi-sync cost.
 Without options, this takes less than a minute. Comparing clusters takes a few minutes.
 
 The command starts temporary clusters on free loopback ports, and removes them afterwards, also after Ctrl-C.
@@ -36,11 +36,11 @@ It never connects to a cluster of yours, which can keep running meanwhile.
 workloads:
   put            a write to one of 1,000 keys, acknowledged when a majority has synced it to disk
   get            a linearizable read of one of these keys
-  semi-sync put  a put under an ack policy that waits for all nodes (see `quorumlog manual semi-sync`)
+  semi-sync put  a put under an ack policy that waits for all members (see `quorumlog manual semi-sync`)
   saga           a distributed transaction of two steps, which call a service that does no work
 
 Each workload runs as a closed loop: a fixed number of requests is in flight, and each response triggers the
-next request. The load generator is one Python process that shares the CPUs with the nodes. The table marks
+next request. The load generator is one Python process that shares the CPUs with the members. The table marks
 the rows in which it was the bottleneck.
 
 Each round measures every row on a new cluster. Rows that are compared take turns in alternating order. A
@@ -51,9 +51,9 @@ Otherwise it is "within noise". More rounds detect smaller changes.
 _EXAMPLES: Final = """\
 examples:
   quorumlog bench
-  quorumlog bench --nodes 3,5 --chart nodes.svg           # what do five nodes cost?
+  quorumlog bench --nodes 3,5 --chart nodes.svg           # what do five members cost?
   quorumlog bench --delay 10ms --workload put,semi-sync   # what does semi-sync cost with a distant replica?
-  quorumlog bench --link-delay 15ms --in-flight 1,32      # what if each node is in another region?
+  quorumlog bench --link-delay 15ms --in-flight 1,32      # what if each member is in another region?
   quorumlog bench --nodes 5 --in-flight 64 --duration 10s
   quorumlog bench --value-bytes 4096 --directory /mnt/ssd -o json
 
@@ -126,8 +126,8 @@ def _add_cluster_arguments(parser: argparse.ArgumentParser) -> None:
         "--link-delay",
         type=_delay_ms,
         metavar="MS",
-        help=f"delay every link between the nodes by this much in each direction, from 0 to {DELAY_MS_MAX}, "
-        "and measure at the leader and at the followers separately; not with --delay",
+        help="delay every link between the members by this much in each direction, from 0 to "
+        f"{DELAY_MS_MAX}, and measure at the leader and at the followers separately; not with --delay",
     )
     parser.add_argument(
         "--directory",

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 _HELP = """\
 Examine a running cluster, or the data directory DIR of a member. Print what is wrong, and what to do about
-it. Nothing is changed. One endpoint is enough: it knows the other members. If it is a node of a local cluster
-and does not answer, the other nodes are asked.
+it. Nothing is changed. One endpoint is enough: it knows the other members. If it belongs to a local cluster
+and does not answer, the other members are asked.
 
 If standard error is a terminal, or something needs attention, lines there say which losses of members and
 zones the cluster survives, and where a vote would be better placed. They do not affect the exit status.

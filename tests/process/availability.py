@@ -84,7 +84,7 @@ def down(*numbers: int) -> Callable[[LocalCluster, Sequence[int]], Awaitable[Non
 
 REST = (1, 2, 3, 4)
 SHAPES = (
-    Shape("no fault", nothing, (Place("any node", (0, 1, 2, 3, 4), True),)),
+    Shape("no fault", nothing, (Place("any member", (0, 1, 2, 3, 4), True),)),
     Shape("2 of 5 are down, including the leader", down(0, 1), (Place("the 3 others", (2, 3, 4), True),)),
     Shape("3 of 5 are down", down(2, 3, 4), (Place("the 2 others", (0, 1), False),)),
     Shape(
@@ -98,7 +98,9 @@ SHAPES = (
         (Place("the 3", (0, 1, 2), True), Place("the 2", (3, 4), False)),
     ),
     Shape(
-        "cut 2 \\| 2 \\| 1", cut(apart([(0, 1), (2, 3), (4,)])), (Place("any node", (0, 1, 2, 3, 4), False),)
+        "cut 2 \\| 2 \\| 1",
+        cut(apart([(0, 1), (2, 3), (4,)])),
+        (Place("any member", (0, 1, 2, 3, 4), False),),
     ),
     Shape(
         "the leader is cut off alone",

@@ -59,8 +59,8 @@ examples:
 
 _SHOW_HELP = """\
 Show everything about a transaction: its state, what happens next and when, and who has to act; then its
-steps, and every attempt with its time, node and result. For a workflow: also its arguments, its results, what
-it waits for, and the tracebacks of its failed attempts.
+steps, and every attempt with its time, coordinator and result. For a workflow: also its arguments, its
+results, what it waits for, and the tracebacks of its failed attempts.
 """
 
 _SHOW_EXAMPLES = """\
@@ -81,7 +81,7 @@ example:
 """
 
 _TIMELINE_HELP = """\
-List every attempt of a transaction with its time, duration, step, result and node.
+List every attempt of a transaction with its time, duration, step, result and coordinator.
 """
 
 _TIMELINE_EXAMPLES = """\

@@ -30,14 +30,14 @@ STATES: Final = ("running", "waiting", "queued", "halted")
 def add_coordinator_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group(
         "coordinator",
-        "For https URLs, --cacert FILE names the CA of the members, and --cert FILE and --key FILE your\n"
-        "client certificate (environment: QUORUMLOG_CACERT, QUORUMLOG_CERT, QUORUMLOG_KEY).",
+        "For https URLs, --cacert FILE names the CA of the coordinators, and --cert FILE and --key FILE\n"
+        "your client certificate (environment: QUORUMLOG_CACERT, QUORUMLOG_CERT, QUORUMLOG_KEY).",
     )
     group.add_argument(
         "--coordinator",
         metavar="URL,...",
-        help=f"members to ask, in this order (environment: {COORDINATOR_VARIABLE}; default: those of the "
-        "local cluster, which follow QUORUMLOG_CLUSTER_PORT and usually begin at http://127.0.0.1:36789)",
+        help=f"coordinators to ask, in this order (environment: {COORDINATOR_VARIABLE}; default: those of "
+        "the local cluster, which follow QUORUMLOG_CLUSTER_PORT and usually begin at http://127.0.0.1:36789)",
     )
     group.add_argument(
         "--token-file",
