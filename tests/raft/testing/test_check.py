@@ -17,7 +17,7 @@ from types import ModuleType
 import pytest
 
 import raft
-from raft.testing import CheckFailed, Result, check
+from raft.testing import CheckFailed, Result, check, draw_profile
 from tests.support.seeds import SEEDS_MAX, run_until_counted
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
@@ -340,6 +340,12 @@ class InSqlite(Counter):
 
 
 briefly = partial(check, seeds=[1], steps=500, in_second_process=False)
+
+
+@pytest.mark.slow
+def test_large_commands_pass_in_a_seed_that_draws_thin_links() -> None:
+    seed = next(seed for seed in range(SEEDS_MAX) if draw_profile(Random(seed)).network.bytes_per_tick)
+    briefly(lambda _: Counter(), lambda _: b"1".ljust(300_000), seeds=[seed])
 
 
 def test_data_and_index_must_be_committed_together() -> None:
