@@ -18,8 +18,10 @@ from coordinator.steady_clock import SteadyClock
 
 EXTRAPOLATION_MS_MAX: Final = 5_000
 """How far the clock runs without a new value from the store. This allows for a few late heartbeats."""
-LEAD_MS_MAX: Final = 1_000
-"""How far a node may be ahead of a value that it has just seen. This allows for the time to commit that."""
+LEAD_MS_MAX: Final = 500
+"""How far a node may stay ahead of the stored clock after an outage: a value takes time to arrive."""
+STOP_MS_MIN: Final = 100
+"""A smaller change in the difference from the steady clock is jitter, and no stop."""
 
 
 class Clock:
@@ -34,6 +36,8 @@ class Clock:
         the clock of every node that reads what this node writes now."""
         self._last = self._floor = 0
         self._seen_s = monotonic_s()
+        self._stored_stopped_ms = 0
+        """How far the last value from the store was behind the steady clock of its writer."""
 
     def now(self) -> int:
         silence_ms = int((self.monotonic_s() - self._seen_s) * 1000)  # inlined: called 8 times per saga
@@ -57,7 +61,13 @@ class Clock:
 
     def observe(self, value: int, age_ms: int = 0) -> None:
         """Synchronize with a value that was written to the store `age_ms` ago, without going backwards."""
-        self._floor, age_ms = self.now(), max(age_ms, 0)
-        lead_ms = self._floor - value - min(age_ms, EXTRAPOLATION_MS_MAX)
-        self.last_stored, self._last = value, value + max(0, min(lead_ms, LEAD_MS_MAX))
+        before, age_ms = self._last + min(self.silence_ms(), EXTRAPOLATION_MS_MAX), max(age_ms, 0)
+        self.last_stored, self._last = value, max(value, before - min(age_ms, EXTRAPOLATION_MS_MAX))
         self._seen_s = self.monotonic_s() - age_ms / 1000
+
+    def observe_steady(self, steady_ms: int) -> None:
+        """Take the reading of the steady clock that was stored with the last value. If it shows that the
+        stored clock has stopped, give up any lead. Otherwise a value that is behind has only arrived late."""
+        before_ms, self._stored_stopped_ms = self._stored_stopped_ms, steady_ms - self.last_stored
+        if self._stored_stopped_ms - before_ms >= STOP_MS_MIN:
+            self._floor, self._last = self.now(), min(self._last, self.last_stored + LEAD_MS_MAX)

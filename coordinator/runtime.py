@@ -422,9 +422,10 @@ class Runtime:
     def _receive_state_key(self, item: Item | Change) -> None:
         if item.key == keys.CLOCK and item.value is not None:
             self._tools.clock.observe(encoding.decode(item.value))
-        elif item.key == keys.CLOCK_STEADY:
-            if not self.is_primary and item.value is not None:
-                self._tools.clock.steady.follow(encoding.reading_from(item.value).steady_ms)
+        elif item.key == keys.CLOCK_STEADY and item.value is not None:
+            self._tools.clock.observe_steady(steady_ms := encoding.reading_from(item.value).steady_ms)
+            if not self.is_primary:
+                self._tools.clock.steady.follow(steady_ms)
         elif item.key == keys.REGISTRY:
             self._membership.receive(item)
             self._tools.admission.inherit(self._reports.keep(self._membership.registry.executors.keys()))

@@ -10,23 +10,27 @@ class Node:
         self.now_s = 0.0
         self.clock = Clock(lambda: self.now_s)
 
+    def receive(self, value, stopped_ms=0):
+        """`stopped_ms`: for how long the clock of the primary has stood still so far."""
+        self.clock.observe(value)
+        self.clock.observe_steady(value + stopped_ms)
+
 
 def test_a_node_that_has_extrapolated_further_waits_for_the_primary():
     node = Node()
     node.now_s = 60.0
     readings = [node.clock.now()]
     for stored in range(0, 10_000, 500):  # a primary that resumes from the value before the outage
-        node.clock.observe(stored)
+        node.receive(stored, stopped_ms=60_000)
         readings.append(node.clock.now())
         node.now_s += 0.5
     assert readings == sorted(readings) and readings[0] == EXTRAPOLATION_MS_MAX
     assert readings[-1] == stored + LEAD_MS_MAX
 
 
-def test_the_time_that_heartbeats_take_to_commit_does_not_slow_the_primary():
-    primary = Node()
-    for _ in range(20):
-        written = primary.clock.now()
-        primary.now_s += 0.5
-        primary.clock.observe(written)
-    assert primary.clock.now() == 10_000
+def test_values_that_arrive_ever_later_do_not_slow_the_clock():
+    node = Node()
+    for stored in range(0, 10_000, 500):
+        node.now_s += 1
+        node.receive(stored)
+    assert node.clock.now() == 20_000
