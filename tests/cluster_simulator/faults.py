@@ -195,6 +195,12 @@ class Trouble:
     def __str__(self):
         return f"{self.kind} of {self.machine.name}"
 
+    def is_felt(self, since_s):
+        """Whether clients may have noticed it since then. Some kinds only act when they begin and end."""
+        is_momentary = self.kind in ("leader_move", "new_labels", "damaged_value")
+        is_acting = since_s < self.began_s + 2 or (self.kind == "new_labels" and self.should_end.is_set())
+        return since_s < self.ended_s and (is_acting or not is_momentary)
+
     def begin(self, cluster):
         cluster.troubles.append(self)
         cluster.counts[f"faults: {self.kind}"] += 1

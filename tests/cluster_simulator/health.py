@@ -1,6 +1,6 @@
 """Judges failed calls: each needs a fault that explains it.
 
-A member is *impaired* while it has a fault or is not ready, and after that until it has caught up. The
+A member is *impaired* while it has a fault or is joining, and after that until it has caught up. The
 cluster has an *outage* while its leader is impaired, or the other voters are too few for a majority or the
 ack policy. A call may fail only during an outage, or at an impaired member. So an election excuses nothing
 unless the old leader was impaired, and the faults of a minority excuse nothing at the other members.
@@ -42,12 +42,13 @@ class Health:
                 each: listed[urls] for each in cluster.machines if (urls := peer_urls(each.name)) in listed
             }
             self.voters = [machine for machine, member in self._members.items() if not member.is_learner]
-            troubled = [each.machine for each in cluster.troubles if each.ended_s > now_s() - POLL_S]
+            troubled = [each.machine for each in cluster.troubles if each.is_felt(now_s() - POLL_S)]
             self._impaired = [
                 each for each in cluster.machines if each in troubled or self._is_behind(each, committed)
             ]
             committed = leader.node.status().commit_index
-            zones = [cluster.zones[each] for each in self.voters if each not in self._impaired]
+            healthy = [self._members[each] for each in self.voters if each not in self._impaired]
+            zones = [dict(each.labels).get("zone") for each in healthy]
             voters = sum(not each.is_learner for each in listed.values())
             has_quorum = 2 * len(zones) > voters and meets(cluster.settings.policy, zones)
             conditions = {
@@ -61,9 +62,11 @@ class Health:
             await asyncio.sleep(POLL_S)
 
     def _is_behind(self, machine, committed):
-        """Whether a member is not ready, or has not caught up since it was impaired or with a bulk load."""
-        if not machine.is_ready or machine not in self._members:
+        """Whether a machine is no member, or has not caught up after a fault or with a bulk load."""
+        if machine not in self._members:
             return True
+        if not machine.is_ready:
+            return self._was_seen([machine], now_s())
         if machine not in self._impaired and not self._bulk_loads:
             return False
         status, leader = machine.node.status(), self._cluster.leader

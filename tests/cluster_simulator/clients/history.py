@@ -63,15 +63,13 @@ class History:
         self._watches, self._workers = [], {}
         self._steady_watches = {}
         """By machine."""
-        self._compaction = None
+        self._compaction, self._is_stopping = None, False
 
     async def start(self):
         cluster, enabled = self._cluster, self._cluster.settings.clients
         self._watch(_Witness, cluster.endpoints, ALL, ALL).large_values = cluster.large_values
-        voters = cluster.machines[: cluster.settings.voters]  # a learner serves no watches and no writes
-        for machine in voters:
-            self._steady_watches[machine] = self._watch(_SteadyWatch, [machine.endpoint], *prefix_range(DATA))
-        for machine in (*voters[:3], None, None):
+        cluster.world.spawn(self._watch_at_each_voter())
+        for machine in (*cluster.machines[:3], None, None):
             self._work(Writer(cluster, self._told, machine))
         if "watches" in enabled:
             for span in prefix_range(DATA), prefix_range(LEASED), (DATA + b"00", b""):
@@ -82,6 +80,15 @@ class History:
             for kind in WORKERS.get(name, ()):
                 if kind is not Guest or cluster.settings.has_users:
                     self._work(kind(cluster, self._told))
+
+    async def _watch_at_each_voter(self):
+        """A learner serves no watches."""
+        while not self._is_stopping:
+            for machine in self._cluster.health.voters:
+                if machine not in self._steady_watches:
+                    watch = self._watch(_SteadyWatch, [machine.endpoint], *prefix_range(DATA))
+                    self._steady_watches[machine] = watch
+            await asyncio.sleep(1)
 
     def _watch(self, kind, endpoints, key, end):
         watch = kind(endpoints, self._told, self._cluster.random.random(), key, end)
@@ -109,6 +116,7 @@ class History:
             worker.rest_s = worker.random.uniform(0.5, 1.5)
 
     def stop(self):
+        self._is_stopping = True
         if self._compaction:
             self._compaction.cancel()
         for worker in self._workers:

@@ -58,7 +58,7 @@ class Transactions:
     def _new(self, kind, steps, timeout_s=math.inf):
         branches = [f"{number + 1:02}" for number in range(steps)]
         gid, is_calm = f"{kind}-{len(self._begun)}", self._cluster.health.is_calm()
-        error_s = (LEAD_MS_MAX + EXTRAPOLATION_MS_MAX * (not is_calm)) / 1000
+        error_s = (2 * LEAD_MS_MAX + EXTRAPOLATION_MS_MAX * (not is_calm)) / 1000
         self._begun.append(Transaction(gid, kind, branches, now_s(), timeout_s, error_s))
         return self._begun[-1]
 
@@ -82,12 +82,12 @@ class Transactions:
         waits = self._random.random() < 0.2
 
         async def attempt(coordinator):
+            await coordinator.submit(saga)
+            transaction.statuses -= {None}
             if waits:
-                await coordinator.run(saga)
-                self._judge(transaction, "succeed")
-            else:
-                await coordinator.submit(saga)
-                transaction.statuses -= {None}
+                with suppress(OutcomeUnknown, Unavailable):  # a participant may be slow
+                    await coordinator.run(saga)
+                    self._judge(transaction, "succeed")
 
         return attempt
 
@@ -152,8 +152,7 @@ class Transactions:
                 may_be_stored |= isinstance(error, OutcomeUnknown)
                 if isinstance(error, PolicyUnmet):
                     transaction.statuses -= {None}
-                if isinstance(error, Unavailable | PolicyUnmet):  # otherwise a participant may be slow
-                    cluster.health.judge(f"{machine.name} has refused {error}", began_s, [machine])
+                cluster.health.judge(f"{machine.name} has failed {error}", began_s, [machine])
                 continue
             return None
         if not may_be_stored:

@@ -68,15 +68,17 @@ class LongLocker(Locker):
 
 
 class Candidate(_Simulated, soak.Candidate):
-    expected = "DEADLINE_EXCEEDED|election: not leader"
-
     async def work(self, client):
         self.endpoints = [each.endpoint for each in self.cluster.health.voters]  # it calls one of them
+        self.expected = _Simulated.expected
         await super().work(client)
 
     async def wait_for_turn(self, rpc, *arguments):
         rpc.token = await log_in(self.cluster, rpc.endpoint)
-        return await super().wait_for_turn(rpc, *arguments)
+        self.expected = "DEADLINE_EXCEEDED"  # it gives up waiting
+        turn = await super().wait_for_turn(rpc, *arguments)
+        self.expected = "election: not leader"  # it lets its lease expire
+        return turn
 
 
 class Guest(_Simulated):
