@@ -115,15 +115,16 @@ async def late_retries(cluster):
 
 
 async def expiries(cluster):
-    """Let leases expire. Each must end in time (docs/reference/store.md)."""
+    """Let leases expire. Under one leader, each must end in time (docs/reference/store.md)."""
     limit_s = TTL_S + 1.1 + 4 * cluster.settings.round_trip_s
     while True:
         machine, began_s = _voter(cluster), now_s()
         with _judged(cluster, "leases left to expire", machine):
             async with plain_calls(cluster, machine) as call:
-                lease = (await call("Lease/LeaseGrant", TTL=TTL_S)).ID
+                lease = await call("Lease/LeaseGrant", TTL=TTL_S)
                 await asyncio.sleep(limit_s)
-                if (await call("Lease/LeaseTimeToLive", ID=lease)).TTL >= 0:
-                    failure = f"the lease {lease:x} of {TTL_S} s has lasted for {limit_s:.2f} s"
+                left = await call("Lease/LeaseTimeToLive", ID=lease.ID)
+                if left.TTL >= 0 and left.header.raft_term == lease.header.raft_term:
+                    failure = f"the lease {lease.ID:x} of {TTL_S} s has lasted for {limit_s:.2f} s"
                     cluster.health.judge(failure, began_s, ())
         await asyncio.sleep(cluster.random.uniform(0, 0.5))
