@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 
 from coordinator.cluster import Observer
+from coordinator.errors import Unavailable
 from coordinator.storage.registry import addresses_of
 from coordinator.storage.store_acks import StoreAcks
 from coordinator.storage.store_kv import StoreKV
-from kvstore import ApiContext, Store
+from kvstore import ApiContext, StateError, Store
+from kvstore.errors import ApiError
+from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.server import alarms
 from kvstore.server.storage_format import may_pack
 from quorumlog._protocol.entries import FORMAT, FORMAT_STEPS
@@ -42,6 +45,14 @@ def _advertised_urls(node: Node, store: Store) -> Iterator[str]:
         yield from published.client_urls
 
 
+def _published(store: Store) -> Mapping[int, PublishRequest]:
+    """Return what the members have published. Raises Unavailable if the store is closed, or has no state."""
+    try:
+        return store.published_members()
+    except (ApiError, StateError) as error:
+        raise Unavailable(str(error), "no") from error
+
+
 def outdated_members(node: Node, store: Store) -> list[str]:
     """Return the names of the members whose release cannot read the journals of workflows.
 
@@ -50,14 +61,14 @@ def outdated_members(node: Node, store: Store) -> list[str]:
     """
     return [
         published.name
-        for member_id, published in store.published_members().items()
+        for member_id, published in _published(store).items()
         if not published.knows_journals and member_id in node.members
     ]
 
 
 def journal_format(node: Node, store: Store) -> int:
     """Return the newest format of journals that all members know. They count as in `outdated_members`."""
-    members = store.published_members().items()
+    members = _published(store).items()
     formats = (
         each.journal_format or FORMAT_STEPS for member_id, each in members if member_id in node.members
     )

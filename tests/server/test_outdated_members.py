@@ -6,6 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from coordinator.errors import Unavailable
+from kvstore.errors import SERVER_STOPPED
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.tasks.publication import JOURNAL_FORMAT
 from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS, FORMAT_STEPS
@@ -20,6 +22,16 @@ def test_only_current_members_count_that_have_published_without_journals() -> No
     }
     node, store = SimpleNamespace(members={1, 2, 4}), SimpleNamespace(published_members=lambda: published)
     assert outdated_members(node, store) == ["old"]
+
+
+@pytest.mark.parametrize("ask", [outdated_members, journal_format])
+def test_a_request_that_meets_a_closed_store_may_be_retried_elsewhere(ask) -> None:
+    def closed():
+        raise SERVER_STOPPED.error()
+
+    with pytest.raises(Unavailable, match="server stopped") as caught:
+        ask(SimpleNamespace(members={1}), SimpleNamespace(published_members=closed))
+    assert caught.value.applied == "no"
 
 
 def test_a_member_publishes_the_format_of_the_protocol() -> None:
