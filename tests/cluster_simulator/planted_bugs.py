@@ -135,7 +135,7 @@ PLANTED_BUGS: Final = {
     "leases end late": PlantedBug(
         Lease,
         "begun",
-        classmethod(lambda _, ttl_s, clock_ms, begun=Lease.begun: begun(ttl_s, clock_ms + 1000)),
+        classmethod(lambda _, ttl_s, clock_ms, begun=Lease.begun: begun(ttl_s, clock_ms + 2000)),
         "has lasted for",
     ),
 }

@@ -10,7 +10,7 @@ from raft import MemberRemoved
 from tests.cluster_simulator.cluster import RECOVERY_S, eventually
 from tests.cluster_simulator.faults import Trouble, switched_off, untroubled
 from tests.cluster_simulator.settings import DEAD_VOTER_S
-from tests.cluster_simulator.world.loop import until
+from tests.cluster_simulator.world.loop import now_s, until
 from tests.cluster_simulator.world.machine import peer_urls
 
 PATIENCE_S = 2 * RECOVERY_S
@@ -34,8 +34,15 @@ class Operator:
         elif cluster.settings.replaces == "machine":
             await self._replace_machine(machine, members[machine].member_id)
         if cluster.settings.has_target:
-            async with self._out_of_service("maintenance", machine := cluster.pick(voters, random)):
-                await asyncio.sleep(random.uniform(1, 3) * DEAD_VOTER_S)
+            voters.remove(machine)
+            machine = cluster.pick(voters, random)
+            async with self._out_of_service("maintenance", machine):
+                # If the old machine waits as a spare, give it the time to take the vote.
+                has_spare = cluster.settings.replaces == "machine" and not self._retired
+                end_s = now_s() + (6 if has_spare else random.uniform(1, 3)) * DEAD_VOTER_S
+                await until(
+                    lambda: machine not in cluster.health.voters or now_s() > end_s, "its end", PATIENCE_S
+                )
             machine.start()
 
     async def check(self):
