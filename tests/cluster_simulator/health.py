@@ -43,6 +43,7 @@ class Health:
             }
             self.voters = [machine for machine, member in self._members.items() if not member.is_learner]
             troubled = [each.machine for each in cluster.troubles if each.is_felt(now_s() - POLL_S)]
+            troubled += [each for each in self._members if former_members and each not in former_members]
             self._impaired = [
                 each for each in cluster.machines if each in troubled or self._is_behind(each, committed)
             ]

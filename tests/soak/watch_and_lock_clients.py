@@ -92,6 +92,9 @@ class Watch:
                 self._told.counts["watches continued at another member"] += 1
                 await asyncio.sleep(self._random.uniform(0, self.away_s_max))
             except HistoryCompacted as error:
+                if error.reason:  # a value is damaged at this member, until that has repaired it
+                    await asyncio.sleep(AFTER_ERROR_S)
+                    continue
                 if error.compact_revision <= self.needed:
                     self._told.problems.append(
                         f"a watch from {self.needed} is refused because of {error.compact_revision}"

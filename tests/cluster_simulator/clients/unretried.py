@@ -121,10 +121,12 @@ async def expiries(cluster):
         machine, began_s = _voter(cluster), now_s()
         with _judged(cluster, "leases left to expire", machine):
             async with plain_calls(cluster, machine) as call:
+                term = (await call("KV/Range", key=b"any")).header.raft_term
+                await asyncio.sleep(0.5)  # a new leader takes that long to start the lease clock
                 lease = await call("Lease/LeaseGrant", TTL=TTL_S)
                 await asyncio.sleep(limit_s)
                 left = await call("Lease/LeaseTimeToLive", ID=lease.ID)
-                if left.TTL >= 0 and left.header.raft_term == lease.header.raft_term:
+                if left.TTL >= 0 and left.header.raft_term == term:
                     failure = f"the lease {lease.ID:x} of {TTL_S} s has lasted for {limit_s:.2f} s"
                     cluster.health.judge(failure, began_s, ())
         await asyncio.sleep(cluster.random.uniform(0, 0.5))
