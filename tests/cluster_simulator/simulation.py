@@ -84,9 +84,11 @@ async def _simulate(cluster):
 @contextmanager
 def _under_load(cluster, transactions, without=""):
     enabled = [name for name in cluster.settings.clients if name != without]
-    loads = [LOADS[name](cluster) for name in enabled if name in LOADS]
+    loads = [LOADS[name](cluster) for name in enabled if name in LOADS and name != "revisions"]
     loads += [transactions.keep_beginning(kind) for name in enabled for kind in INITIATORS.get(name, ())]
     tasks = [*map(cluster.spawn_client, loads)]
+    if "revisions" in enabled:  # from a zone, its reads would not overtake the log
+        tasks.append(cluster.world.spawn(revisions(cluster)))
     yield
     for task in tasks:
         task.cancel()
