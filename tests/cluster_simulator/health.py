@@ -68,7 +68,8 @@ class Health:
             return True
         if not machine.is_ready:
             return self._was_seen([machine], now_s())
-        if machine not in self._impaired and not self._bulk_loads:
+        is_loaded = self._bulk_loads or self._seen_s[CONGESTION] > now_s() - 2 * POLL_S
+        if machine not in self._impaired and not is_loaded:
             return False
         status, leader = machine.node.status(), self._cluster.leader
         is_joining = machine.node.is_learner and machine not in self._cluster.learners
@@ -87,6 +88,7 @@ class Health:
             yield
         finally:
             self._bulk_loads -= 1
+            self._seen_s[CONGESTION] = now_s()  # it may have been too short for a poll
 
     def is_calm(self):
         """Whether a call that begins now must succeed at every voter."""
