@@ -6,7 +6,7 @@ import asyncio
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 import grpc
@@ -42,11 +42,19 @@ from tests.support.ports import free_port
 from tests.support.signing_secrets import OTHER, SECRET
 
 KINDS = ("threads", "aio", pytest.param("aio with threads", marks=pytest.mark.slow))
+
+
+def abort_and_go_on(context):
+    with suppress(Exception):
+        context.abort(StatusCode.DATA_LOSS, "swallowed")
+
+
 ENDINGS = {
     1: lambda context: context.abort(StatusCode.ABORTED, "aborted"),
     2: lambda context: context.abort(StatusCode.NOT_FOUND, "no such account"),
     3: lambda context: context.set_code(StatusCode.PERMISSION_DENIED),
     4: lambda context: 1 / 0,
+    5: abort_and_go_on,
 }
 """By the account of a request: how its work ends after it has changed the balance."""
 
@@ -139,7 +147,8 @@ async def test_the_barrier(kind, bank, tmp_path):
 async def test_work_that_reports_an_error_is_not_committed(kind, bank, tmp_path):
     async with service(kind, bank.connect, tmp_path) as address:
         codes = [(await call(address, f"g{account}", "action", account=account))[0] for account in ENDINGS]
-        assert (codes, bank.balance()) == (["ABORTED", "NOT_FOUND", "PERMISSION_DENIED", "UNKNOWN"], START)
+        assert codes == ["ABORTED", "NOT_FOUND", "PERMISSION_DENIED", "UNKNOWN", "DATA_LOSS"]
+        assert bank.balance() == START
         assert await call(address, "g1", "action") == ("ABORTED", "aborted"), "the refusal is recorded"
         assert await call(address, "g2", "action") == START - 30
 

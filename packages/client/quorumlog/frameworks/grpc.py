@@ -200,9 +200,10 @@ class _Context:
     def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
         if trailing_metadata:
             self._context.set_trailing_metadata(trailing_metadata)
+        self._code, self._details = code, details or self._details  # in case the work catches the exception
         if code.name == "ABORTED":
-            raise Refused(details or self._details)
-        raise _Aborted("UNKNOWN" if code.name == "OK" else code.name, details or self._details)
+            raise Refused(self._details)
+        raise _Aborted("UNKNOWN" if code.name == "OK" else code.name, self._details)
 
     def abort_with_status(self, status: Any) -> NoReturn:
         self.abort(status.code, status.details, status.trailing_metadata)
