@@ -27,7 +27,7 @@ def buy() -> str:
 @app.post("/cancel")
 @flask_participant(connect)
 def cancel(cursor: sqlite3.Cursor, order: dict[str, int]) -> None:
-    reversal = outbox.Reversal.from_query(request.args)
+    reversal = outbox.Reversal.from_request(request.args, request.headers)
     why = reversal.reason if reversal.cause == "refused" else "please try again later"
     cursor.execute("UPDATE orders SET state = ? WHERE id = ?", [f"cancelled, {why}", order["id"]])
     reversal.record(cursor)  # so that the shop's outbox shows the message as reversed

@@ -44,7 +44,9 @@ class Account(Producer):
                 raise web.HTTPServiceUnavailable(text="outage")
 
         async def cancel(request: web.Request) -> web.Response:
-            self.reversals[(await request.json())[0]] = outbox.Reversal.from_query(request.query)
+            self.reversals[(await request.json())[0]] = outbox.Reversal.from_request(
+                request.query, request.headers
+            )
             return web.Response()
 
         app = web.Application(client_max_size=4 << 20)

@@ -85,7 +85,7 @@ def sell(flow: dict[str, Any]) -> None:
 
 def run_shop(flow: dict[str, Any]) -> None:
     def cancel(cursor: sqlite3.Cursor, order: list[Any], request: web.Request) -> None:
-        reversal = outbox.Reversal.from_query(request.query)
+        reversal = outbox.Reversal.from_request(request.query, request.headers)
         cursor.execute("INSERT INTO cancellations VALUES (?, ?)", [order[0], reversal.cause])
         reversal.record(cursor)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from contextlib import closing
-from urllib.parse import urlencode
 
 import pytest
 
@@ -20,7 +19,11 @@ def add(producer: Producer, endpoints: Endpoints) -> str:
 
 
 def reversals(endpoints: Endpoints) -> list[Reversal]:
-    return [Reversal.from_query(each.query) for each in endpoints.requests if each.path == "/cancel"]
+    return [
+        Reversal.from_request(each.query, each.headers)
+        for each in endpoints.requests
+        if each.path == "/cancel"
+    ]
 
 
 async def test_a_refusal_outlasts_failures_of_the_compensation(
@@ -62,24 +65,22 @@ async def test_work_that_was_done_has_no_cause(producer: Producer, endpoints: En
     assert outbox.find(producer.connect)[0][5:9] == ("processed", 2, "", "")
 
 
-async def test_a_long_refusal_fits_into_a_request_line(producer: Producer, endpoints: Endpoints) -> None:
+async def test_a_long_refusal_fits_into_a_header(producer: Producer, endpoints: Endpoints) -> None:
     endpoints.answer = lambda request: (409, "💸" * 10_000) if request.path == "/pay" else (200, "")
     add(producer, endpoints)
     async with producer.relay():
         await until(producer.is_done)
     assert reversals(endpoints)[0].reason.startswith("💸" * 200)
-    assert len(urlencode(endpoints.requests[-1].query)) < 3_000
+    assert len(endpoints.requests[-1].headers["x-quorumlog-reversal"]) < 3_000
 
 
-async def test_a_refusal_without_text_adds_no_empty_parameter(
-    producer: Producer, endpoints: Endpoints
-) -> None:
+async def test_the_reason_adds_no_query_parameter(producer: Producer, endpoints: Endpoints) -> None:
     endpoints.answer = lambda request: (409 if request.path == "/pay" else 200, "")
     message_id = add(producer, endpoints)
     async with producer.relay():
         await until(producer.is_done)
     assert reversals(endpoints) == [Reversal(message_id, "refused", "")]
-    assert all(endpoints.requests[-1].query.values())
+    assert {*endpoints.requests[-1].query} == {"gid", "trans_type", "branch_id", "op"}
 
 
 async def test_a_reversal_that_an_older_relay_has_decided(producer: Producer, endpoints: Endpoints) -> None:
@@ -93,12 +94,14 @@ async def test_a_reversal_that_an_older_relay_has_decided(producer: Producer, en
 @pytest.mark.parametrize(("state", "is_open"), [("sent", 0), ("waiting", 1)])
 def test_the_producer_records_it_with_its_compensation(producer: Producer, state: str, is_open: int) -> None:
     producer.store(["kafka://orders", "http://a.example"], id="m", state=state, is_open=is_open)
-    query = {"gid": ["m@account"], "quorumlog_cause": ["refused"], "quorumlog_reason": ["no"]}
+    reversal = Reversal.from_request(
+        {"gid": ["m@account"]}, {"X-Quorumlog-Reversal": "cause=refused&reason=no"}
+    )
     with closing(producer.connect()) as connection:
-        Reversal.from_query(query).record(connection)
+        reversal.record(connection)
         connection.rollback()
         assert producer.states() == [state, state]
-        Reversal.from_query(query).record(connection.cursor())
+        reversal.record(connection.cursor())
         connection.commit()
     assert (producer.states(), producer.status().waiting) == (["reversed", state], is_open)
     assert outbox.find(producer.connect, "m")[0][5:9] == ("reversed", 1, "refused", "no")

@@ -15,7 +15,7 @@ from ..io import LoopIo
 from ..nodes import message_of
 from .credentials import Credentials
 from .fairness import DELIVERIES_MAX
-from .reversals import describe, reversal_parameters
+from .reversals import describe, reversal_headers
 from .table import ASKING, REVERSING, AttemptResult, Message
 
 _JSON: Final = {"Content-Type": "application/json"}
@@ -37,11 +37,11 @@ class Calls:
     async def deliver(self, message: Message) -> AttemptResult:
         method, url, branch_id, op = _call(message)
         params = {"gid": message.id, "trans_type": "msg", "branch_id": branch_id, "op": op}
-        if message.state == REVERSING:
-            params |= reversal_parameters(message.metadata)
         body = "" if method == "GET" else message.payload
         signature = signature_headers(self._credentials.signing_keys, method, url, params, body.encode())
         headers = with_trace(self._credentials.headers_for(url), message.trace)
+        if message.state == REVERSING:
+            headers = merged(headers, reversal_headers(message.metadata))
         reply = await self._http.request(
             method,
             url,

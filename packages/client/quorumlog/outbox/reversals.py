@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Mapping
 from typing import Any, Final, NamedTuple, overload
+from urllib.parse import parse_qsl, urlencode
 
 from ..barrier import check_name, parameter
 from ..databases import AsyncSource, Database, join
@@ -14,14 +15,14 @@ REFUSED: Final = "refused"
 FAILED: Final = "failed"
 UNKNOWN: Final = "unknown"
 
-_CAUSE_PARAMETER: Final = "quorumlog_cause"
-_REASON_PARAMETER: Final = "quorumlog_reason"
+_HEADER: Final = "x-quorumlog-reversal"
+"""A header, because handlers may reject unknown query parameters, and `webhook-id` depends on the query."""
 _REASON_BYTES_MAX: Final = 900
-"""A byte may take three characters in a URL, and some servers limit the request line to 4 KiB."""
+"""A byte may take three characters when it is percent-encoded, and some servers limit a header to 4 KiB."""
 
 
 class Reversal(NamedTuple):
-    """Why a relay calls a `reverse` URL. Its handler gets this from `Reversal.from_query(request.args)`.
+    """Why a relay calls a `reverse` URL. Its handler gets this from `Reversal.from_request`.
 
     Attributes:
         message_id: The id that `add` returned.
@@ -35,17 +36,21 @@ class Reversal(NamedTuple):
     reason: str
 
     @classmethod
-    def from_query(cls, query: Mapping[str, Any]) -> Reversal:
+    def from_request(cls, query: Mapping[str, Any], headers: Mapping[str, str]) -> Reversal:
         """Return the reversal that a request to a `reverse` URL describes.
 
         Args:
             query: Your framework's query mapping, or the result of `urllib.parse.parse_qs`.
+            headers: The request's headers.
 
         Raises:
-            ValueError: The parameter `gid` is missing or invalid, or a parameter has conflicting values.
+            ValueError: The parameter `gid` is missing or invalid, or has conflicting values.
         """
         message_id = without_consumer(check_name("gid", parameter(query, "gid"), 128))
-        cause, reason = parameter(query, _CAUSE_PARAMETER), parameter(query, _REASON_PARAMETER)
+        fields = dict(
+            parse_qsl(next((text for name, text in headers.items() if name.lower() == _HEADER), ""))
+        )
+        cause, reason = fields.get("cause", ""), fields.get("reason", "")
         return cls(message_id, cause if cause in (REFUSED, FAILED) else UNKNOWN, printable(reason))
 
     @overload
@@ -92,15 +97,14 @@ def reversal_metadata(cause: str, reason: str, attempts: int) -> dict[str, str]:
     return {"cause": cause, "reason": printable(reason), "attempts": str(attempts)}
 
 
-def reversal_parameters(metadata: Mapping[str, str]) -> dict[str, str]:
-    """Return the query parameters for `Reversal`. The last error is not among them: it may be any HTML."""
+def reversal_headers(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return the header that `Reversal` reads. It leaves out the last error, which may be any HTML."""
     if "cause" not in metadata:
         return {}
     reason = metadata.get("reason", "").encode()[:_REASON_BYTES_MAX].decode(errors="ignore")
     if metadata["cause"] == FAILED:
         reason = f"gave up after attempt {metadata['attempts']}"
-    # `parse_qs` drops an empty parameter by default, and the call's signature would then not match.
-    return {_CAUSE_PARAMETER: metadata["cause"]} | ({_REASON_PARAMETER: reason} if reason else {})
+    return {_HEADER: urlencode({"cause": metadata["cause"], "reason": reason})}
 
 
 def describe(metadata: Mapping[str, str]) -> str:
