@@ -6,6 +6,7 @@ These are the public names; whatever is not listed here may change without notic
 import logging
 
 from raft import bootstrap
+from raft.core.acks.policy import AckView, Judgement, judge, policy_index
 from raft.core.acks.types import (
     ACK_REPLICAS_MAX,
     LABELS_MAX,
@@ -80,7 +81,6 @@ from raft.runtime.state_machine import (
 from raft.runtime.stats import NodeStats
 from raft.semisync.health import AckHealth
 from raft.semisync.leader_acks import LeaderAck, LeaderAckRefused, WriteFate
-from raft.semisync.policy import AckView, Judgement, judge, policy_index
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.semisync.stats import WAIT_BUCKETS_MS, AckCounters, AckStats, MemberLag
 from raft.storage.directory import DataDirectory, InitialMember, members_at

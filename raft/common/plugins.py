@@ -5,7 +5,7 @@ write nothing. It gets only the rare events, by which it can find out that it is
 
     on_tick, after_tick, on_restored, fail_all    always
     on_message                                    for its own `message_types`
-    on_ready                                      if the leader or the membership has changed
+    on_ready                                      if it has `soft_state`, `membership` or `acks`
 
 The plugins are the ack policy and leader-only acknowledgements (raft.semisync), and the comparison of states
 (raft/runtime/state_check.py).
@@ -26,9 +26,6 @@ class Plugin:
     is_active = True
     """Whether it gets the frequent events too. Change it with `Plugins.set_active`."""
 
-    def on_append_done(self) -> None:
-        """Called after the core has learned that an append is durable."""
-
     def on_message(self, message: Message) -> None:
         """Called after the core has handled `message`, if it is meant for the core. Not called for another
         plugin's `message_types`, nor for proposals that wait for a shared round."""
@@ -39,13 +36,8 @@ class Plugin:
     def feed(self) -> None:
         """Called when the log can take proposals."""
 
-    @property
-    def has_work(self) -> bool:
-        """Whether the driver should take a Ready, even if the core has nothing to do."""
-        return False
-
     def on_ready(self, ready: Ready) -> None:
-        """Called before the driver carries out `ready`. A plugin may add messages to it."""
+        """Called before the driver carries out `ready`."""
 
     def on_applied(self, index: LogIndex) -> None:
         """Called when the state machine has reached `index`."""

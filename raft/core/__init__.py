@@ -3,6 +3,7 @@
 raft.py             elections, replication and commit, in the order of the paper's Figure 2. Read this first
 leader.py           the rules for leaders; progress.py has what a leader knows of each follower
 ready.py            the contract with the code that drives the core
+raw_node.py         the interface for that code, with view.py. Nothing outside the core imports raft.py
 log.py              the entries, and the commit index
 
 rivals.py           which of two pre-candidates withdraws, to avoid a split vote
@@ -11,5 +12,5 @@ follower_commit.py  a follower commits what it and the leader have on disk
 reconfiguration.py  membership changes, with changes.py and configurations.py
 transfers.py        leadership transfer; placement.py decides who should lead, and links.py who could
 recovery.py         members that lost durable data
-acks/               the settings of an ack policy, as part of a configuration. raft.semisync enforces them
+acks/               the ack policy, which may hold commits back
 """

@@ -31,9 +31,9 @@ from functools import partial
 from typing import Any, Final
 
 from raft.core.errors import StateDiverged, Stopping, TransferFailed, UpgradeRequired
-from raft.core.leader import Leadership
 from raft.core.messages import Message, StateReport, StateRequest
 from raft.core.placement import LeaderReason
+from raft.core.ready import Role
 from raft.core.types import LogIndex, NodeId
 from raft.json_machine.digest_history import DigestHistory, overrules
 from raft.json_machine.digest_rounds import DigestRounds
@@ -90,7 +90,7 @@ class Comparison(StateCheck):
         super().__init__(parts, snapshots)
         parts.closing.add(replica.files.close)  # `_save_vote` keeps its files open
         self._replica = replica
-        self._core = parts.core
+        self._core = parts.core.view
         self._applier = applier = components.applier
         self._snapshots = snapshots
         self._proposals = proposals = components.proposals
@@ -105,7 +105,7 @@ class Comparison(StateCheck):
         period_s = self._period_ticks * config.tick_interval_s
         self._digests = DigestRounds(replica, applier, asyncio.get_running_loop().time, period_s)
         self._electorate = Electorate(
-            parts.core.membership.committed, CHANGE_PERIODS_MAX * self._period_ticks
+            self._core.membership.committed, CHANGE_PERIODS_MAX * self._period_ticks
         )
         self._peers: dict[NodeId, Peer] = {}
         self._ticks = self._leader_ticks = self._suspect_ticks = self._next_handover_ticks = 0
@@ -164,8 +164,8 @@ class Comparison(StateCheck):
             for node_id, index in self._contradictions().items():
                 self._record_mismatch(node_id, f"the command at index {index} had another outcome there")
             self._is_sync_due = self._synced != replica.vote.outcomes
-            if self._core.leadership is not None and (is_lost or (self.refusal and replica.suspect_index)):
-                self._hand_over(self._core.leadership)
+            if self._core.role is Role.LEADER and (is_lost or (self.refusal and replica.suspect_index)):
+                self._hand_over()
         if self._is_new:
             self._fetch_first_state()
         elif not is_lost and not self._snapshots.installer.is_busy:
@@ -350,7 +350,7 @@ class Comparison(StateCheck):
         self._reads.limit_to(self.confirmed_index)
         if self._proposals.fresh and not self._proposals.is_paused:
             self._wake()  # they may have waited for the state, or for the results of earlier ones
-        is_leader = core.leadership is not None
+        is_leader = core.role is Role.LEADER
         progress = (self._saved, suspect_index, is_leader and vote.decided_index)
         if progress != self._progress:
             self._progress = progress
@@ -441,7 +441,7 @@ class Comparison(StateCheck):
     # Digests
 
     def _begin_digest_round(self) -> None:
-        if self._core.leadership is None or not self._peers:
+        if self._core.role is not Role.LEADER or not self._peers:
             return
         suspects = [
             self._replica.suspect_index,
@@ -606,11 +606,11 @@ class Comparison(StateCheck):
             return None
         return partial(StateDiverged, f"this member's state has diverged: {self._suspicion}, and {reason}")
 
-    def _hand_over(self, leadership: Leadership) -> None:
+    def _hand_over(self) -> None:
         """Transfer leadership to a sound voter. Followers that are behind the log get a snapshot only from
         the leader."""
         successors = [
-            (self._core.transfers.connectivity(leadership, node_id), peer.report.applied_index, node_id)
+            (self._core.connectivity(node_id), peer.report.applied_index, node_id)
             for node_id, peer in self._sound_voters().items()
             if peer.report.applied_index + 1 >= self._core.log.first_index
         ]
@@ -619,7 +619,7 @@ class Comparison(StateCheck):
         self._next_handover_ticks = self._ticks + HANDOVER_PERIODS * self._period_ticks
         *_, successor = max(successors)
         try:
-            self._core.transfer_leadership(successor, LeaderReason.STATE_LOST)
+            self._parts.core.transfer_leadership(successor, LeaderReason.STATE_LOST)
         except TransferFailed as error:
             logger.warning("this member leads without a usable state, and cannot hand over: %s", error)
 

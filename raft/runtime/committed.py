@@ -12,8 +12,8 @@ from typing import Final
 
 from raft.common.origin import ORIGIN_BYTES
 from raft.core.errors import Compacted
-from raft.core.log import RaftLog
 from raft.core.types import EntryKind, LogIndex
+from raft.core.view import RaftView
 from raft.runtime.state_machine import Command
 
 READ_BYTES_MAX: Final = 128 * 1024
@@ -21,9 +21,9 @@ READ_BYTES_MAX: Final = 128 * 1024
 
 
 class CommittedCommands:
-    def __init__(self, log: RaftLog, state_index: Callable[[], LogIndex]) -> None:
+    def __init__(self, core: RaftView, state_index: Callable[[], LogIndex]) -> None:
         """`state_index` returns the state machine's applied index, or 0 while its state is lost."""
-        self._log = log
+        self._core = core
         self._state_index = state_index
         self._changed = asyncio.Event()
         self.is_awaited = False
@@ -35,7 +35,7 @@ class CommittedCommands:
         self._changed.clear()
 
     async def follow(self, after: LogIndex, check_serving: Callable[[], object]) -> AsyncIterator[Command]:
-        log = self._log
+        core, log = self._core, self._core.log
         while True:
             # Also before an error, so that a reader that retries at once cannot block the event loop.
             await asyncio.sleep(0)
@@ -47,11 +47,11 @@ class CommittedCommands:
                     f"the log no longer has entry {after + 1}: it begins at {log.first_index}. What to do: "
                     "read the state, and follow from its applied_index. To retain more, raise log_bytes_max"
                 )
-            if is_compacted or after >= log.applied_index:
+            if is_compacted or after >= core.applied_index:
                 self.is_awaited = True
                 await self._changed.wait()
                 continue
-            entries = log.entries(after + 1, log.applied_index + 1, READ_BYTES_MAX)
+            entries = log.entries(after + 1, core.applied_index + 1, READ_BYTES_MAX)
             after = entries[-1].index
             for index, term, kind, data in entries:
                 if kind == EntryKind.COMMAND and len(data) >= ORIGIN_BYTES:

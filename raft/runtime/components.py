@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 from raft.common.deadlines import Deadlines
 from raft.common.plugins import Plugins
 from raft.core.errors import Stopping
+from raft.core.ready import LogWriteStalled
 from raft.core.types import LogIndex
 from raft.runtime.applier import Applier
 from raft.runtime.committed import CommittedCommands
@@ -51,10 +52,9 @@ class Components:
         self.fail = driver.fail
         self.stats = NodeStats()
         self.plugins = Plugins()
-        self.write_sampler = WriteSampler(parts.core, lambda: parts.tracker.view, self._loop.time)
+        self.write_sampler = WriteSampler(parts.core.view, lambda: parts.core.acks.view, self._loop.time)
         self.semisync = SemiSync(
             parts.core,
-            parts.tracker,
             self.plugins,
             tick_s=config.tick_interval_s,
             election_ticks=config.election_timeout_ticks,
@@ -70,7 +70,7 @@ class Components:
         self.compaction: LogCompaction = LogCompaction(
             config.log_bytes_max, parts, self.writer, self.applier, self.snapshots, self.fail
         )
-        self.committed = CommittedCommands(parts.core.log, self._state_index)
+        self.committed = CommittedCommands(parts.core.view, self._state_index)
         self.state_check = self._make_state_check()
         for plugin in (self.state_check, self.semisync, self.leader_acks):
             if plugin is not None:
@@ -81,7 +81,7 @@ class Components:
     def wait_applied(self, index: LogIndex) -> Barrier:
         if self.snapshots is not None and self.snapshots.is_lost:
             index = max(index, self.snapshots.needed_index)
-        return self.reads.wait_applied(index, self.parts.core.applied_index, self._loop)
+        return self.reads.wait_applied(index, self.parts.core.view.applied_index, self._loop)
 
     @property
     def is_drained(self) -> bool:
@@ -111,7 +111,7 @@ class Components:
         """Return a suffix for the errors of calls that have timed out: what is wrong with this member's
         state, or which members it is not connected to, and why."""
         transport = self.parts.transport
-        if self.parts.core.leader and (problem := self.state_check.problem):
+        if self.parts.core.view.leader and (problem := self.state_check.problem):
             return f": {problem}"
         absent = sorted(set(self.group.members.others) - transport.connected())
         if not absent:
@@ -134,7 +134,7 @@ class Components:
     def _make_proposals(self) -> Proposals:
         config = self.config
         return Proposals(
-            run_id=self.parts.core.run_id,
+            run_id=self.parts.core.view.run_id,
             count_max=config.proposals_waiting_max,
             bytes_max=config.proposals_waiting_bytes_max,
             batch_count_max=config.proposal_batch_max,
@@ -145,7 +145,7 @@ class Components:
             acks=self.semisync.waits,
             stats=self.stats,
             propose=self.parts.core.propose,
-            leader_term=lambda: self.parts.core.term if self.parts.core.leader else 0,
+            leader_term=lambda: self.parts.core.view.term if self.parts.core.view.leader else 0,
             is_ordered=config.orders_proposals,
             election_timeout_ticks=config.election_timeout_ticks,
             wake=self.wake,
@@ -185,15 +185,15 @@ class Components:
             stall_ticks=config.log_stall_ticks,
             exit_ticks=config.log_stall_exit_ticks,
             stats=self.stats,
-            stall_changed=self.parts.core.log_stalled,
+            stall_changed=lambda is_stalled: self.parts.core.report(LogWriteStalled(is_stalled)),
             failed=self.fail,
         )
 
     def _make_applier(self) -> Applier:
-        config, core, machine = self.config, self.parts.core, self.parts.machine
+        config, core, machine = self.config, self.parts.core.view, self.parts.machine
         return Applier(
             machine,
-            queued_index=core.log.applying_index,
+            queued_index=max(core.applied_index, core.log.first_index - 1),
             run_id=core.run_id,
             callers=self.proposals,
             clock=self._loop.time,
@@ -255,7 +255,8 @@ class Components:
     def _make_leader_acks(self) -> LeaderAcks:
         config, clock = self.config, self._loop.time
         return LeaderAcks(
-            self.parts.core,
+            self.parts.core.view,
+            self.parts.core.propose,
             limits=UnreplicatedLimits(
                 config.unreplicated_entries_max, config.unreplicated_bytes_max, config.unreplicated_ms_max
             ),

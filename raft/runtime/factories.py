@@ -15,8 +15,8 @@ from typing import Protocol, TypeAlias
 
 from raft.core.config import Config
 from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
 from raft.core.types import HardState, LogIndex, Membership
-from raft.semisync.tracker import AckTracker
 from raft.storage.disk import Disk
 from raft.storage.last_append import machine_s
 from raft.storage.log_store import LogOptions, LogStore
@@ -27,7 +27,7 @@ RandomBits: TypeAlias = Callable[[int], int]
 """random_bits(n): a number of n random bits."""
 
 
-class MakeCore(Protocol):
+class MakeRaft(Protocol):
     """Has the signature of the class Raft."""
 
     def __call__(
@@ -53,8 +53,8 @@ class OpenLog(Protocol):
 class NodeFactories:
     """For Node.start. The defaults are those of production."""
 
-    make_core: MakeCore = Raft
-    make_tracker: Callable[[Raft], AckTracker] = AckTracker
+    make_raft: MakeRaft = Raft
+    make_core: Callable[[Raft], RawNode] = RawNode
     open_log: OpenLog = open_log
     random_bits: RandomBits = secrets.randbits
     """For the run id, snapshot ids, and the seed of the core's own generator. No two processes may ever draw

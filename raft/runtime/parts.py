@@ -16,8 +16,9 @@ from functools import partial
 from ngrpc import forks
 from raft.core.config import Config
 from raft.core.errors import InvariantViolation, MemberRemoved, StorageError
-from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
 from raft.core.types import NO_NODE, NodeId
+from raft.core.view import RaftView
 from raft.runtime import native_worker, startup
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import NodeFactories, RandomBits
@@ -29,7 +30,6 @@ from raft.runtime.quiet_time import QuietTime
 from raft.runtime.state_check import CheckedMachine
 from raft.runtime.state_machine import StateMachine, use_directory
 from raft.runtime.worker import ThreadWorker, Worker, run_in
-from raft.semisync.tracker import AckTracker
 from raft.storage.descriptors import hold_spares
 from raft.storage.directory import DataDirectory
 from raft.storage.disk import OsDisk
@@ -87,8 +87,7 @@ class Parts:
     snapshot_worker: Worker
     """To be stopped by whoever uses it."""
     log: LogStore
-    core: Raft
-    tracker: AckTracker
+    core: RawNode
     members: Members
     first_vote: FirstVote
     quiet_time: QuietTime
@@ -143,7 +142,7 @@ async def open_parts(
     found = startup.examine(log, machine, directory)
     core = _make_core(_core_config(config, run_id, machine), directory, log, found, factories)
     moved = startup.moved_members(config, directory)
-    members = Members(config.node_id, directory.members, core.membership, moved)
+    members = Members(config.node_id, directory.members, core.view.membership, moved)
     config = startup.with_own_urls(config, directory, members)
     if transport is None:
         await reconsider_copy(config, directory, members)
@@ -151,7 +150,7 @@ async def open_parts(
     directory.begin_start(factories.random_bits(32))
     first_vote = FirstVote(config, core, directory)
     if transport is None:
-        transport = _grpc_transport(config, run_id, directory, core, members, first_vote)
+        transport = _grpc_transport(config, run_id, directory, core.view, members, first_vote)
     parts = Parts(
         closing=closing,
         directory=directory,
@@ -162,10 +161,9 @@ async def open_parts(
         flush_worker=flush_worker,
         log=log,
         core=core,
-        tracker=factories.make_tracker(core),
         members=members,
         first_vote=first_vote,
-        quiet_time=_quiet_time(directory, log, core, factories),
+        quiet_time=_quiet_time(directory, log, core.view, factories),
         transport=wrap_transport(transport),
         describe_service=transport.describe_service if isinstance(transport, GrpcTransport) else None,
         snapshot_worker=make_worker(f"raft snapshot {name}"),
@@ -235,9 +233,9 @@ def _make_core(
     log: LogStore,
     found: startup.Found,
     factories: NodeFactories,
-) -> Raft:
+) -> RawNode:
     try:
-        return factories.make_core(
+        raft = factories.make_raft(
             config,
             log=log,
             hard_state=log.hard_state,
@@ -248,9 +246,12 @@ def _make_core(
         )
     except InvariantViolation as error:
         raise StorageError(f"the log in {directory.log_path} is inconsistent: {error}") from error
+    return factories.make_core(raft)
 
 
-def _quiet_time(directory: DataDirectory, log: LogStore, core: Raft, factories: NodeFactories) -> QuietTime:
+def _quiet_time(
+    directory: DataDirectory, log: LogStore, core: RaftView, factories: NodeFactories
+) -> QuietTime:
     """Have the log record the time of its last append, and resume from the one recorded before."""
     log.last_append = _last_append(directory, log) if factories.clock_s is machine_s else None
     last_append_s = None if log.last_append is None else log.last_append.time_s
@@ -271,7 +272,7 @@ def _grpc_transport(
     config: NodeConfig,
     run_id: int,
     directory: DataDirectory,
-    core: Raft,
+    core: RaftView,
     members: Members,
     first_vote: FirstVote,
 ) -> GrpcTransport:

@@ -14,9 +14,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from raft.core.errors import ConfigError, StorageError
-from raft.core.raft import Raft
 from raft.core.term_history import NO_TERMS
 from raft.core.types import LogIndex, Membership, NodeId
+from raft.core.view import RaftView
 from raft.runtime.config import NodeConfig
 from raft.runtime.membership.members import Members, initial_membership
 from raft.runtime.state_machine import StateMachine, can_snapshot
@@ -123,7 +123,7 @@ def copy_check(config: NodeConfig, directory: DataDirectory, members: Members) -
     return CopyCheck(configured, has_moved or directory.starts.is_copied, record)
 
 
-def founding_mark(directory: DataDirectory, core: Raft) -> Callable[[], int]:
+def founding_mark(directory: DataDirectory, core: RaftView) -> Callable[[], int]:
     """Return a function for the cluster's founding mark (raft/transport/handshake.py). That returns 0 until
     the first entry is committed here, and if it is gone both from the log and from the remembered terms."""
     mark = 0

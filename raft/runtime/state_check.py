@@ -44,7 +44,7 @@ class StateCheck(Plugin):
         return ""
 
     def on_message(self, message: Message) -> None:
-        core = self._parts.core
+        core = self._parts.core.view
         if isinstance(message, StateRequest) and self._donor is not None:
             self._donor.state_requested(message)
         elif isinstance(message, StateReport) and message.vote:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raft.core.raft import Raft
+from raft.core.acks.policy import AckView
 from raft.core.types import LogIndex, NodeId, Term
-from raft.semisync.policy import AckView
+from raft.core.view import RaftView
 from raft.storage.durations import Durations
 
 SAMPLE_INTERVAL_S: Final = 0.5
@@ -77,7 +77,7 @@ class WriteTimes:
 class WriteSampler:
     """Feeds `times` from the driver's turns."""
 
-    def __init__(self, core: Raft, progress: Callable[[], AckView], now_s: Callable[[], float]) -> None:
+    def __init__(self, core: RaftView, progress: Callable[[], AckView], now_s: Callable[[], float]) -> None:
         self._core = core
         self._progress = progress
         self._now_s = now_s

@@ -17,10 +17,9 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from raft.core.acks.policy import AckView, indexes, judge, next_write, suffice, unmet_rules
 from raft.core.changes import counting
-from raft.core.messages import MemberAcks
 from raft.core.types import LogIndex, NodeId
-from raft.semisync.policy import AckView, indexes, judge, unmet_rules
 
 SAMPLE_TTL_S: Final = 30.0
 """How long a member's last delay counts while nothing is written. A slow member catches up between two
@@ -106,27 +105,17 @@ class AckMonitor:
         return AckHealth(False, needed - heard, needed & heard, delays_s)
 
 
-def _next_write(members: Set[NodeId], view: AckView) -> AckView:
-    """Return a view in which only `members` have the next write, as entry 1."""
-    return view._replace(members={node_id: MemberAcks(node_id, 1, 1, True) for node_id in members})
-
-
-def suffice(members: Set[NodeId], view: AckView) -> bool:
-    """Whether a write meets the policy if exactly these members acknowledge it."""
-    return judge(view.settings.policy.requirement, _next_write(members, view), 1).is_met
-
-
 def _needed(timely: Set[NodeId], view: AckView) -> frozenset[NodeId]:
     """Return the other members whose acknowledgement would count towards an unmet part of the policy."""
-    required, next_write = view.settings.policy.requirement, _next_write(timely, view)
+    required, write = view.settings.policy.requirement, next_write(timely, view)
     counted = counting(required, view.membership)
-    if not judge(replace(required, rules=()), next_write, 1).is_met:
+    if not judge(replace(required, rules=()), write, 1).is_met:
         return counted - timely
     labels = dict(view.membership.labels)
     covered = {label for node_id in counted & timely for label in labels.get(node_id, ())}
     return frozenset(
         node_id
-        for rule in unmet_rules(required, next_write, 1)
+        for rule in unmet_rules(required, write, 1)
         for node_id in counted - timely
         for name, value in labels.get(node_id, ())
         if name == rule.label and (value == rule.value if rule.value else (name, value) not in covered)

@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from raft.common.deadlines import Deadlines
 from raft.common.origin import ORIGIN, VERSION_SHIFT
@@ -42,6 +42,7 @@ from raft.core.errors import (
 )
 from raft.core.ready import Proposed, Role
 from raft.core.types import LogIndex, Term
+from raft.core.view import RaftView
 from raft.semisync.stats import AckCounters
 
 logger = logging.getLogger(__name__)
@@ -79,32 +80,6 @@ class UnreplicatedLimits:
     ms_max: int
 
 
-class LeaderCore(Protocol):
-    """What LeaderAcks needs of the core."""
-
-    @property
-    def role(self) -> Role: ...
-
-    @property
-    def term(self) -> Term: ...
-
-    @property
-    def commit_index(self) -> LogIndex: ...
-
-    @property
-    def stable_index(self) -> LogIndex: ...
-
-    @property
-    def heard_quorum(self) -> bool: ...
-
-    @property
-    def run_id(self) -> int: ...
-
-    def term_at(self, index: LogIndex) -> Term | None: ...
-
-    def propose(self, payloads: Sequence[bytes]) -> Proposed: ...
-
-
 class _Write:
     __slots__ = ("begin_s", "future", "index", "is_acked", "payload", "size", "term")
 
@@ -125,7 +100,8 @@ class LeaderAcks(Plugin):
 
     def __init__(
         self,
-        core: LeaderCore,
+        core: RaftView,
+        propose: Callable[[Sequence[bytes]], Proposed],
         *,
         limits: UnreplicatedLimits,
         clock: Callable[[], float],
@@ -136,6 +112,7 @@ class LeaderAcks(Plugin):
         """`wake` makes the driver call `feed` soon."""
         self._wake = wake
         self._core = core
+        self._propose = propose
         self._limits = limits
         self._clock = clock
         self._deadlines = deadlines
@@ -210,7 +187,7 @@ class LeaderAcks(Plugin):
             self._refuse(writes, LeaderAckRefused, text)
             return
         try:
-            proposed = self._core.propose([write.payload for write in writes])
+            proposed = self._propose([write.payload for write in writes])
         except (AcksMissing, Overloaded, ProposalTooLarge) as error:
             self._refuse(writes, type(error), str(error))
         except (NotLeader, Transferring) as error:
@@ -319,16 +296,7 @@ class LeaderAcks(Plugin):
                 write.future.set_exception(kind(text))
 
 
-class FateLog(Protocol):
-    """What `fate_of` needs of the core."""
-
-    @property
-    def commit_index(self) -> LogIndex: ...
-
-    def term_at(self, index: LogIndex) -> Term | None: ...
-
-
-def fate_of(core: FateLog, term: Term, index: LogIndex) -> WriteFate:
+def fate_of(core: RaftView, term: Term, index: LogIndex) -> WriteFate:
     """Return what became of the entry of `term` at `index`, according to what is committed here. After a read
     barrier this holds for the whole cluster."""
     commit_index = core.commit_index

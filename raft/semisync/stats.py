@@ -9,13 +9,13 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from raft.core.acks.policy import AckView
 from raft.core.acks.types import AckState
 from raft.core.changes import counting
-from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
+from raft.core.status import Status
 from raft.core.types import LogIndex, NodeId
 from raft.semisync.health import AckHealth
-from raft.semisync.policy import AckView
-from raft.semisync.tracker import AckTracker
 from raft.storage.compaction import SegmentSpan
 
 if TYPE_CHECKING:
@@ -107,15 +107,14 @@ class AckStats:
 
 
 def collect_stats(
-    core: Raft,
-    tracker: AckTracker,
+    core: RawNode,
     waits: AckWaits,
     health: AckHealth,
     log_spans: Sequence[SegmentSpan],
     tick_ms: float,
 ) -> AckStats:
     """Return a copy of the counters, and each member's lag. `log_spans`: the segments of the log."""
-    view, settings, counts = tracker.view, waits.settings, tracker.counts
+    view, settings, counts = core.acks.view, waits.settings, core.acks.counts
     counters = deepcopy(waits.counters)
     counters.wait_pos_backtraverse += counts.late_acks
     who = counting(settings.policy.requirement, view.membership) - {view.leader}
@@ -126,16 +125,15 @@ def collect_stats(
         wait_sessions=waits.count,
         no_times=counts.degrades,
         state_changes_total=counts.state_changes,
-        members=_lags(core, view, waits, log_spans, tick_ms),
+        members=_lags(core.view.status(), view, waits, log_spans, tick_ms),
         health=health,
     )
 
 
 def _lags(
-    core: Raft, view: AckView, waits: AckWaits, log_spans: Sequence[SegmentSpan], tick_ms: float
+    status: Status, view: AckView, waits: AckWaits, log_spans: Sequence[SegmentSpan], tick_ms: float
 ) -> dict[NodeId, MemberLag]:
     """Return how far each member is behind the leader. The leader knows it even if no policy is on."""
-    status = core.status()
     if status.peers:
         return {
             peer.node_id: MemberLag(

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
+from raft.core.acks.policy import AckView, acked_count, policy_index, strengthened, unmet_rules
 from raft.core.acks.types import (
     AckPolicy,
     AckRequirement,
@@ -26,7 +27,6 @@ from raft.core.acks.types import (
     OnTimeout,
 )
 from raft.core.types import LogIndex, NodeId, Term
-from raft.semisync.policy import AckView, acked_count, policy_index, strengthened, unmet_rules
 from raft.semisync.requests import AckRequest
 
 INDEX_MAX: Final = (1 << 64) - 1

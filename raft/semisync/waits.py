@@ -30,10 +30,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from raft.common.deadlines import Deadlines
+from raft.core.acks.policy import AckView
 from raft.core.acks.types import NO_ACKS, AckPolicy, AckRequirement, AckSettings, AckStage, AckState
 from raft.core.errors import RaftError
 from raft.core.types import NO_NODE, LogIndex, NodeId, Term
-from raft.semisync.policy import AckView
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.semisync.stats import AckCounters
 from raft.semisync.verdict import Ruling, Verdict, rule

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from random import Random
 from typing import TypeAlias
 
+from raft.core.acks.tracker import AckTracker
 from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
 from raft.runtime.node import Node
-from raft.semisync.tracker import AckTracker
 from raft.testing.faults.profile import Profile
 
 Conditions: TypeAlias = Callable[[Profile, Random], Profile]
@@ -18,7 +19,7 @@ Conditions: TypeAlias = Callable[[Profile, Random], Profile]
 
 @dataclass(frozen=True, slots=True)
 class PlantedBug:
-    """A subclass with one mistake in place of the core, the node or the ack tracker."""
+    """A subclass with one mistake in place of the node, or of a class of the core."""
 
     name: str
     raft: type[Raft] = Raft
@@ -30,11 +31,12 @@ class PlantedBug:
     """Numbers in tests/raft/known-bugs.md."""
     conditions: Conditions | None = None
     tracker: type[AckTracker] = AckTracker
+    raw_node: type[RawNode] = RawNode
 
     @property
     def about(self) -> str:
         """The docstring of the class with the mistake, in one line."""
-        classes = {AckTracker: self.tracker, Node: self.node}
+        classes = {AckTracker: self.tracker, RawNode: self.raw_node, Node: self.node}
         planted = next((other for real, other in classes.items() if other is not real), self.raft)
         return " ".join((planted.__doc__ or "").split())
 

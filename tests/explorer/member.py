@@ -16,7 +16,15 @@ from raft.core.acks.types import AckRequirement, AckSettings, WaitPoint
 from raft.core.errors import ChangeRefused, NotLeader, ProposalDropped, TransferFailed
 from raft.core.leader import REPEATED_PROBE_BYTES_MAX, Leadership
 from raft.core.messages import Message, ReadIndex, ReadIndexReply
-from raft.core.ready import Ready
+from raft.core.ready import (
+    AcksWanted,
+    ConnectionRefused,
+    HoldVotes,
+    LogWriteStalled,
+    MessagesLost,
+    Ready,
+    SnapshotFinished,
+)
 from raft.core.types import NO_NODE, Entry, LogIndex, Membership, MembershipChange, NodeId, SnapshotMeta
 from raft.testing.checkers.invariants import Violation
 from raft.testing.planted_bug import PlantedBug
@@ -108,7 +116,6 @@ class _ShortestTimeout:
 
 class Member(Node):
     def __init__(self, node_id: NodeId, setup: Setup, bug: PlantedBug) -> None:
-        self.bug = bug
         self.older, self.forwards = tuple(setup.older), setup.forwards
         self.has_slow_disk = self.applies_slowly = self.is_batching = False
         self.proposals: frozenset[Proposal] = frozenset()
@@ -130,11 +137,10 @@ class Member(Node):
             labels=tuple(enumerate(map(in_zone, setup.zones), 1)),
             ack=AckSettings(POLICIES[setup.policy]),
         )
-        super().__init__(node_id, membership, options=options, random=_ShortestTimeout(), core_class=bug.raft)
+        super().__init__(node_id, membership, options=options, random=_ShortestTimeout(), bug=bug)
 
     def _boot(self) -> None:
         super()._boot()
-        self.tracker = self.bug.tracker(self.core)
         self.last_read = self.last_write = self.ticks = 0
         self.forwarded: dict[int, frozenset[Proposal]] = {}
 
@@ -156,7 +162,7 @@ class Member(Node):
                 self.offer(meta, state)
                 return [*self._work(), SnapshotReply(to, sender, meta.index)]
             case SnapshotReply(sender, _, last_index):
-                self.core.snapshot_finished(sender, last_index)
+                self.report(SnapshotFinished(sender, last_index))
             case ReadIndex() if packet.sender in self.older:
                 self.give(replace(packet, confirms_leader=False))
             case ReadIndexReply() if not self.config.follower_commit:
@@ -237,7 +243,7 @@ class Member(Node):
     def on_heartbeat(self, peer: NodeId) -> list[Packet]:
         """Send `peer` a heartbeat. A snapshot that it has not answered by now has failed."""
         self._leadership().send_heartbeats()
-        self.core.snapshot_finished(peer)
+        self.report(SnapshotFinished(peer))
         return [packet for packet in self._work() if packet.to == peer]
 
     def on_timeout(self) -> None:
@@ -253,12 +259,12 @@ class Member(Node):
 
     def on_suspect(self) -> None:
         """The leader's port refuses a connection, whether or not the leader is down."""
-        self.core.report_connection_refused(self.core.leader)
+        self.report(ConnectionRefused(self.core.leader))
 
     def on_disconnect(self, peer: NodeId) -> None:
         """The connection to `peer` breaks, and with it a snapshot that is on its way."""
-        self.core.report_messages_lost(peer)
-        self.core.snapshot_finished(peer)
+        self.report(MessagesLost(peer))
+        self.report(SnapshotFinished(peer))
 
     # Clients and operators
 
@@ -278,7 +284,7 @@ class Member(Node):
         names = [(b"w%d.%d" % (self.core.run_id, number)).removesuffix(b".0") for number in numbers]
         payloads = tuple(name + padding for name in names)
         self.last_write += count
-        proposed = self.core.propose(payloads)
+        proposed = self.raw.propose(payloads)
         proposals = frozenset(Proposal(payload, proposed.term) for payload in payloads)
         self.proposals |= proposals
         if proposed.request_id:
@@ -286,10 +292,10 @@ class Member(Node):
 
     def on_read(self) -> None:
         _require(self.core.leader != NO_NODE or self.forwards)
-        self.last_read = self.core.read_index()
+        self.last_read = self.raw.read_index()
 
     def on_transfer(self, target: NodeId) -> None:
-        self.core.transfer_leadership(target)
+        self.raw.transfer_leadership(target)
 
     def on_add(self, voter: NodeId) -> None:
         self._change(voters=frozenset({voter}))
@@ -322,11 +328,11 @@ class Member(Node):
 
     def on_want_acks(self) -> None:
         """A caller has ack options of its own."""
-        self.tracker.want(applied=False)
+        self.report(AcksWanted(applied=False))
 
     def _change(self, **fields: object) -> None:
         _require(self.leads or self.forwards)
-        self.core.propose_change(MembershipChange(**fields, is_strict=False))
+        self.raw.propose_change(MembershipChange(**fields, is_strict=False))
 
     # Processes and disks. A member detects lost data as soon as it starts.
 
@@ -344,7 +350,7 @@ class Member(Node):
 
     def on_stall(self) -> None:
         """The driver reports that a write of the log does not return."""
-        self.core.log_stalled(True)
+        self.report(LogWriteStalled(True))
 
     def on_slow_apply(self) -> None:
         """From now on, committed entries wait for an "apply" event."""
@@ -367,16 +373,16 @@ class Member(Node):
     def on_catch_up(self) -> None:
         """Nothing is slow or held back any more."""
         self.has_slow_disk = self.applies_slowly = self.is_batching = False
-        self.core.log_stalled(False)
+        self.report(LogWriteStalled(False))
         self.core.set_coalescing(False)
-        self.core.release_votes()
+        self.report(HoldVotes(False))
 
     def on_restart(self) -> None:
         self.restart()
 
     def on_restart_holding_votes(self) -> None:
         self.restart()
-        self.core.hold_votes()
+        self.report(HoldVotes(True))
 
     def on_power_cut(self) -> None:
         """Restart with a state machine that has not flushed since the last compaction."""

@@ -17,7 +17,7 @@ def mutant(part: type, **methods: object) -> type[Raft]:
     class Mutant(Raft):
         def __init__(self, *arguments, **keywords):
             super().__init__(*arguments, **keywords)
-            mutate(self.follower_commit, self.recovery, self._reads)
+            mutate(self.follower_commit, self.recovery, self.reads)
 
         def become_leader(self):
             super().become_leader()

@@ -17,8 +17,11 @@ from raft.core.types import Membership
 IGNORED = frozenset(
     {
         # Settings, and further references to objects that are compared anyway
-        *("config", "_config", "options", "random", "_random", "bug", "core_class", "_send"),
+        *("config", "_config", "options", "random", "_random", "bug", "_send"),
         *("_core", "_log", "_reader", "_placement", "_leadership", "_configurations"),
+        *("_raft", "_tracker", "view", "acks", "speed"),
+        # Follows from the rest, which `Node.has_ready` asserts
+        "is_steady",
         # Copies of entries that the disk or the queue of writes has too
         *("_recent", "_recent_index", "_recent_bytes"),
         # Accounting for limits that no model reaches

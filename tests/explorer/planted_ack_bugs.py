@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from raft.core.acks.tracker import AckTracker
 from raft.core.messages import Acks
 from raft.core.types import NO_NODE
-from raft.semisync.tracker import AckTracker
 from raft.semisync.waits import AckWaits
 from raft.testing.planted_bug import PlantedBug
 

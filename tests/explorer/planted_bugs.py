@@ -19,6 +19,7 @@ from raft.core.messages import (
     TimeoutNow,
 )
 from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
 from raft.core.reads import ReadRounds, Waiter
 from raft.core.types import Membership, NodeId, Term
 from raft.runtime.node import Node
@@ -39,13 +40,13 @@ class KeepsDeposedGoal(Raft):
         self.recovery._goal_index = goal_index
 
 
-class UncommittedGoal(Raft):
+class UncommittedGoal(RawNode):
     """Recovers as soon as it has stored the goal, so it may have forgotten a vote that can still count."""
 
     def has_ready(self) -> bool:
-        recovery = self.recovery
-        if 0 < recovery._goal_index <= self.stable_index and self.log.last_term == self.term:
-            recovery._goal_index = min(recovery._goal_index, self.commit_index)
+        raft, recovery = self._raft, self._raft.recovery
+        if 0 < recovery._goal_index <= raft.stable_index and raft.log.last_term == raft.term:
+            recovery._goal_index = min(recovery._goal_index, raft.commit_index)
         return super().has_ready()
 
 
@@ -137,10 +138,10 @@ class VoteRequestBeforeSync(Raft):
     """Asks for votes before its term, its own vote and its log are durable."""
 
     def _request_votes(self, *, forced: bool = False) -> None:
-        held = len(self._after_sync)
+        held = len(self.after_sync)
         super()._request_votes(forced=forced)
-        self.next_ready.messages += self._after_sync[held:]
-        del self._after_sync[held:]
+        self.next_ready.messages += self.after_sync[held:]
+        del self.after_sync[held:]
 
 
 class TakesOverWhileRecovering(Raft):
@@ -167,7 +168,7 @@ BUGS = {
     bug.name: bug
     for bug in (
         PlantedBug("keeps-deposed-goal", KeepsDeposedGoal),
-        PlantedBug("uncommitted-goal", UncommittedGoal),
+        PlantedBug("uncommitted-goal", raw_node=UncommittedGoal),
         PlantedBug("takes-goal-of-earlier-run", TakesGoalOfEarlierRun),
         PlantedBug("takes-read-of-earlier-run", TakesReadOfEarlierRun),
         PlantedBug("any-member-confirms", _confirming(_any_member)),

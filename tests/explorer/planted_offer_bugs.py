@@ -43,8 +43,8 @@ class ReadConfirmedAtOffer(Raft):
     """Never asks again, although the next leader's log may end before the offer."""
 
     def _step_read_reply(self, reply):
-        if reply.offered_index and reply.run_id == self.run_id and self._reads.confirm(reply.position):
-            self.next_ready.reads.append(ReadState(reply.position, reply.offered_index))
+        if reply.offered_index and reply.run_id == self.run_id and self.reads.confirm(reply.position):
+            self.next_ready.reads += (ReadState(reply.position, reply.offered_index),)
         super()._step_read_reply(reply)
 
 
@@ -98,14 +98,14 @@ class HoldsAnswerOfEarlierRun(Raft):
 
 class NewLeaderReleasesReads(Raft):
     def _become(self, role, **options):
-        self.next_ready.reads += self._reads.release(self.log.last_index)
+        self.next_ready.reads += self.reads.release(self.log.last_index)
         super()._become(role, **options)
 
 
 class SyncReleasesReads(Raft):
     def append_done(self, done):
         super().append_done(done)
-        self.next_ready.reads += self._reads.release(self.log.stable_index)
+        self.next_ready.reads += self.reads.release(self.log.stable_index)
 
 
 class HoldsReadForOwnLog(Raft):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
 from raft.core.recovery import RecoveringPeers, Recovery
 from raft.testing.planted_bug import PlantedBug
 from tests.explorer.mutants import mutant
@@ -33,11 +33,11 @@ def _observe_the_end(self, progress, run_id):
     RecoveringPeers.observe(self, progress, run_id)
 
 
-class RecoversBeforeSync(Raft):
+class RecoversBeforeSync(RawNode):
     def _take_append(self):
         append = super()._take_append()
         if append is not None and append.ends_recovery:
-            self.recovery.run = 0
+            self._raft.recovery.run = 0
         return append
 
 
@@ -45,10 +45,10 @@ _CORES = {
     "recovers-by-own-commit": _ends_by(lambda _, log: min(log.commit_index, log.stable_index)),
     "recovers-by-leaders-commit": _ends_by(lambda self, _: self._leader_commit),
     "recovers-by-storing-the-goal": _ends_by(lambda _, log: log.stable_index),
-    "recovers-before-sync": RecoversBeforeSync,
     "counts-after-any-acknowledgement": _accepts_older_acknowledgements(1 << 62),
     "counts-just-before-the-goal": _accepts_older_acknowledgements(1),
     "counts-after-any-reply": mutant(RecoveringPeers, observe=_observe_the_end),
 }
 
 RECOVERY_BUGS = {name: PlantedBug(name, core) for name, core in _CORES.items()}
+RECOVERY_BUGS["recovers-before-sync"] = PlantedBug("recovers-before-sync", raw_node=RecoversBeforeSync)

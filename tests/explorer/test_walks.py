@@ -75,7 +75,7 @@ def test_many_walks_of_the_short_run_hold_several_reads():
         walker, most = Walker(seed, NO_BUG), 0
         while len(walker.cluster.steps) < STEPS and not walker.is_stuck:
             walker.advance()
-            most = max(most, *(len(one.core._reads.held) for one in walker.cluster.members.values()))
+            most = max(most, *(len(one.core.reads.held) for one in walker.cluster.members.values()))
         walks.update(range(most + 1))
     assert walks[1] >= 20 and walks[2] >= 10
 

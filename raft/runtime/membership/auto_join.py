@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raft.core.errors import RaftError, Stopping
-from raft.core.raft import Raft
 from raft.core.types import NodeId
+from raft.core.view import RaftView
 from raft.runtime.membership import join_rules
 from raft.runtime.membership.join_rules import Answers, Decision, EmptyMember, Step, addresses_of, clusters_in
 from raft.runtime.membership.joining import NotYet, Place, catch_up
@@ -151,7 +151,7 @@ class JoinPolicy(Protocol):
 class JoinRequests:
     """Answers the requests of empty members to a running node."""
 
-    def __init__(self, node: Node, core: Raft, driver: Driver, policy: JoinPolicy) -> None:
+    def __init__(self, node: Node, core: RaftView, driver: Driver, policy: JoinPolicy) -> None:
         self._node = node
         self._core = core
         self._driver = driver

@@ -12,7 +12,7 @@ from collections.abc import Set
 from typing import NamedTuple
 
 from raft.core.errors import ChangeRefused
-from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
 from raft.core.ready import Role
 from raft.core.types import MembershipChange, NodeId
 from raft.runtime.config import NodeConfig
@@ -34,10 +34,10 @@ class Removals(NamedTuple):
 class DeadVoters:
     """Owned by the driver; all methods run on the event loop's thread."""
 
-    def __init__(self, config: NodeConfig, core: Raft, transport: Transport) -> None:
+    def __init__(self, config: NodeConfig, core: RawNode, transport: Transport) -> None:
         self._target = config.target_voters
         self._core = core
-        self.detector = FailureDetector(config, core, transport)
+        self.detector = FailureDetector(config, core.view, transport)
         self.removals = Removals()
         self._uncommitted: Set[NodeId] = frozenset()
         self._logged_obstacle = ""
@@ -46,20 +46,20 @@ class DeadVoters:
         self.detector.tick()
         if self._uncommitted:
             self._count_committed()
-        if self._target and self._core.role is Role.LEADER:
+        if self._target and self._core.view.role is Role.LEADER:
             self._remove_one()
 
     def propose(self, change: MembershipChange) -> None:
         """Append a change of this leader's own, which may remove members. Dead ones are counted once it is
         committed. Raises ChangeRefused."""
         if self._target:
-            change = evictions.with_markers(change, self._core.membership.effective)
+            change = evictions.with_markers(change, self._core.view.membership.effective)
         dead = change.removes & self.detector.silent()
         self._core.propose_change(change)
         self._uncommitted = self._uncommitted | dead
 
     def _count_committed(self) -> None:
-        view = self._core.membership
+        view = self._core.view.membership
         for node_id in sorted(self._uncommitted - view.committed.members):
             logger.warning(
                 "the dead member %x is removed: its machine can return only under a new id", node_id
@@ -71,7 +71,7 @@ class DeadVoters:
         )
 
     def _remove_one(self) -> None:
-        current, liveness = self._core.membership.effective, self.detector.liveness()
+        current, liveness = self._core.view.membership.effective, self.detector.liveness()
         try:
             change = join_rules.removal(current, self._target, liveness)
             if change is not None:

@@ -8,8 +8,8 @@ that counts as an answer, as while it recovers lost entries.
 
 from __future__ import annotations
 
-from raft.core.raft import Raft
 from raft.core.types import NodeId, Term
+from raft.core.view import RaftView
 from raft.runtime.config import NodeConfig
 from raft.runtime.membership.join_rules import SILENCE_ELECTION_TIMEOUTS, Liveness
 from raft.transport.interface import Transport
@@ -18,7 +18,7 @@ from raft.transport.interface import Transport
 class FailureDetector:
     """Its results are valid only while this member leads."""
 
-    def __init__(self, config: NodeConfig, core: Raft, transport: Transport) -> None:
+    def __init__(self, config: NodeConfig, core: RaftView, transport: Transport) -> None:
         self._core = core
         self._transport = transport
         self._election_ticks = config.election_timeout_ticks

@@ -20,7 +20,8 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
+from raft.core.ready import DiskRolledBack, HoldVotes
 from raft.core.types import NodeId
 from raft.runtime.config import NodeConfig
 from raft.storage.directory import DataDirectory
@@ -36,12 +37,12 @@ class FirstVote(StartMemory):
     """Withholds a member's votes after its start. Owned by the driver; all methods run on the event loop's
     thread."""
 
-    def __init__(self, config: NodeConfig, core: Raft, directory: DataDirectory) -> None:
+    def __init__(self, config: NodeConfig, core: RawNode, directory: DataDirectory) -> None:
         self._core = core
         self._directory = directory
-        is_new = not (core.last_index or core.term or directory.is_joined)
+        is_new = not (core.view.last_index or core.view.term or directory.is_joined)
         self._is_founding = is_new and not config.founds_by_majority
-        membership = core.membership.effective
+        membership = core.view.membership.effective
         others = directory.members if is_new else membership.voters | membership.voters_outgoing
         self._awaited = set(others) - {config.node_id}
         self._logged_missing: tuple[str, ...] = ()
@@ -58,12 +59,12 @@ class FirstVote(StartMemory):
                 WAIT_AFTER_COPY_S,
             )
         if self._awaited or is_copy:
-            core.hold_votes()
+            core.report(HoldVotes(True))
 
     @property
     def missing(self) -> tuple[str, ...]:
         """Names of the initial members that a new cluster still waits for."""
-        if not self._is_founding or not self._core.holds_votes:
+        if not self._is_founding or not self._core.view.holds_votes:
             return ()
         return tuple(self._directory.members[node_id].name for node_id in sorted(self._awaited))
 
@@ -74,13 +75,13 @@ class FirstVote(StartMemory):
         were_awaited = bool(self._awaited)
         self._awaited -= connected
         if self._is_founding:
-            is_over = not self._awaited or self._core.last_index > 0
+            is_over = not self._awaited or self._core.view.last_index > 0
         else:
             is_over = self._left_ticks <= 0 or (were_awaited and not self._awaited)
         if is_over:
             if self._directory.starts.is_copied:
                 self._directory.trust_copy()
-            self._core.release_votes()
+            self._core.report(HoldVotes(False))
         elif self._is_founding and self._left_ticks <= 0 and self.missing != self._logged_missing:
             self._logged_missing = self.missing
             logger.info(
@@ -98,13 +99,13 @@ class FirstVote(StartMemory):
         return self._directory.starts.last_start_of(node_id)
 
     def remember(self, node_id: NodeId, start: int) -> None:
-        if node_id in self._core.membership.effective.members:
+        if node_id in self._core.view.membership.effective.members:
             self._directory.remember_start(node_id, start)
 
     def peer_remembers(self, start: int) -> None:
         if start and self._directory.peer_remembers(start):
             self._warn("another member remembers a start of this member that it has no record of")
-            self._core.recovery.disk_rolled_back()
+            self._core.report(DiskRolledBack())
 
     def disk_rolled_back(self) -> None:
         """Record that this member's data directory is an older copy of itself, which the core learned from

@@ -17,7 +17,7 @@ from typing import Final
 
 from raft.core.errors import ChangeRefused, MemberRemoved, NotLeader
 from raft.core.placement import PRIORITY_LABEL, LeaderReason, priority_of
-from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
 from raft.core.ready import MembershipView, Role, SoftState
 from raft.core.types import MembershipChange, NodeId
 from raft.runtime.config import NodeConfig
@@ -46,7 +46,7 @@ class Group:
         self,
         *,
         config: NodeConfig,
-        core: Raft,
+        core: RawNode,
         members: Members,
         transport: Transport,
         incarnations: Callable[[], Mapping[NodeId, int]],
@@ -69,8 +69,8 @@ class Group:
         self.changes = MembershipChanges(core.propose_change, members.view)
         self.dead_voters = DeadVoters(config, core, transport)
         self._transfers = TransferWaiters()
-        self._soft_state = SoftState(core.role, core.leader, core.term)
-        self.leader_changes = LeaderChanges(LeaderChange(core.term, core.leader))
+        self._soft_state = SoftState(core.view.role, core.view.leader, core.view.term)
+        self.leader_changes = LeaderChanges(LeaderChange(core.view.term, core.view.leader))
         self.role_changes: deque[RoleChange] = deque(maxlen=ROLE_CHANGES_MAX)
         self._was_slow = False
         self._greeted: dict[NodeId, int] = {}
@@ -93,19 +93,19 @@ class Group:
         TransferFailed."""
         target = self._core.transfer_leadership(target, reason)
         logger.info("transferring leadership to %x", target)
-        return self._transfers.wait(target, self._core.term, asyncio.get_running_loop())
+        return self._transfers.wait(target, self._core.view.term, asyncio.get_running_loop())
 
     @property
     def can_hand_over(self) -> bool:
         """Whether this member leads, and another voter is connected."""
         voters = self.members.view.effective.voters
-        return self._core.role is Role.LEADER and not voters.isdisjoint(self._transport.connected())
+        return self._core.view.role is Role.LEADER and not voters.isdisjoint(self._transport.connected())
 
     def describe(self) -> ClusterDescription | None:
         """Return what a new member needs to know in order to join; None as long as nothing is known here."""
         if not self.members.committed:
             return None
-        core = self._core
+        core = self._core.view
         has_begun = bool(core.term or core.last_index)
         cluster = self.members.describe(
             self._config.cluster_id, self._application_note, self._incarnations(), has_begun=has_begun
@@ -134,7 +134,7 @@ class Group:
             # Configurations also change for other reasons: labels, and the state of the ack policy.
             self._logged_members = members
             logger.info("the members are %s", members)
-        if priority_of(dict(view.effective.labels).get(self._core.node_id, ())) is None:
+        if priority_of(dict(view.effective.labels).get(self._core.view.node_id, ())) is None:
             logger.warning("the label %s of this member is ignored: it is not a whole number", PRIORITY_LABEL)
         self._connect()
         self.changes.membership_changed(view)
@@ -148,9 +148,9 @@ class Group:
         logger.info("term %d: this member is %s, the leader is %s", state.term, state.role.value, leader)
         self._soft_state = state
         self.leader_changes.publish(LeaderChange(state.term, state.leader))
-        vote, reason = self._core.voted_for, self._core.leader_reason
+        vote, reason = self._core.view.voted_for, self._core.view.leader_reason
         self.role_changes.append(RoleChange(time.time(), state.term, state.role, state.leader, vote, reason))
-        if state.role is Role.LEADER and (why := self._core.leader_reason.explanation):
+        if state.role is Role.LEADER and (why := self._core.view.leader_reason.explanation):
             logger.info("this member leads because %s", why)
         if self.members.view.committed.removed:
             self._connect()
@@ -173,7 +173,7 @@ class Group:
         self.leader_changes.close()
 
     def _log_speed(self) -> None:
-        speed = self._core.placement.speed
+        speed = self._core.view.speed
         if speed.is_slow and not self._was_slow:
             logger.warning(
                 "this member is slow, and avoids leading: its log writes take %d ms, a majority's %d ms",
@@ -185,21 +185,23 @@ class Group:
         self._was_slow = speed.is_slow
 
     def _check_transfers(self) -> None:
-        self._transfers.answer_ended(self._soft_state, self._core.transfer_target, self._core.node_id)
+        self._transfers.answer_ended(
+            self._soft_state, self._core.view.transfer_target, self._core.view.node_id
+        )
 
     def _connect(self) -> None:
-        self._transport.set_peers(*self.members.peers(self._core.leader))
+        self._transport.set_peers(*self.members.peers(self._core.view.leader))
 
     def _stop_if_removed(self) -> None:
         # A removed leader transfers leadership first.
-        if self.members.is_removed and self._core.role is not Role.LEADER:
+        if self.members.is_removed and self._core.view.role is not Role.LEADER:
             self._failed(MemberRemoved(REMOVED_TEXT))
 
     def _commit_incarnations(self) -> None:
         """At the leader: record in the configuration which data directory each member has."""
         view = self.members.view
         is_quiet = view.effective_index == view.committed_index and not view.effective.is_joint
-        if self._core.role is not Role.LEADER or not is_quiet:
+        if self._core.view.role is not Role.LEADER or not is_quiet:
             return
         seen = {**self._incarnations(), **self._greeted}
         details = tuple(

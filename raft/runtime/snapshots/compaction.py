@@ -58,7 +58,7 @@ class LogCompaction:
         state machine, and compact. The caller repeats this until they are gone."""
         if self._snapshots is None or self._snapshots.installer.is_busy or self._is_stopped:
             return
-        core = self._parts.core
+        core = self._parts.core.view
         self._snapshots.unpin_arrived()
         self._writer.seal(index, min(core.applied_index, core.stable_index))
         self._compact_to_size(0)

@@ -32,7 +32,8 @@ from enum import Enum
 from typing import Any, Protocol
 
 from raft.core.errors import LogsDiverged
-from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
+from raft.core.ready import StateRestored
 from raft.core.term_history import NO_TERMS, TermHistory
 from raft.core.types import LogIndex, LogReader, Membership, NodeId, SnapshotMeta, Term
 from raft.runtime.applier import Applier, StateMachineError
@@ -75,7 +76,7 @@ class Installer:
         machine: SnapshotMachine,
         *,
         is_lost: bool,
-        core: Raft,
+        core: RawNode,
         log: LogReader,
         applier: Applier,
         proposals: Proposals,
@@ -133,22 +134,22 @@ class Installer:
         """The lowest index of a state that can replace a lost one. If it was the log that lost its tail
         (startup.py), the state here may be the newest there is, and must not be replaced by an older one."""
         own_index = 0 if getattr(self._machine, "is_lost", False) else self._machine.applied_index
-        return max(self._log.first_index - 1, own_index, self._core.applied_index, 1)
+        return max(self._log.first_index - 1, own_index, self._core.view.applied_index, 1)
 
     def is_wanted(self, meta: SnapshotMeta) -> bool:
         """Whether the snapshot would be of use. The answer may change until it has arrived."""
         if self.is_lost:
             return meta.index >= self.needed_index
-        return meta.index > self._core.commit_index
+        return meta.index > self._core.view.commit_index
 
     def compare(self, sender: NodeId, terms: TermHistory) -> LogsDiverged | None:
         """Return None if `sender`, which offers a snapshot, has everything that is committed here, as far as
         the terms of its log tell. If not, stop this node and return the error."""
-        own = self._notes.terms.through(self._core.commit_index, self._core.log)
+        own = self._notes.terms.through(self._core.view.commit_index, self._core.view.log)
         index = own.first_difference(terms)
         if not index:
             return None
-        error = LogsDiverged(index, self._core.node_id, sender)
+        error = LogsDiverged(index, self._core.view.node_id, sender)
         self._failed(error)
         return error
 
@@ -186,7 +187,7 @@ class Installer:
             return
         meta = self._meta
         assert meta is not None
-        if not self._replaces_log and self._core.log.stable_index < meta.index:
+        if not self._replaces_log and self._core.view.stable_index < meta.index:
             # The core has the entries, but the disk does not yet. After a crash the state would be ahead of
             # the log. Or, if the log on disk is as long but its end was replaced, an entry that was never
             # committed would pass for the one that the state ends with.
@@ -253,7 +254,7 @@ class Installer:
             self.phase = Phase.MARKING
             self._writer.release()
         else:
-            self._core.state_restored(meta.index)
+            self._core.report(StateRestored(meta.index))
             self._finish()
 
     def _finish(self) -> None:

@@ -12,7 +12,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from raft.core.messages import StateRequest
-from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
+from raft.core.ready import Role, SnapshotFinished
 from raft.core.types import LogIndex, LogReader, NodeId
 from raft.runtime.applier import Applier
 from raft.runtime.config import NodeConfig
@@ -43,7 +44,7 @@ class Snapshots:
         *,
         is_lost: bool,
         config: NodeConfig,
-        core: Raft,
+        core: RawNode,
         log: LogReader,
         applier: Applier,
         proposals: Proposals,
@@ -82,9 +83,9 @@ class Snapshots:
         )
         self._sender = SnapshotSender(
             machine,
-            log=core.log,
-            membership_at=core.membership_at,
-            terms_through=lambda index: notes.terms.through(index, core.log),
+            log=core.view.log,
+            membership_at=core.view.membership_at,
+            terms_through=lambda index: notes.terms.through(index, core.view.log),
             config=config,
             transport=transport,
             random_bits=random_bits,
@@ -119,7 +120,7 @@ class Snapshots:
 
     @property
     def outpaced(self) -> frozenset[NodeId]:
-        return frozenset(self._sender.outpaced if self._core.leadership else ())
+        return frozenset(self._sender.outpaced if self._core.view.role is Role.LEADER else ())
 
     def unpin_arrived(self) -> None:
         self._sender.unpin_arrived()
@@ -139,18 +140,18 @@ class Snapshots:
         if not others:
             return
         self._ask_in_ticks = ASK_TICKS
-        leader = self._core.leader
+        leader = self._core.view.leader
         turn = self._ask_turn
         self._ask_turn += 1
         whom = leader if turn % 2 == 0 and leader in others else others[turn // 2 % len(others)]
         if turn == 0:
             logger.warning("the state here is lost, or this member is new: asking the others for a snapshot")
-        request = StateRequest(self._core.node_id, whom, self._core.term, self.needed_index)
+        request = StateRequest(self._core.view.node_id, whom, self._core.view.term, self.needed_index)
         self._transport.send([request])
 
     def state_requested(self, request: StateRequest) -> None:
         """Send a snapshot to a member that has lost its state."""
-        if request.to == self._core.node_id and request.sender in self._others():
+        if request.to == self._core.view.node_id and request.sender in self._others():
             self._sender.want(request.sender, request.index)
 
     def stop(self) -> None:
@@ -163,10 +164,9 @@ class Snapshots:
         await self._sender.stop()
 
     def _match_index_of(self, node_id: NodeId) -> LogIndex:
-        leadership = self._core.leadership
-        progress = None if leadership is None else leadership.progress.get(node_id)
-        return 0 if progress is None else progress.match_index
+        peers = self._core.view.status().peers
+        return next((peer.match_index for peer in peers if peer.node_id == node_id), 0)
 
     def _ended(self, node_id: NodeId, index: LogIndex) -> None:
-        self._core.snapshot_finished(node_id, index)
+        self._core.report(SnapshotFinished(node_id, index))
         self._wake()

@@ -153,7 +153,7 @@ class AckOperator:
             for before, after in pairwise(found):
                 self._count(before, after)
             self._seen_index = trace.newest_index
-        view = node.tracker.known
+        view = node.acks.known
         if view.members:
             self._world.cluster.acks_reported(node.node_id, view)
             counts["acks_known_elsewhere"] += view.leader != node.node_id

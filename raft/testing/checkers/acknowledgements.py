@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from itertools import product
 
+from raft.core.acks.policy import AckView, policy_index
 from raft.core.acks.types import AckPolicy, AckRequirement, AckState, OnTimeout
 from raft.core.changes import counting
 from raft.core.messages import MemberAcks
 from raft.core.types import Entry, Membership, NodeId
-from raft.semisync.policy import AckView, policy_index
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.testing.checkers.invariants import Violation
 from raft.testing.world.interface import World

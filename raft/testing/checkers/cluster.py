@@ -24,10 +24,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
+from raft.core.acks.policy import AckView
 from raft.core.messages import AppendEntriesReply, Message, RequestVoteReply
 from raft.core.ready import MembershipView, StorageAppend
 from raft.core.types import Entry, HardState, LogIndex, Membership, NodeId, SnapshotMeta, Term
-from raft.semisync.policy import AckView
 from raft.testing.checkers.configurations import ConfigurationHistory
 from raft.testing.checkers.invariants import (
     acknowledged_entries_are_durable,

@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from raft.core.acks.policy import AckView
 from raft.core.acks.types import AckState, WaitPoint
 from raft.core.changes import is_bookkeeping
 from raft.core.errors import InvariantViolation
 from raft.core.messages import AppendEntriesReply, RequestVoteReply
 from raft.core.ready import MembershipView
 from raft.core.types import Entry, EntryKind, HardState, LogIndex, Membership, NodeId, SnapshotMeta, Term
-from raft.semisync.policy import AckView
 from raft.testing.checkers.configurations import described, majority_value, quorum_value
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from raft.common.origin import ORIGIN_BYTES
 from raft.core.errors import ProposalDropped
-from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
 from raft.core.ready import MembershipView, Proposed, Ready, Role, SoftState, StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, LogIndex, Membership, SnapshotMeta, Term
 from raft.runtime.state_machine import (
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raft.testing.nodes.node import SimNode
 
 
-def watched(make: type[Raft], node: SimNode) -> type[Raft]:
+def watched(make: type[RawNode], node: SimNode) -> type[RawNode]:
     """Return a subclass of `make` that reports to the checkers."""
     observer = _ReadyObserver(node)
 

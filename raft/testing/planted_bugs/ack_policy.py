@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
+from raft.core.acks.policy import AckView, policy_index
+from raft.core.acks.tracker import AckTracker, AckWatch
 from raft.core.acks.types import AckSettings
 from raft.core.leader import Leadership
 from raft.core.ready import Ready
@@ -13,8 +15,6 @@ from raft.core.types import NO_NODE, LogIndex, Membership
 from raft.runtime.driver import Driver
 from raft.runtime.node import Node
 from raft.semisync.plugin import SemiSync
-from raft.semisync.policy import AckView, policy_index
-from raft.semisync.tracker import AckTracker, AckWatch
 from raft.semisync.verdict import Verdict
 from raft.semisync.waits import AckWaits
 from raft.testing.faults.parts import PARTS, left_out

@@ -26,12 +26,15 @@ PLANTED_BUGS = {
             conditions=elections.leaders_change_often,
         ),
         PlantedBug(
-            "vote-not-durable", elections.VoteNotDurable, direct=frozenset({"vote_is_durable"}), traps=(11,)
+            "vote-not-durable",
+            raw_node=elections.VoteNotDurable,
+            direct=frozenset({"vote_is_durable"}),
+            traps=(11,),
         ),
         PlantedBug("truncate-on-any-append", log.TruncateOnAnyAppend, traps=(4,)),
         PlantedBug(
             "reply-before-sync",
-            log.ReplyBeforeSync,
+            raw_node=log.ReplyBeforeSync,
             direct=frozenset({"acknowledged_entries_are_durable", "vote_is_durable"}),
             traps=(14,),
         ),

@@ -10,6 +10,7 @@ from typing import Any, cast
 from raft.core.leader import Leadership
 from raft.core.messages import AppendEntries, Message
 from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
 from raft.core.ready import Ready, Role, StorageAppend
 from raft.core.types import Entry, LogIndex, LogPosition, SnapshotMeta
 from raft.runtime.driver import Driver
@@ -53,7 +54,7 @@ class TruncateOnAnyAppend(Raft):
         super()._step_append(message)
 
 
-class ReplyBeforeSync(Raft):
+class ReplyBeforeSync(RawNode):
     """Sends votes and acknowledgements at once, and writes later (Jepsen on NATS 2.12.1)."""
 
     def ready(self) -> Ready:
@@ -77,7 +78,7 @@ class OlderSnapshotRollsBack(Raft):
         log.stable_index = meta.index
         log.next_write_index = meta.index + 1
         log.commit_index = log.applying_index = meta.index
-        self._snapshot = meta
+        self.pending_snapshot = meta
         return True
 
 
@@ -104,7 +105,7 @@ class SnapshotDropsAcknowledged(Raft):
         if not is_newer or self.role is Role.LEADER or not self.log.matches(meta.index, meta.term):
             return super().offer_snapshot(meta)
         self.log.restore(meta.index, meta.term)
-        self._snapshot = meta
+        self.pending_snapshot = meta
         return True
 
 
@@ -127,7 +128,7 @@ class RepliesBeforeWrite(Node):
 
 class _CutsBehindApplied(LogCompaction):
     def compact(self) -> None:
-        self._applier.flushed_index = self._parts.core.applied_index
+        self._applier.flushed_index = self._parts.core.view.applied_index
         super().compact()
 
 
@@ -180,7 +181,7 @@ class SnapshotOfNewest(Node):
     def _make_driver(self) -> Driver:
         driver = super()._make_driver()
         core, machine = driver.components.parts.core, cast(Any, driver.components.parts.machine)
-        machine.open_snapshot = lambda: KeyValueSource(machine.inner.state, core.last_index)
+        machine.open_snapshot = lambda: KeyValueSource(machine.inner.state, core.view.last_index)
         return driver
 
 

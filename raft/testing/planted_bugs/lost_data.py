@@ -96,10 +96,10 @@ class ForgetsThatItIsRecovering(Node):
     async def start(cls, config: NodeConfig, state_machine: StateMachine, **options: Any) -> Self:
         factories = options.pop("factories")
 
-        def make_core(config: Config, *, log: LogStore, is_recovering: bool, **others: Any) -> Any:
-            return factories.make_core(config, log=log, is_recovering=bool(log.report.loss), **others)
+        def make_raft(config: Config, *, log: LogStore, is_recovering: bool, **others: Any) -> Any:
+            return factories.make_raft(config, log=log, is_recovering=bool(log.report.loss), **others)
 
-        forgetful = replace(factories, make_core=make_core)
+        forgetful = replace(factories, make_raft=make_raft)
         return await super().start(config, state_machine, factories=forgetful, **options)
 
 

@@ -63,7 +63,7 @@ class CountsLearners(Raft):
         last = self.log.last_position
         for peer in sorted(self._membership.learners):
             question = RequestVote(self.node_id, peer, self.term, last_index=last.index, last_term=last.term)
-            self._after_sync.append(question)
+            self.after_sync.append(question)
 
 
 class LosesJointAtRestart(Raft):

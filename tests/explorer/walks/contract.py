@@ -33,8 +33,8 @@ class CheckedMember(Member):
             raise Violation(
                 "recovery_ends_on_disk", f"{self.node_id} takes part before its recovery is durable"
             )
-        if ready.apply is not None:
-            entries = ready.apply.entries
+        if ready.apply:
+            entries = ready.apply
             if (
                 entries[-1].index > self.disk.last_index
                 or self.disk.term(entries[-1].index) != entries[-1].term

@@ -64,7 +64,7 @@ def held_reads_are_released(step: Transition, evidence: Evidence) -> str | None:
 
 def held_reads_were_answered(step: Transition, evidence: Evidence) -> str | None:
     core = step.member.core
-    for index, position in core._reads.held.items():
+    for index, position in core.reads.held.items():
         answers = reversed(evidence.read_answers[core.run_id])
         if not any(
             (one.term, one.offered_index, one.position) == (core.term, index, position) for one in answers

@@ -127,7 +127,7 @@ class Walker:
             self._take(Event(member.node_id, "tick"))
         elif core.follower_commit.received_index > core.last_index + 2 and self._chance(0.3):
             self._depose_leader()
-        elif self._chance(self.swarm.ambush * len(core._reads.held)):
+        elif self._chance(self.swarm.ambush * len(core.reads.held)):
             self._interrupt_reads(member)
         elif core.log.term(max(core.commit_index - 1, core.log.first_index - 1)) < core.log.last_term:
             self._deliver_late()  # what the previous leader has sent
@@ -346,7 +346,7 @@ class Walker:
 def _awaited(member: Member) -> tuple[int, int]:
     """Return how many offered entries a follower has yet to commit, and how many answers it holds."""
     core = member.core
-    return max(core.follower_commit.received_index - core.commit_index, 0), len(core._reads.held)
+    return max(core.follower_commit.received_index - core.commit_index, 0), len(core.reads.held)
 
 
 def _leads_a_recovery(member: Member) -> bool:

@@ -45,7 +45,7 @@ def test_nothing_is_applied_while_the_disk_still_has_the_other_entry() -> None:
     node.take_ready()
     node.sync()
     node.sync()
-    assert node.take_ready().apply is None
+    assert not node.take_ready().apply
     node.sync()
     node.settle()
     assert [entry.term for entry in node.applied] == [1, 1, 3]

@@ -29,7 +29,7 @@ def leading() -> Node:
 def test_the_leader_appends_a_followers_request_and_answers() -> None:
     group = Group(3, 1)
     leader = group.elect(1)
-    term, index, request_id = group[2].core.propose_change(adds_learners(4))
+    term, index, request_id = group[2].raw.propose_change(adds_learners(4))
     assert (term, index, request_id) == (leader.core.term, 0, 1)
     group.run()
     assert group[2].changes == [ChangeAnswer(1, term, 2, None, 0)]
@@ -40,7 +40,7 @@ def test_a_learner_may_ask_too() -> None:
     group = Group(3, 2)
     group.elect(1)
     group.change(1, adds_learners(4))
-    group[4].core.propose_change(adds(4))
+    group[4].raw.propose_change(adds(4))
     group.run()
     assert group[4].changes[0].refusal is None
     assert effective(group[4]) == voters(1, 2, 3, 4)
@@ -49,7 +49,7 @@ def test_a_learner_may_ask_too() -> None:
 def test_without_a_leader_there_is_nobody_to_ask() -> None:
     node = member(size=3)
     with pytest.raises(NotLeader):
-        node.core.propose_change(adds_learners(4))
+        node.raw.propose_change(adds_learners(4))
     assert node.settle() == []
 
 
@@ -93,7 +93,7 @@ def test_request_ids_are_shared_with_proposals() -> None:
     group = Group(3, 1)
     group.elect(1)
     assert group[2].core.propose([b"x"]).request_id == 1
-    assert group[2].core.propose_change(adds_learners(4)).request_id == 2
+    assert group[2].raw.propose_change(adds_learners(4)).request_id == 2
     assert group[2].core.propose([b"y"]).request_id == 3
     group.run()
     assert [entry.data for entry in group[2].disk.list if entry.kind == 0] == [b"x", b"y"]
@@ -126,7 +126,7 @@ def test_a_leader_that_is_too_new_or_too_busy_says_so() -> None:
     reply = the(ChangeReply, node.step(request(adds_learners(5), request_id=3)))
     assert reply.refusal is ChangeRefusal.PENDING
     node = leading()
-    node.core.transfer_leadership(2)
+    node.raw.transfer_leadership(2)
     reply = the(ChangeReply, node.step(request(adds_learners(5))))
     assert reply.refusal is ChangeRefusal.TRANSFERRING
 
@@ -147,7 +147,7 @@ def test_an_answer_is_valid_in_any_term_but_only_for_the_run_that_asked() -> Non
     node = member(size=3)
     node.step(heartbeat(2, 1, 4))
     run = node.core.run_id
-    request_id = node.core.propose_change(adds_learners(4)).request_id
+    request_id = node.raw.propose_change(adds_learners(4)).request_id
     node.settle()
     assert answers(node, ChangeReply(2, 1, 4, request_id, run + 1, 9)) == []
     node.step(heartbeat(3, 1, 6))
@@ -164,7 +164,7 @@ def test_an_answer_is_valid_in_any_term_but_only_for_the_run_that_asked() -> Non
 def test_an_answer_to_an_earlier_run_is_ignored() -> None:
     group = Group(3, 1)
     group.elect(1)
-    group[2].core.propose_change(adds_learners(4))
+    group[2].raw.propose_change(adds_learners(4))
     late: list[Message] = []
 
     def keep(message: Message) -> bool:
@@ -176,7 +176,7 @@ def test_an_answer_to_an_earlier_run_is_ignored() -> None:
     group[2].crash()
     group[2].restart()
     group.tick(2)
-    assert group[2].core.propose_change(removes(4)).request_id == 1, "request_ids start again"
+    assert group[2].raw.propose_change(removes(4)).request_id == 1, "request_ids start again"
     group[2].core.step(*late)
     group.run()
     assert [answer.index for answer in group[2].changes] == [3]
@@ -187,7 +187,7 @@ def test_an_entry_of_a_later_term_proves_that_a_request_is_lost() -> None:
     more."""
     group = Group(3, 1)
     group.elect(1)
-    term = group[2].core.propose_change(adds_learners(4)).term
+    term = group[2].raw.propose_change(adds_learners(4)).term
     group.collect()
     (lost,) = [m for m in group.network if isinstance(m, ChangeRequest)]
     group.network.clear()
@@ -205,7 +205,7 @@ def test_a_learner_with_a_slow_first_round_can_be_promoted_without_writes() -> N
     group = Group(1, 1)
     leader = group.elect(1)
     group.cut(2)
-    leader.core.propose_change(adds_learners(2))
+    leader.raw.propose_change(adds_learners(2))
     group.tick(ELECTION_TICKS + 1)
     group.heal()
     group.tick(3)
@@ -225,7 +225,7 @@ def test_a_voter_that_was_never_heard_does_not_count_as_heard() -> None:
     assert leader.core.membership.committed.voters == ids(1, 2, 4)
     # Of the four voters, only 1 and 2 are running.
     with pytest.raises(ChangeRefused) as refused:
-        leader.core.propose_change(adds(5))
+        leader.raw.propose_change(adds(5))
     assert refused.value.refusal is ChangeRefusal.QUORUM_AT_RISK
 
 
@@ -241,5 +241,5 @@ def test_a_young_leader_asks_to_retry_instead_of_reporting_a_risk() -> None:
         for _ in range(ticks):
             leader.core._leading().tick()
         with pytest.raises(ChangeRefused) as refused:
-            leader.core.propose_change(adds(4))
+            leader.raw.propose_change(adds(4))
         assert refused.value.refusal is refusal

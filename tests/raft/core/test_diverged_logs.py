@@ -7,6 +7,7 @@ import pytest
 from raft.core.errors import LogsDiverged
 from raft.core.log import CHECKSUMS_MAX
 from raft.core.messages import AppendEntries
+from raft.core.ready import MessagesLost
 from raft.core.types import Entry, EntryKind, HardState
 from tests.raft.core.helpers.group import Group
 from tests.raft.core.helpers.node import MemoryLog, Node, voters
@@ -117,6 +118,6 @@ def test_an_older_copy_whose_entries_were_replaced_later_catches_up():
     group.tick(3, only=[1])
     assert group[3].disk.list == group[1].disk.list and len(entries) == len(group[1].disk.list)
     disk_rolled_back(group[3], entries, hard_state)
-    group[1].core.report_messages_lost(3)
+    group[1].report(MessagesLost(3))
     group.tick(5, only=[1])
     assert group[3].disk.list == group[1].disk.list

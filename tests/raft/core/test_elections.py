@@ -11,7 +11,7 @@ from raft.core.messages import (
     PreVoteReply,
     RequestVoteReply,
 )
-from raft.core.ready import Role
+from raft.core.ready import ConnectionRefused, LogWriteStalled, Role
 from raft.core.types import (
     Entry,
     EntryKind,
@@ -167,7 +167,7 @@ def test_a_member_elected_with_a_hung_disk_hands_over() -> None:
     """Known bug 31: its vote was durable before another write hung. Its driver reported that before it led,
     and does not report it again."""
     node = candidate(check_quorum=1)
-    node.core.log_stalled(True)
+    node.report(LogWriteStalled(True))
     for peer in (2, 3):
         node.core.step(RequestVoteReply(peer, 1, 1, granted=True))
     assert node.leads
@@ -185,8 +185,8 @@ def test_an_unreachable_leader_is_doubted_only_if_that_is_safe(pre_vote: int, ch
     they hear a leader, so a wrong guess would depose it."""
     node = member(pre_vote=pre_vote, check_quorum=check_quorum)
     node.core.step(heartbeat(2, 1, 1))
-    node.core.report_connection_refused(3)
+    node.report(ConnectionRefused(3))
     assert node.core.leader == 2
-    node.core.report_connection_refused(2)
+    node.report(ConnectionRefused(2))
     assert node.core.role is Role.FOLLOWER
     assert node.core.leader == (0 if pre_vote and check_quorum else 2)

@@ -8,6 +8,7 @@ import pytest
 
 from raft.core.messages import AppendEntries, LinkProbe
 from raft.core.placement import HOLD, PRIORITY_LABEL, URGENT_HOLD, LeaderReason
+from raft.core.ready import LogLatency, LogWriteStalled
 from tests.raft.core.helpers.group import Group, removes
 from tests.raft.core.helpers.node import ELECTION_TICKS, voters
 
@@ -42,7 +43,7 @@ def test_a_preferred_voter_leads_only_once_it_reaches_a_majority(cut):
 
 def test_a_slow_leader_passes_over_it():
     group = Voters(1, 1, 1, 1, 1)
-    group[1].core.report_delay(300)
+    group[1].report(LogLatency(300))
     assert group.wait(5, OUTWARD) == (3, 2)
 
 
@@ -51,7 +52,7 @@ def test_a_slow_leader_passes_over_it():
     "leave",
     [
         lambda core: core.transfer_leadership(reason=LeaderReason.STOPPING),
-        lambda core: core.log_stalled(True),
+        lambda core: core.report(LogWriteStalled(True)),
         lambda core: core.propose_change(removes(1)),
     ],
     ids=["stops", "stalls", "is removed"],
@@ -59,20 +60,20 @@ def test_a_slow_leader_passes_over_it():
 def test_a_leader_that_must_go_passes_over_it(leave, priorities):
     group = Voters(*priorities)
     group.wait(2, OUTWARD)
-    leave(group[1].core)
+    leave(group[1].raw)
     assert group.wait(1, OUTWARD) == (3, 2)
 
 
 def test_a_leader_that_stops_does_not_count_itself():
     group = Voters(1, 2, 1, 1, 1)
     group.wait(2, OUTWARD - {(2, 3)})
-    assert group[1].core.transfer_leadership(reason=LeaderReason.STOPPING) == 3
+    assert group[1].raw.transfer_leadership(reason=LeaderReason.STOPPING) == 3
 
 
 @pytest.mark.parametrize("age_ticks", range(ELECTION_TICKS))
 def test_a_new_leader_that_stops_follows_the_priorities(age_ticks):
     group = Voters(1, 0, 0, 1, 1, age_ticks=age_ticks)
-    assert group[1].core.transfer_leadership(reason=LeaderReason.STOPPING) == 4
+    assert group[1].raw.transfer_leadership(reason=LeaderReason.STOPPING) == 4
 
 
 def test_probes_do_not_keep_a_new_leader_of_priority_0_in_office():
@@ -86,7 +87,7 @@ def test_a_member_that_returns_is_not_preferred_for_its_old_report(back_ticks):
     group.wait(3)
     group.heal()
     group.tick(back_ticks)
-    assert group[1].core.transfer_leadership(reason=LeaderReason.STOPPING) == 3
+    assert group[1].raw.transfer_leadership(reason=LeaderReason.STOPPING) == 3
 
 
 def test_a_member_that_lags_is_not_preferred_for_its_links():
@@ -100,7 +101,7 @@ def test_a_member_that_lags_is_not_preferred_for_its_links():
         for node in group.nodes.values():
             node.give_tick()
         group.run(arrives)
-    assert group[1].core.transfer_leadership(reason=LeaderReason.STOPPING) == 3
+    assert group[1].raw.transfer_leadership(reason=LeaderReason.STOPPING) == 3
 
 
 def test_three_voters_send_no_probes():

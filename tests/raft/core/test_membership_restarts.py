@@ -34,7 +34,7 @@ def has_left(node: Node) -> bool:
 def until(group: Group, phase: int) -> None:
     """Let the change at leader 1 reach this phase."""
     leader = group[1]
-    leader.core.propose_change(CHANGE)
+    leader.raw.propose_change(CHANGE)
     group.collect()
     reached: dict[int, Callable[[], bool]] = {
         2: lambda: True,
@@ -166,7 +166,7 @@ def test_a_snapshot_contains_the_configuration_at_its_index(crashes: bool) -> No
     group.run()
     leader.compact(leader.core.applied_index)
     learner = effective(leader)
-    leader.core.propose_change(MembershipChange(voters=ids(4), is_strict=False))
+    leader.raw.propose_change(MembershipChange(voters=ids(4), is_strict=False))
     leader.settle()
     assert effective(leader).is_joint
     index = group.send_snapshot(1, 3)

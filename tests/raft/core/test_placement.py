@@ -9,6 +9,7 @@ import pytest
 from raft.core import placement
 from raft.core.messages import AppendEntries, HeartbeatReply, TimeoutNow
 from raft.core.placement import PRIORITY_LABEL, LeaderReason
+from raft.core.ready import LogLatency
 from tests.raft.core.helpers.group import Group
 from tests.raft.core.helpers.node import ELECTION_TICKS, voters
 
@@ -34,7 +35,7 @@ def wait(group: Group, election_timeouts: float) -> int:
 
 def set_delays(group: Group, *delays_ms: int) -> None:
     for node, delay_ms in zip(group.nodes.values(), delays_ms, strict=True):
-        node.core.report_delay(delay_ms)
+        node.report(LogLatency(delay_ms))
 
 
 def reasons(group: Group) -> set[LeaderReason]:
@@ -96,7 +97,7 @@ def test_priority_0_is_elected_if_it_alone_has_the_log_and_then_hands_over() -> 
 
 def test_priorities_wait_after_an_operator_has_moved_the_leader() -> None:
     group = group_of(2, 1, 1)
-    group[1].core.transfer_leadership(2)
+    group[1].raw.transfer_leadership(2)
     assert wait(group, placement.OPERATOR_HOLD - 1) == 2 and reasons(group) == {LeaderReason.REQUESTED}
     assert wait(group, 2) == 1
 
@@ -104,7 +105,7 @@ def test_priorities_wait_after_an_operator_has_moved_the_leader() -> None:
 def test_a_leader_that_stops_chooses_by_priority() -> None:
     group = group_of(3, 1, 2, 0, 1)
     wait(group, 1)
-    assert group[1].core.transfer_leadership(reason=LeaderReason.STOPPING) == 3
+    assert group[1].raw.transfer_leadership(reason=LeaderReason.STOPPING) == 3
     assert wait(group, 1) == 3 and reasons(group) == {LeaderReason.STOPPING}
 
 

@@ -94,7 +94,7 @@ def test_entries_that_wait_for_the_leaders_own_disk_are_bounded() -> None:
     def propose_until_refused() -> None:
         for _ in range(1000):
             core.propose([b"x" * 1000])
-            while core.has_ready():
+            while node.has_ready:
                 node.take_ready()  # the log writer is busy
             for peer in (2, 3):
                 core.step(AppendEntriesReply(peer, 1, core.term, rejected=False, match_index=core.last_index))

@@ -19,7 +19,7 @@ from raft.core.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
-from raft.core.ready import Role
+from raft.core.ready import HoldVotes, MessagesLost, Role
 from raft.core.types import NO_NODE, EntryKind, HardState, SnapshotMeta
 from tests.raft.core.helpers.group import Group, adds, adds_learners, removes
 from tests.raft.core.helpers.node import ELECTION_TICKS, MemoryLog, Node, terms_log, voters
@@ -131,7 +131,7 @@ def test_it_does_not_count_as_heard_for_a_membership_change():
     group.tick(1, only=[1])
     # The leader and member 3 would be no majority, since 3 does not count.
     with pytest.raises(ChangeRefused) as caught:
-        group[1].core.propose_change(removes(2))
+        group[1].raw.propose_change(removes(2))
     assert caught.value.refusal is ChangeRefusal.QUORUM_AT_RISK
 
 
@@ -220,7 +220,7 @@ def test_acknowledgements_count_only_when_the_end_is_durable():
         if message.to != 3:
             network += group[message.to].settle()
             continue
-        while node.core.has_ready():
+        while node.raw.has_ready():
             network += node.take_ready().messages
         while node.writes and not any(append.ends_recovery for append in node.writes):
             network += node.sync()
@@ -248,7 +248,7 @@ def test_a_late_goal_without_a_run_does_not_set_a_member_back():
     node = Node(1, voters(1, 2, 3), MemoryLog(terms_log(1, 1)), HardState(1, 0, 2))
     node.step(Heartbeat(2, 1, 1, 2))
     node.core.step(RecoveryGoal(2, 1, 1, 0, 1))
-    assert not node.core.has_ready()
+    assert not node.raw.has_ready()
 
 
 def test_a_window_of_late_refusals_is_not_taken_for_an_older_disk():
@@ -283,7 +283,7 @@ def test_a_late_message_of_a_finished_recovery_changes_nothing():
 
 def test_a_later_leader_sets_a_goal_of_its_own():
     group = group_with_loss()
-    group[1].core.transfer_leadership(2)
+    group[1].raw.transfer_leadership(2)
     group.run(without(3))
     assert group.leaders == [2] and group[3].core.is_recovering
     group.tick(3, only=[2])
@@ -294,7 +294,7 @@ def test_a_later_leader_sets_a_goal_of_its_own():
 def test_the_goal_is_appended_after_a_failed_transfer():
     group = group_with_loss()
     core = group[1].core
-    core.transfer_leadership(2)
+    group[1].raw.transfer_leadership(2)
     group.network.clear()
     group.cut(2)
     group.tick(1, only=[1])
@@ -312,7 +312,7 @@ def test_it_is_not_chosen_as_a_successor():
     group.tick(1, only=[1])
     core = group[1].core
     with pytest.raises(TransferFailed, match="recovering"):
-        core.transfer_leadership(3)
+        group[1].raw.transfer_leadership(3)
     assert core.transfers.best_successor(core.leadership) == 2
     two = group_with_loss(size=2)
     two.tick(1, only=[1])
@@ -328,7 +328,7 @@ def test_it_recovers_by_a_snapshot_once_that_is_installed():
     node.step(Heartbeat(1, 3, 1, 4), RecoveryGoal(1, 3, 1, run, 4))
     meta = SnapshotMeta(4, 1, voters(1, 2, 3))
     assert node.offer(meta, group[1].applied[:4])
-    while node.core.has_ready():
+    while node.raw.has_ready():
         node.take_ready()
     assert node.core.is_recovering and not any(append.ends_recovery for append in node.writes)
     node.settle()
@@ -410,7 +410,7 @@ def test_it_recovers_each_time_that_the_same_image_of_its_memory_is_restored():
         group[1].core.propose([b"a"])
         group.run()
         group.nodes[3] = deepcopy(image)
-        group[1].core.report_messages_lost(3)
+        group[1].report(MessagesLost(3))
         group.tick(5, only=[1])
         assert not group[3].core.is_recovering and group[3].disk.list == group[1].disk.list
 
@@ -427,17 +427,17 @@ def test_promises_that_were_not_sent_yet_are_dropped():
 
 def test_candidates_are_answered_when_held_votes_are_released():
     node = Node(1, voters(1, 2, 3))
-    node.core.hold_votes()
+    node.report(HoldVotes(True))
     assert node.step(PreVote(2, 1, 1, 0, 0), RequestVote(3, 1, 1, 0, 0)) == []
-    node.core.release_votes()
+    node.report(HoldVotes(False))
     assert set(node.settle()) == {PreVoteReply(1, 2, 1, False), RequestVoteReply(1, 3, 1, True)}
 
 
 def test_a_member_that_holds_its_votes_does_not_campaign():
     node = Node(1, voters(1, 2, 3))
-    node.core.hold_votes()
+    node.report(HoldVotes(True))
     assert node.tick(5 * ELECTION_TICKS) == []
-    node.core.release_votes()
+    node.report(HoldVotes(False))
     assert node.tick(2 * ELECTION_TICKS)
 
 
@@ -447,7 +447,7 @@ def test_a_leader_notices_that_a_member_has_less_than_it_acknowledged():
     victim = group[3]
     victim.recovering = False
     victim.restart()
-    group[1].core.report_messages_lost(3)
+    group[1].report(MessagesLost(3))
     victim.core.step(RecoveryGoal(1, 3, 1, 0, victim.core.last_index))
     assert not victim.core.is_recovering, "it has everything that it acknowledged"
     group.tick(3)

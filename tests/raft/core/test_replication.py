@@ -17,6 +17,7 @@ from raft.core.messages import (
     Propose,
     RequestVoteReply,
 )
+from raft.core.ready import MessagesLost
 from raft.core.types import (
     ENTRY_OVERHEAD_BYTES,
     LogIndex,
@@ -41,7 +42,7 @@ def test_an_acknowledgement_in_our_own_name_commits_nothing() -> None:
     """If a peer sent a message in our name, it would count as our own disk's acknowledgement."""
     node = leader()
     node.core.propose([b"a"])
-    sent = node.core.ready()
+    sent = node.raw.ready()
     assert sent.append is not None
     node.core.step(AppendEntriesReply(1, 1, 1, rejected=False, match_index=2))
     node.core.step(AppendEntriesReply(2, 1, 1, rejected=False, match_index=2))
@@ -96,7 +97,7 @@ def test_a_ready_has_one_append_per_member_however_far_behind() -> None:
     node.core.step(AppendEntriesReply(2, 1, node.core.term, rejected=False, match_index=1))
     sent: list[LogIndex] = []
     appends_sent = 0
-    while node.core.has_ready():
+    while node.raw.has_ready():
         appends = [m for m in of_kind(AppendEntries, node.take_ready().messages) if m.to == 2]
         assert len(appends) <= 1
         appends_sent += len(appends)
@@ -216,10 +217,10 @@ def test_a_large_probe_is_not_repeated_while_it_may_be_on_its_way(size: int, rep
     node = leader()
     node.core.step(AppendEntriesReply(2, 1, 1, rejected=False, match_index=1))
     node.core.propose([bytes(size)])
-    node.core.ready()
-    node.core.report_messages_lost(2)
-    (probe,) = [each for each in node.core.ready().messages if each.to == 2]
+    node.raw.ready()
+    node.report(MessagesLost(2))
+    (probe,) = [each for each in node.raw.ready().messages if each.to == 2]
     assert probe.entries[-1].index == 2
     node.core.step(HeartbeatReply(2, 1, 1))
-    (again,) = [each for each in node.core.ready().messages if each.to == 2]
+    (again,) = [each for each in node.raw.ready().messages if each.to == 2]
     assert again.prev_index + len(again.entries) == repeated

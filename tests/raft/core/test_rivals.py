@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from raft.core.messages import Heartbeat, PreVote
-from raft.core.ready import Role
+from raft.core.ready import ConnectionRefused, Role
 from tests.raft.core.helpers.failover import TIMEOUT_MS, fail_over
 from tests.raft.core.helpers.node import ELECTION_TICKS, Node, voters
 
@@ -41,7 +41,7 @@ def test_a_member_postpones_its_campaign_once_for_each_loss_of_a_leader():
     node = Node(3, voters(1, 2, 3))
     for _ in range(2):
         node.step(Heartbeat(1, 3, 1, 0))
-        node.core.report_connection_refused(1)
+        node.report(ConnectionRefused(1))
         roles = []
         for _ in range(3 * ELECTION_TICKS):
             (reply,) = node.step(PreVote(2, 3, 2, last_index=0, last_term=0))

@@ -19,7 +19,7 @@ from tests.raft.core.helpers.one_node import leader, member
 
 def test_a_sound_core_passes() -> None:
     for node in (member(log=(1, 1, 2), commit=2), leader(log=(1, 1))):
-        node.core.ready()
+        node.raw.ready()
 
 
 def _fall_back(core: Raft) -> None:
@@ -68,12 +68,12 @@ def _hand_over_twice(core: Raft) -> None:
     ],
 )
 def test_broken_invariants_of_a_follower(spoil: Callable[[Raft], None], said: str) -> None:
-    core = member(log=(1, 1, 2), term=2, voted_for=2, commit=2).core
-    while core.has_ready():
-        core.ready()
-    spoil(core)
+    node = member(log=(1, 1, 2), term=2, voted_for=2, commit=2)
+    while node.has_ready:
+        node.take_ready()
+    spoil(node.core)
     with pytest.raises(InvariantViolation, match=said):
-        core.ready()
+        node.take_ready()
 
 
 def _match_beyond(core: Raft) -> None:
@@ -100,10 +100,10 @@ def _forget_the_vote(core: Raft) -> None:
     ],
 )
 def test_broken_invariants_of_a_leader(spoil: Callable[[Raft], None], said: str) -> None:
-    core = leader(log=(1, 1)).core
-    spoil(core)
+    node = leader(log=(1, 1))
+    spoil(node.core)
     with pytest.raises(InvariantViolation, match=said):
-        core.ready()
+        node.take_ready()
 
 
 def _forget_the_watch(node: Node) -> None:

@@ -12,7 +12,7 @@ import pytest
 from raft.core.errors import Compacted, InvariantViolation
 from raft.core.messages import AppendEntries, AppendEntriesReply, HeartbeatReply, RequestVoteReply
 from raft.core.progress import Flow
-from raft.core.ready import Role
+from raft.core.ready import MessagesLost, Role, SnapshotFinished, StateRestored
 from raft.core.types import HardState, LogIndex, Membership, SnapshotMeta, Term
 from tests.raft.core.helpers.group import Group, adds_learners, effective, ids
 from tests.raft.core.helpers.node import ELECTION_TICKS, FixedTimeout, MemoryLog, Node, terms_log, voters
@@ -69,7 +69,7 @@ def refusal(peer: int, reject_index: LogIndex, hint: LogIndex, term: Term = 2) -
 def wants(node: Node) -> list[int]:
     """Take Readys until there is nothing to do; return the members that need a snapshot."""
     wanted: list[int] = []
-    while node.core.has_ready():
+    while node.raw.has_ready():
         wanted += node.take_ready().snapshots_wanted
     return wanted
 
@@ -86,9 +86,9 @@ def test_a_follower_whose_next_entry_is_gone_is_sent_a_snapshot_once() -> None:
     node.core.propose([b"x"])
     node.core.step(HeartbeatReply(2, 1, 2))
     node.core.step(refusal(2, 20, 3))
-    node.core.report_messages_lost(2)
+    node.report(MessagesLost(2))
     sent = []
-    while node.core.has_ready():
+    while node.raw.has_ready():
         ready = node.take_ready()
         sent += ready.messages
         assert not ready.snapshots_wanted
@@ -107,7 +107,7 @@ def test_after_a_snapshot_the_follower_is_probed_and_continues_from_its_index() 
     node = compacted_leader(first_kept=11, length=20)
     node.core.step(refusal(2, 20, 3))
     assert wants(node) == [2]
-    node.core.snapshot_finished(2)
+    node.report(SnapshotFinished(2))
     # The leader does not know yet whether it succeeded, and probes for the follower's position.
     assert wants(node) == [2]
     sent = node.step(AppendEntriesReply(2, 1, 2, rejected=False, match_index=15))
@@ -121,7 +121,7 @@ def test_a_follower_is_probed_at_the_index_that_it_reported() -> None:
     node = compacted_leader(first_kept=11, length=20)
     node.core.step(refusal(2, 20, 3))
     assert wants(node) == [2]
-    node.core.snapshot_finished(2, 15)
+    node.report(SnapshotFinished(2, 15))
     ready = node.take_ready()
     assert [m.prev_index for m in of_kind(AppendEntries, list(ready.messages)) if m.to == 2] == [15]
     assert not ready.snapshots_wanted and not wants(node)
@@ -130,7 +130,7 @@ def test_a_follower_is_probed_at_the_index_that_it_reported() -> None:
     node.core.step(refusal(2, 15, 3))
     assert wants(node) == [2]
     # The leader never probes after the end of its log.
-    node.core.snapshot_finished(2, 500)
+    node.report(SnapshotFinished(2, 500))
     ready = node.take_ready()
     assert [m.prev_index for m in of_kind(AppendEntries, list(ready.messages)) if m.to == 2] == [21]
 
@@ -149,11 +149,11 @@ def test_an_answer_within_the_log_ends_the_wait_for_a_snapshot() -> None:
 def test_a_report_for_a_member_that_needs_no_snapshot_changes_nothing() -> None:
     node = leader()
     node.step(AppendEntriesReply(2, 1, node.core.term, rejected=False, match_index=node.core.last_index))
-    node.core.snapshot_finished(2)
-    node.core.snapshot_finished(9)
+    node.report(SnapshotFinished(2))
+    node.report(SnapshotFinished(9))
     assert flow(node, 2) is Flow.REPLICATE
-    assert not node.core.has_ready()
-    Node(1, MEMBERS).core.snapshot_finished(2)
+    assert not node.raw.has_ready()
+    Node(1, MEMBERS).report(SnapshotFinished(2))
 
 
 # The follower
@@ -165,7 +165,7 @@ def test_a_snapshot_replaces_a_log_that_ends_before_it() -> None:
     assert node.core.offer_snapshot(snapshot(10, 2))
     ready = node.take_ready()
     assert ready.append is not None and ready.append.snapshot == snapshot(10, 2)
-    assert ready.append.must_sync and ready.apply is None
+    assert ready.append.must_sync and not ready.apply
     # It is acknowledged only when it is durable.
     assert of_kind(AppendEntriesReply, ready.messages) == []
     assert the(AppendEntriesReply, list(node.sync())).match_index == 10
@@ -195,14 +195,14 @@ def test_a_snapshot_that_is_not_newer_than_the_commit_is_thrown_away() -> None:
     node.settle()
     for index in (1, 2, 3):
         assert not node.core.offer_snapshot(snapshot(index, 1))
-    assert not node.core.has_ready() and node.core.last_index == 3
+    assert not node.raw.has_ready() and node.core.last_index == 3
 
 
 def test_a_snapshot_of_what_was_compacted_here_is_thrown_away() -> None:
     node = Node(1, MEMBERS, disk=MemoryLog([], before=(5, 1)), hard_state=HardState(1, 0, 5))
     for index in (2, 4, 5):
         assert not node.core.offer_snapshot(snapshot(index, 1))
-    assert not node.core.has_ready()
+    assert not node.raw.has_ready()
 
 
 def test_a_log_that_holds_the_snapshots_end_is_kept_and_committed() -> None:
@@ -220,7 +220,7 @@ def test_entries_may_follow_a_snapshot_that_is_not_installed_yet() -> None:
     assert node.core.offer_snapshot(snapshot(10, 2))
     node.core.step(append(2, 1, 2, (10, 2), 2, 2, commit=12))
     ready = node.take_ready()
-    assert ready.append is not None and len(ready.append.entries) == 2 and ready.apply is None
+    assert ready.append is not None and len(ready.append.entries) == 2 and not ready.apply
     node.settle()
     assert [entry.index for entry in node.applied] == [11, 12]
 
@@ -245,7 +245,7 @@ def test_the_state_machine_finishes_its_entries_before_the_snapshot() -> None:
     assert node.core.offer_snapshot(snapshot(10, 2))
     node.take_ready()
     node.settle()
-    assert node.core.applied_index == 10 and not node.core.has_ready()
+    assert node.core.applied_index == 10 and not node.raw.has_ready()
 
 
 def test_a_candidate_may_be_overtaken_by_a_snapshot() -> None:
@@ -279,10 +279,10 @@ def test_a_leader_that_lacks_a_committed_older_entry_steps_down() -> None:
 def test_only_the_requested_snapshot_counts_as_installed() -> None:
     node = follower(1)
     with pytest.raises(InvariantViolation):
-        node.core.snapshot_installed(snapshot(10, 2))
+        node.core.log.restored(10)
     assert node.core.offer_snapshot(snapshot(10, 2))
     with pytest.raises(InvariantViolation):
-        node.core.snapshot_installed(snapshot(11, 2))
+        node.core.log.restored(11)
 
 
 def test_a_crash_before_the_write_leaves_the_old_log() -> None:
@@ -320,8 +320,8 @@ def stateless(applied: LogIndex = 0, commit: LogIndex = 0) -> Node:
 def test_without_a_state_a_member_acknowledges_and_hands_out_its_log() -> None:
     node = stateless(commit=15)
     ready = node.take_ready()
-    assert ready.apply is not None
-    assert ready.apply.entries[0].index == 11
+    assert ready.apply
+    assert ready.apply[0].index == 11
     assert node.core.applied_index == 0
     replies = node.step(append(2, 1, 2, (20, 1), 2, commit=20))
     assert the(AppendEntriesReply, replies).match_index == 21
@@ -332,30 +332,30 @@ def test_entries_in_a_restored_state_count_as_applied() -> None:
     in flight for ever, nothing more would be handed out."""
     node = stateless(commit=20)
     handed: list[LogIndex] = []
-    while node.core.has_ready():
+    while node.raw.has_ready():
         ready = node.take_ready()
-        if ready.apply is not None:
-            handed += [entry.index for entry in ready.apply.entries]
+        if ready.apply:
+            handed += [entry.index for entry in ready.apply]
     assert handed and handed[-1] < 20, "the limit of entries in flight was not reached"
     assert not node.core.offer_snapshot(snapshot(18, 1)), "the log has it"
-    node.core.state_restored(18)
+    node.report(StateRestored(18))
     assert node.core.applied_index == 18
     handed.clear()
-    while node.core.has_ready():
+    while node.raw.has_ready():
         ready = node.take_ready()
-        assert ready.apply is not None
-        handed += [entry.index for entry in ready.apply.entries]
+        assert ready.apply
+        handed += [entry.index for entry in ready.apply]
     assert handed == [19, 20]
-    node.core.apply_done(20)
+    node.raw.apply_done(20)
 
 
 def test_a_restored_state_must_be_committed_and_not_older() -> None:
     node = stateless(commit=15)
     with pytest.raises(InvariantViolation, match="was restored"):
-        node.core.state_restored(16)
-    node.core.state_restored(12)
+        node.report(StateRestored(16))
+    node.report(StateRestored(12))
     with pytest.raises(InvariantViolation, match="was restored"):
-        node.core.state_restored(11)
+        node.report(StateRestored(11))
 
 
 def test_a_candidates_votes_do_not_count_in_the_configuration_of_a_snapshot() -> None:
@@ -396,7 +396,7 @@ def test_a_snapshot_without_members_keeps_the_last_committed_configuration() -> 
     """It comes from an older release. An uncommitted configuration here may never have been in force."""
     group = Group(3, 1)
     leader = group.elect(2)
-    leader.core.propose_change(adds_learners(4))
+    leader.raw.propose_change(adds_learners(4))
     group.run(lambda message: message.to == 1)
     node = group[1]
     assert effective(node).learners == ids(4)

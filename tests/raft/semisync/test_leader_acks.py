@@ -74,6 +74,7 @@ class Table:
         self.counters = AckCounters()
         self.acks = LeaderAcks(
             self.core,
+            self.core.propose,
             limits=UnreplicatedLimits(
                 **{"entries_max": 1000, "bytes_max": 100_000, "ms_max": 2000, **limits}  # type: ignore[arg-type]
             ),

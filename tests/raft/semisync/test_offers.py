@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from raft.core.acks.policy import policy_index
 from raft.core.acks.types import AckPolicy, AckRequirement, AckStage, LabelRule, WaitPoint
 from raft.core.follower_commit import BACKLOG_BYTES_MAX
 from raft.core.messages import Acks, CommitOffer
 from raft.core.types import MembershipChange
-from raft.semisync.policy import policy_index
 from tests.raft.core.helpers.group import Group
 from tests.raft.core.helpers.node import Node
 

@@ -10,11 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.core.acks.types import AckRequirement, AckStage, LabelRule
-from raft.core.changes import unsatisfiable_reasons
-from raft.core.messages import MemberAcks
-from raft.core.types import Membership, NodeId
-from raft.semisync.policy import (
+from raft.core.acks.policy import (
     AckView,
     indexes,
     judge,
@@ -22,6 +18,10 @@ from raft.semisync.policy import (
     strengthened,
     unmet_rules,
 )
+from raft.core.acks.types import AckRequirement, AckStage, LabelRule
+from raft.core.changes import unsatisfiable_reasons
+from raft.core.messages import MemberAcks
+from raft.core.types import Membership, NodeId
 from tests.raft.core.helpers.ack_strategies import labelled_memberships, requirements, views
 from tests.raft.core.helpers.group import ids
 

@@ -4,11 +4,12 @@ from dataclasses import replace
 
 import pytest
 
+from raft.core.acks.policy import judge
 from raft.core.acks.types import AckPolicy, AckRequirement, LabelRule, OnTimeout, WaitPoint
 from raft.core.messages import LinkProbe
 from raft.core.placement import ACK_POLICY_HOLD, HOLD, PRIORITY_LABEL, LeaderReason
+from raft.core.ready import LogLatency
 from raft.core.types import MembershipChange
-from raft.semisync.policy import judge
 from tests.raft.core.helpers.group import Group
 from tests.raft.core.helpers.node import ELECTION_TICKS, voters
 
@@ -95,7 +96,7 @@ def test_a_preferred_voter_leads_again_only_after_the_heal(priority):
 def test_a_slow_leader_stays_if_it_alone_meets_the_policy():
     sites = Sites(1, 1, 0)
     for member, delay_ms in (1, 300), (2, 2), (3, 2):
-        sites[member].core.report_delay(delay_ms)
+        sites[member].report(LogLatency(delay_ms))
     assert sites.wait(HOLD, (2, 3)) == (1, 1)
 
 

@@ -6,12 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from raft.core.acks.policy import judge
 from raft.core.acks.types import AckPolicy, AckRequirement, AckStage, AckState, OnTimeout, WaitPoint
 from raft.core.config import Config
 from raft.core.errors import AcksMissing, ChangeRefusal, ChangeRefused, DropReason
 from raft.core.messages import AckInterest, Acks, AppendEntries, AppendEntriesReply, Applied, MemberAcks
+from raft.core.ready import AcksWanted
 from raft.core.types import EntryKind, Membership, MembershipChange
-from raft.semisync.policy import judge
 from tests.raft.core.helpers.group import LEAVE, Group, adds, effective, ids, removes
 from tests.raft.core.helpers.node import ELECTION_TICKS, Node
 
@@ -328,7 +329,7 @@ def test_a_new_leader_keeps_the_state_and_restarts_the_times() -> None:
     cluster.cut(3)
     write(cluster)
     until(cluster, AckState.DEGRADED, 20)
-    cluster[1].core.transfer_leadership(2)
+    cluster[1].raw.transfer_leadership(2)
     cluster.run()
     assert cluster.leaders == [2]
     assert state(cluster[2]) is AckState.DEGRADED
@@ -365,7 +366,7 @@ def test_only_committed_labels_count() -> None:
     cluster = group(None)
     cluster.cut(1)
     index = cluster[1].core.propose([b"x"]).first_index
-    cluster[1].core.propose_change(MembershipChange(labels=((2, (("zone", "dr"),)),)))
+    cluster[1].raw.propose_change(MembershipChange(labels=((2, (("zone", "dr"),)),)))
     cluster.run()
     assert effective(cluster[1]).labels and not cluster[1].tracker.view.membership.labels
     cluster.heal()
@@ -441,7 +442,7 @@ def test_a_state_change_does_not_wait_for_a_membership_change() -> None:
     until(cluster, AckState.DEGRADED, 20)
     assert effective(cluster[1]).is_joint
     with pytest.raises(ChangeRefused) as refused:
-        cluster[1].core.propose_change(removes(2))
+        cluster[1].raw.propose_change(removes(2))
     assert refused.value.refusal is ChangeRefusal.PENDING
     cluster.heal()
     cluster.change(1, LEAVE)
@@ -454,7 +455,7 @@ def test_nothing_is_appended_while_leadership_is_handed_over() -> None:
     cluster.cut(3)
     index = write(cluster)
     cluster.tick(TIMEOUT_TICKS - 1)
-    cluster[1].core.transfer_leadership(3)
+    cluster[1].raw.transfer_leadership(3)
     cluster.tick(3, only=[1])
     assert cluster[1].core.last_index == index
 
@@ -491,7 +492,7 @@ def test_no_messages_without_a_policy_and_without_questions() -> None:
 
 def test_members_get_acks_for_two_election_timeouts_after_they_asked() -> None:
     cluster = group(None)
-    cluster[2].tracker.want(applied=False)
+    cluster[2].report(AcksWanted(applied=False))
     cluster.run()
     index = write(cluster)
     cluster.tick()
@@ -508,16 +509,16 @@ def test_members_get_acks_for_two_election_timeouts_after_they_asked() -> None:
 def test_a_lost_report_request_is_retried() -> None:
     cluster = group(None)
     cluster.cut(2)
-    cluster[2].tracker.want(applied=False)
+    cluster[2].report(AcksWanted(applied=False))
     cluster.run()
     cluster.heal()
     cluster.tick(2)
-    cluster[2].tracker.want(applied=False)
+    cluster[2].report(AcksWanted(applied=False))
     cluster.run()
     assert cluster[2].tracker.view.members[1].persisted_index
     asked = [m for m in cluster.heard if isinstance(m, AckInterest)]
     for _ in range(5):
-        cluster[2].tracker.want(applied=False)
+        cluster[2].report(AcksWanted(applied=False))
     cluster.run()
     assert [m for m in cluster.heard if isinstance(m, AckInterest)] == asked, (
         "the leader is not asked again at each call"
@@ -528,7 +529,7 @@ def test_a_lost_report_request_is_retried() -> None:
 def test_members_report_applied_indexes_on_request(by_policy: bool) -> None:
     cluster = group(APPLIED if by_policy else None)
     if not by_policy:
-        cluster[2].tracker.want(applied=True)
+        cluster[2].report(AcksWanted(applied=True))
         cluster.run()
     index = write(cluster)
     cluster.tick()
@@ -545,7 +546,7 @@ def test_members_report_applied_indexes_on_request(by_policy: bool) -> None:
 
 def test_the_leader_asks_on_its_own_behalf() -> None:
     cluster = group(None)
-    cluster[1].tracker.want(applied=True)
+    cluster[1].report(AcksWanted(applied=True))
     cluster.run()
     index = write(cluster)
     assert cluster[1].views[-1].members[2] == MemberAcks(2, index, index, True)
@@ -556,7 +557,7 @@ def test_a_view_belongs_to_one_term_and_one_leader() -> None:
     write(cluster)
     cluster.tick()
     old = next(m for m in reversed(cluster.heard) if isinstance(m, Acks) and m.to == 3)
-    cluster[1].core.transfer_leadership(2)
+    cluster[1].raw.transfer_leadership(2)
     cluster.run()
     cluster.tick(2)
     view = cluster[3].tracker.view
@@ -678,7 +679,7 @@ def test_a_write_right_after_a_policy_change_is_not_forgotten(policy: AckPolicy)
 
 def test_a_write_between_two_changes_in_one_tick_is_not_forgotten() -> None:
     cluster = group(None)
-    cluster[1].tracker.want(applied=False)  # so the leader counts acknowledgements already
+    cluster[1].report(AcksWanted(applied=False))  # so the leader counts acknowledgements already
     cluster.tick(3)
     cluster.cut(3)
     cluster.change(1, MembershipChange(ack=DEGRADES))
@@ -743,7 +744,7 @@ def test_a_new_leader_does_not_take_unknown_for_unmet() -> None:
     until(cluster, AckState.DEGRADED, 60)
     cluster.heal()
     until(cluster, AckState.RECOVERING, 40)
-    cluster[1].core.transfer_leadership(2)
+    cluster[1].raw.transfer_leadership(2)
     cluster.run()
     assert cluster.leaders == [2]
     degrades = cluster[2].tracker.counts.degrades
@@ -792,7 +793,7 @@ def test_a_new_leader_degrades_for_the_writes_of_the_old_one() -> None:
     cluster = group(DEGRADES)
     cluster.cut(3)
     write(cluster)
-    cluster[1].core.transfer_leadership(2)
+    cluster[1].raw.transfer_leadership(2)
     cluster.run()
     assert cluster.leaders == [2]
     assert until(cluster, AckState.DEGRADED, 2 * TIMEOUT_TICKS) >= TIMEOUT_TICKS

@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raft.common.deadlines import Deadlines
+from raft.core.acks.policy import AckView, judge
 from raft.core.acks.types import (
     AckPolicy,
     AckRequirement,
@@ -26,7 +27,6 @@ from raft.core.acks.types import (
 from raft.core.messages import MemberAcks
 from raft.core.types import NO_NODE, Membership, NodeId
 from raft.runtime.state_machine import Command
-from raft.semisync.policy import AckView, judge
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.semisync.verdict import Verdict, rule
 from raft.semisync.waits import AckWaits

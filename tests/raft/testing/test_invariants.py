@@ -8,11 +8,11 @@ from dataclasses import replace
 
 import pytest
 
+from raft.core.acks.policy import AckView
 from raft.core.acks.types import AckPolicy, AckRequirement, AckSettings, AckState, WaitPoint
 from raft.core.messages import AppendEntriesReply, MemberAcks, RequestVoteReply
 from raft.core.ready import MembershipView, StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, LogIndex, SnapshotMeta
-from raft.semisync.policy import AckView
 from raft.testing.checkers.cluster import Cluster
 from raft.testing.checkers.invariants import INVARIANTS, Violation
 from tests.raft.testing.histories import (

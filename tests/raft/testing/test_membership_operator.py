@@ -123,7 +123,7 @@ class _KeepsQuiet(Raft):
 
     def _reconfigure(self) -> None:
         super()._reconfigure()
-        self._view_changed = False
+        self.has_new_membership = False
 
 
 def test_a_configuration_that_the_core_does_not_report_is_a_finding() -> None:

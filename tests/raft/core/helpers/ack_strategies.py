@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
+from raft.core.acks.policy import AckView
 from raft.core.acks.types import (
     AckPolicy,
     AckRequirement,
@@ -14,7 +15,6 @@ from raft.core.acks.types import (
 )
 from raft.core.messages import MemberAcks
 from raft.core.types import Labels, Membership
-from raft.semisync.policy import AckView
 
 NAMES = st.sampled_from(["zone", "rack", "a-b_c.d"])
 VALUES = st.sampled_from(["a", "b", "dr"])

@@ -68,7 +68,7 @@ def fail_over(logs, delays_ms, seed, *, is_killed, restarts=False, priorities=()
             core.tick()
             schedule(now_ms + TICK_MS, i, event)
         elif event == "refused":
-            core.report_connection_refused(1)
+            core.connection_refused(1)
         else:
             core.step(event)
         for message in nodes[i].settle():

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from raft.core.messages import Message
+from raft.core.ready import SnapshotFinished
 from raft.core.types import LogIndex, Membership, MembershipChange, NodeId
 from tests.raft.core.helpers.node import ELECTION_TICKS, FixedTimeout, Node, voters
 
@@ -79,7 +80,7 @@ class Group:
         meta = self[sender].snapshot()
         self[to].offer(meta, self[sender].applied)
         self.network += self[to].settle()
-        self[sender].core.snapshot_finished(to, meta.index)
+        self[sender].report(SnapshotFinished(to, meta.index))
         self.network += self[sender].settle()
         return meta.index
 
@@ -129,7 +130,7 @@ class Group:
 
     def change(self, node_id: NodeId, change: MembershipChange) -> LogIndex:
         """Propose a change at the leader `node_id`, and complete it."""
-        index = self.nodes[node_id].core.propose_change(change).first_index
+        index = self.nodes[node_id].raw.propose_change(change).first_index
         self.run()
         return index
 

@@ -13,18 +13,18 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from raft.core import membership_codec
+from raft.core.acks.policy import AckView
 from raft.core.config import Config
 from raft.core.errors import Compacted, Unavailable
 from raft.core.messages import Message
-from raft.core.raft import Raft
 from raft.core.ready import (
     ChangeAnswer,
     DroppedProposal,
     ReadState,
     Ready,
+    Report,
     Role,
     StorageAppend,
-    StorageApply,
 )
 from raft.core.types import (
     Entry,
@@ -37,8 +37,7 @@ from raft.core.types import (
     Term,
     entry_bytes,
 )
-from raft.semisync.policy import AckView
-from raft.semisync.tracker import AckTracker
+from raft.testing.planted_bug import NO_BUG, PlantedBug
 
 ELECTION_TICKS = 10
 
@@ -141,7 +140,8 @@ def voters(*ids: NodeId) -> Membership:
 
 @dataclass
 class Node:
-    """A core, its disk, its two queues, and what it handed out."""
+    """A core, its disk, its two queues, and what it handed out. `raw` is the core's interface, and `core` and
+    `tracker` are its parts, which tests look into."""
 
     node_id: NodeId
     membership: Membership
@@ -150,7 +150,7 @@ class Node:
     options: Mapping[str, int] = field(default_factory=dict)
     random: random.Random = field(default_factory=FixedTimeout)
     run: int = 1
-    core_class: type[Raft] = Raft
+    bug: PlantedBug = NO_BUG
     state_index: LogIndex | None = None
     """Index of the state machine at the start. None: where the log begins."""
     recovering: bool = False
@@ -166,7 +166,7 @@ class Node:
         begin = self.disk.before_index if self.state_index is None else self.state_index
         options = {"election_timeout_ticks": ELECTION_TICKS, "heartbeat_ticks": 1, **self.options}
         self.config = Config(node_id=self.node_id, run_id=self.node_id * 100 + self.run, **options)  # type: ignore[arg-type]
-        self.core = self.core_class(
+        self.core = self.bug.raft(
             self.config,
             log=self.disk,
             hard_state=self.hard_state,
@@ -175,9 +175,10 @@ class Node:
             random=self.random,
             is_recovering=self.recovering,
         )
-        self.tracker = AckTracker(self.core)
+        self.raw = self.bug.raw_node(self.core, self.bug.tracker)
+        self.tracker = self.raw.acks
         self.writes: deque[StorageAppend] = deque()
-        self.applies: deque[StorageApply] = deque()
+        self.applies: deque[Sequence[Entry]] = deque()
         self.reads: list[ReadState] = []
         self.dropped: list[DroppedProposal] = []
         self.changes: list[ChangeAnswer] = []
@@ -190,21 +191,22 @@ class Node:
 
     @property
     def has_ready(self) -> bool:
-        return self.core.has_ready() or self.tracker.has_work
+        assert not (self.core.is_steady and self.raw._has_rare_output()), "is_steady was not cleared"
+        return self.raw.has_ready()
 
     def take_ready(self) -> Ready:
         """Take a Ready and queue its parts. The caller sends `messages`."""
-        ready = self.core.ready()
+        ready = self.raw.ready()
         if ready.append is not None:
             self.writes.append(ready.append)
-        if ready.apply is not None:
+        if ready.apply:
             self.applies.append(ready.apply)
         self.reads += ready.reads
         self.dropped += ready.dropped
         self.changes += ready.changes
         self.snapshots_wanted += ready.snapshots_wanted
-        if (view := self.tracker.on_ready(ready)) is not None:
-            self.views.append(view)
+        if ready.acks is not None:
+            self.views.append(ready.acks)
         return ready
 
     def _write(self, append: StorageAppend) -> None:
@@ -224,20 +226,16 @@ class Node:
                 self.apply()
         append = self.writes.popleft()
         self._write(append)
-        if append.snapshot is not None:
-            self.core.snapshot_installed(append.snapshot)
-        self.core.append_done(append.done)
-        self.tracker.append_done()
+        self.raw.append_done(append)
         return append.replies
 
     def apply(self) -> Sequence[Entry]:
         """Complete the state machine's next batch."""
-        entries = self.applies.popleft().entries
+        entries = self.applies.popleft()
         for entry in entries:
             assert entry.index == (self.applied[-1].index if self.applied else self.disk.before_index) + 1
             self.applied.append(entry)
-        self.core.apply_done(entries[-1].index)
-        self.tracker.apply_done()
+        self.raw.apply_done(entries[-1].index)
         return entries
 
     def compact(self, index: LogIndex) -> None:
@@ -252,7 +250,7 @@ class Node:
 
     def offer(self, meta: SnapshotMeta, state: Sequence[Entry] = ()) -> bool:
         """Offer a received snapshot that has applied the entries `state`."""
-        is_wanted = self.core.offer_snapshot(meta)
+        is_wanted = self.raw.offer_snapshot(meta)
         if is_wanted:
             self.states[meta.index] = list(state)
         return is_wanted
@@ -295,13 +293,14 @@ class Node:
         raise AssertionError("the core is never done: a busy loop")
 
     def give(self, message: Message) -> None:
-        """Step the core and its tracker, without taking a Ready."""
-        self.core.step(message)
-        self.tracker.on_message(message)
+        """Step the core, without taking a Ready."""
+        self.raw.step(message)
 
     def give_tick(self) -> None:
-        self.core.tick()
-        self.tracker.on_tick()
+        self.raw.tick()
+
+    def report(self, event: Report) -> None:
+        self.raw.report(event)
 
     def step(self, *messages: Message) -> list[Message]:
         """Take in `messages`, then settle."""

@@ -13,12 +13,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from raft.core import messages as m
+from raft.core.acks.policy import AckView
 from raft.core.acks.types import AckPolicy, AckStage
 from raft.core.errors import ChangeRefusal
 from raft.core.membership_codec import decode_membership
 from raft.core.ready import MembershipView, Ready
 from raft.core.types import Entry, EntryKind, HardState, Membership, MembershipChange, NodeId
-from raft.semisync.policy import AckView
 
 _LIST_MAX = 6
 
@@ -191,8 +191,8 @@ def show_ready(ready: Ready, views: Iterable[AckView]) -> Iterable[str]:
         yield "write " + ", ".join(parts)
         for reply in ready.append.replies:
             yield f"  held {show_message(reply)}"
-    if ready.apply is not None:
-        yield f"apply {show_entries(ready.apply.entries)}"
+    if ready.apply:
+        yield f"apply {show_entries(ready.apply)}"
     for position, index in ready.reads:
         yield f"reads up to {position} at index {index}"
     for request_id, reason in ready.dropped:

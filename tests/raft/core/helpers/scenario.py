@@ -45,6 +45,7 @@ from raft.core.acks.types import AckPolicy, AckRequirement, OnTimeout, WaitPoint
 from raft.core.config import Config
 from raft.core.errors import RaftError
 from raft.core.messages import Message
+from raft.core.ready import ConnectionRefused, LogWriteStalled, MessagesLost, SnapshotFinished
 from raft.core.types import HardState, Membership, MembershipChange, NodeId
 from tests.raft.core.helpers.node import FixedTimeout, MemoryLog, Node, terms_log
 from tests.raft.core.helpers.notation import show_entries, show_entry, show_message, show_ready, show_view
@@ -263,7 +264,7 @@ class Scenario:
 
     def _change(self, node: Node, change: MembershipChange) -> None:
         try:
-            term, index, request_id = node.core.propose_change(change)
+            term, index, request_id = node.raw.propose_change(change)
         except RaftError as error:
             self._say(f"{type(error).__name__}: {error}")
         else:
@@ -273,7 +274,7 @@ class Scenario:
 
     def do_transfer(self, words: list[str]) -> None:
         try:
-            target = self._live(words[0]).core.transfer_leadership(*map(int, words[1:]))
+            target = self._live(words[0]).raw.transfer_leadership(*map(int, words[1:]))
         except RaftError as error:
             self._say(f"{type(error).__name__}: {error}")
         else:
@@ -291,19 +292,19 @@ class Scenario:
         self._say(
             f"{to.node_id} {'takes' if is_wanted else 'does not want'} a snapshot at {meta.index}@{meta.term}"
         )
-        sender.core.snapshot_finished(to.node_id, meta.index)
+        sender.report(SnapshotFinished(to.node_id, meta.index))
 
     def do_read(self, words: list[str]) -> None:
         self._say(f"read {self._live(words[0]).core.read_index()} of node {words[0]}")
 
     def do_unreachable(self, words: list[str]) -> None:
-        self._live(words[0]).core.report_messages_lost(int(words[1]))
+        self._live(words[0]).report(MessagesLost(int(words[1])))
 
     def do_refused(self, words: list[str]) -> None:
-        self._live(words[0]).core.report_connection_refused(int(words[1]))
+        self._live(words[0]).report(ConnectionRefused(int(words[1])))
 
     def do_stalled(self, words: list[str]) -> None:
-        self._live(words[0]).core.log_stalled("over" not in words)
+        self._live(words[0]).report(LogWriteStalled("over" not in words))
 
     # Effects
 
@@ -319,7 +320,7 @@ class Scenario:
             self._say(f"  {line}")
         for message in ready.messages:
             self._send(message)
-        assert not node.has_ready or ready.apply is not None, "a second Ready with nothing new"
+        assert not node.has_ready or ready.apply, "a second Ready with nothing new"
 
     def do_sync(self, words: list[str]) -> None:
         node = self._live(words[0])

@@ -276,7 +276,7 @@ def test_10_2_1_followers_may_commit_before_the_leaders_own_disk() -> None:
         node.core.step(AppendEntriesReply(peer, 1, 1, rejected=False, match_index=2))
     assert node.core.commit_index == 2
     ready = node.take_ready()
-    assert ready.apply is None
+    assert not ready.apply
     node.settle()
     assert node.applied[-1].index == 2
 

@@ -14,6 +14,7 @@ from raft.core.membership_codec import encode_membership
 from raft.core.messages import AppendEntries, Heartbeat, RequestVote, RequestVoteReply, TimeoutNow
 from raft.core.ready import Role
 from raft.core.types import Entry, EntryKind, Membership, MembershipChange
+from raft.testing.planted_bug import PlantedBug
 from raft.testing.planted_bugs.membership import ChangesOneServerAtOnce
 from tests.raft.core.helpers.group import (
     LEAVE,
@@ -32,7 +33,7 @@ from tests.raft.core.helpers.one_node import accept, asks_vote, heartbeat, leade
 def refusal_of(node: Node, change: MembershipChange) -> ChangeRefusal:
     last = node.core.last_index
     with pytest.raises(ChangeRefused) as refused:
-        node.core.propose_change(change)
+        node.raw.propose_change(change)
     assert node.core.last_index == last, "refused, but appended"
     return refused.value.refusal
 
@@ -59,7 +60,7 @@ def test_4_1_a_leader_uses_a_configuration_as_soon_as_it_has_appended_it() -> No
     """4.1: "a server always uses the latest configuration in its log, regardless of whether the entry is
     committed"."""
     node = leader_in(voters(1, 2, 3))
-    node.core.propose_change(REPLACES_2_AND_3)
+    node.raw.propose_change(REPLACES_2_AND_3)
     assert effective(node) == JOINT
     assert node.core.membership.committed == voters(1, 2, 3)
     sent = node.settle()
@@ -111,7 +112,7 @@ def test_4_1_a_member_that_was_rolled_back_out_of_the_cluster_does_not_campaign(
 def test_4_1_a_leader_takes_one_change_at_a_time() -> None:
     """4.1: "another change may not begin until" the one before is committed. Here: until it has ended."""
     node = leader_in(voters(1, 2, 3))
-    node.core.propose_change(REPLACES_2_AND_3)
+    node.raw.propose_change(REPLACES_2_AND_3)
     assert refusal_of(node, adds(6)) is ChangeRefusal.PENDING
     assert refusal_of(node, LEAVE) is ChangeRefusal.PENDING
     for peer in (2, 4):
@@ -119,7 +120,7 @@ def test_4_1_a_leader_takes_one_change_at_a_time() -> None:
     assert effective(node) == Membership(ids(1, 4, 5), removed=(2, 3))
     assert refusal_of(node, adds(6)) is ChangeRefusal.PENDING
     accept(node, 4, 3)
-    node.core.propose_change(adds(6, is_strict=False))
+    node.raw.propose_change(adds(6, is_strict=False))
 
 
 def test_4_1_errata_no_change_before_an_entry_of_the_leaders_own_term_is_committed() -> None:
@@ -132,7 +133,7 @@ def test_4_1_errata_no_change_before_an_entry_of_the_leaders_own_term_is_committ
     assert node.leads
     assert refusal_of(node, adds_learners(4)) is ChangeRefusal.NOT_READY
     accept(node, 2, 1)
-    node.core.propose_change(adds_learners(4))
+    node.raw.propose_change(adds_learners(4))
 
 
 def test_4_1_errata_two_changes_of_two_terms_cannot_both_decide() -> None:
@@ -142,7 +143,7 @@ def test_4_1_errata_two_changes_of_two_terms_cannot_both_decide() -> None:
     group = Group(4, 1)
     group.elect(1)
     group.cut(2, 3, 4)
-    group[1].core.propose_change(adds(5, is_strict=False))
+    group[1].raw.propose_change(adds(5, is_strict=False))
     group.run()
     assert effective(group[5]).is_joint
     group.heal()
@@ -170,17 +171,17 @@ def test_4_1_errata_two_changes_of_two_terms_cannot_both_decide() -> None:
 
 def test_4_1_errata_single_step_changes_lose_a_committed_entry() -> None:
     """This proves that the test before would notice the fault."""
-    group = Group(4, 1, node=partial(Node, core_class=ChangesOneServerAtOnce))
+    group = Group(4, 1, node=partial(Node, bug=PlantedBug("one", ChangesOneServerAtOnce)))
     group.elect(1)
     group.cut(2, 3, 4)
-    group[1].core.propose_change(adds(5))
+    group[1].raw.propose_change(adds(5))
     group.run()
     assert effective(group[5]).voters == ids(1, 2, 3, 4, 5)
     group.heal()
     group.cut(1, 5)
     group.campaign(2, lambda message: not isinstance(message, AppendEntries))
     group.cut(4)
-    group[2].core.propose_change(removes(1))
+    group[2].raw.propose_change(removes(1))
     group.tick(3)
     lost = group[2].core.commit_index
     assert group[2].core.membership.committed.voters == ids(2, 3, 4)
@@ -233,7 +234,7 @@ def test_4_2_1_a_learner_does_not_campaign_but_votes() -> None:
 
 
 def learner_of(node: Node) -> None:
-    node.core.propose_change(adds_learners(4))
+    node.raw.propose_change(adds_learners(4))
     accept(node, 2, node.core.last_index)
 
 
@@ -255,7 +256,7 @@ def test_4_2_1_a_learner_is_promoted_after_a_round_shorter_than_an_election_time
     assert refusal_of(node, adds(4)) is ChangeRefusal.LEARNER_BEHIND
     node.tick(ELECTION_TICKS - 1)
     accept(node, 4, 10)
-    node.core.propose_change(adds(4))
+    node.raw.propose_change(adds(4))
     assert effective(node).voters == ids(1, 2, 3, 4)
 
 
@@ -276,7 +277,7 @@ def test_4_2_1_a_learner_that_falls_behind_again_is_not_promoted() -> None:
     # It is running, and one round was quick, but the present one takes too long.
     assert refusal_of(node, adds(4)) is ChangeRefusal.LEARNER_BEHIND
     accept(node, 4, 4)
-    node.core.propose_change(adds(4))
+    node.raw.propose_change(adds(4))
 
 
 def test_4_2_1_a_learner_that_is_silent_is_not_promoted() -> None:
@@ -289,7 +290,7 @@ def test_4_2_1_a_learner_that_is_silent_is_not_promoted() -> None:
         node.tick(ELECTION_TICKS)
     assert refusal_of(node, adds(4)) is ChangeRefusal.LEARNER_BEHIND
     accept(node, 4, 2)
-    node.core.propose_change(adds(4))
+    node.raw.propose_change(adds(4))
 
 
 # 4.2.2 Removing the current leader
@@ -298,7 +299,7 @@ def test_4_2_1_a_learner_that_is_silent_is_not_promoted() -> None:
 def retiring(group: Group) -> Node:
     """Node 1 leads, and has appended a configuration in which it is no voter. No other node has it yet."""
     leader = group.elect(1)
-    leader.core.propose_change(removes(1))
+    leader.raw.propose_change(removes(1))
     group.run(lambda message: message.to == 1 or 1 in effective(leader).members)
     assert effective(leader).voters == ids(2, 3)
     return leader
@@ -323,7 +324,7 @@ def test_4_2_2_a_removed_leader_hands_over_when_its_removal_is_committed() -> No
     """4.2.2: "the leader ... steps down"; 3.10: at once, by a transfer, rather than after a timeout."""
     group = Group(3)
     leader = group.elect(1)
-    leader.core.propose_change(removes(1))
+    leader.raw.propose_change(removes(1))
     group.run()
     assert group.leaders == [2]
     assert leader.core.role is Role.FOLLOWER
@@ -427,14 +428,14 @@ def test_4_2_3_a_server_that_was_removed_and_does_not_know_it_disturbs_nobody(pr
 def test_4_3_in_a_joint_configuration_commits_need_both_majorities() -> None:
     """4.3: "agreement (for elections and entry commitment) requires majorities from *both*"."""
     node = leader_in(voters(1, 2, 3))
-    node.core.propose_change(REPLACES_2_AND_3)
+    node.raw.propose_change(REPLACES_2_AND_3)
     accept(node, 2, 2)
     accept(node, 3, 2)
     assert node.core.commit_index == 1
     accept(node, 5, 2)
     assert node.core.commit_index == 2
     node = leader_in(voters(1, 2, 3))
-    node.core.propose_change(REPLACES_2_AND_3)
+    node.raw.propose_change(REPLACES_2_AND_3)
     accept(node, 4, 2)
     accept(node, 5, 2)
     assert node.core.commit_index == 1
@@ -465,7 +466,7 @@ def test_4_3_in_a_joint_configuration_one_half_can_refuse() -> None:
 
 def test_4_3_in_a_joint_configuration_reads_and_the_quorum_check_need_both_majorities() -> None:
     node = leader_in(voters(1, 2, 3), check_quorum=1)
-    node.core.propose_change(REPLACES_2_AND_3)
+    node.raw.propose_change(REPLACES_2_AND_3)
     node.settle()
     # New members count as active until the second check.
     for rounds in range(2):
@@ -493,7 +494,7 @@ def test_4_3_a_server_of_either_half_can_lead() -> None:
 
 def test_4_3_the_leave_is_appended_when_the_joint_configuration_is_committed() -> None:
     node = leader_in(voters(1, 2, 3))
-    node.core.propose_change(REPLACES_2_AND_3)
+    node.raw.propose_change(REPLACES_2_AND_3)
     accept(node, 2, 2)
     assert [index for index, _ in configurations(node)] == [2]
     accept(node, 4, 2)
@@ -507,7 +508,7 @@ def test_4_3_the_leave_is_appended_when_the_joint_configuration_is_committed() -
 
 def test_4_3_an_explicit_leave_is_awaited() -> None:
     node = leader_in(voters(1, 2, 3))
-    node.core.propose_change(MembershipChange(voters=ids(4), is_strict=False, auto_leave=False))
+    node.raw.propose_change(MembershipChange(voters=ids(4), is_strict=False, auto_leave=False))
     assert refusal_of(node, LEAVE) is ChangeRefusal.PENDING
     for peer in (2, 3, 4):
         accept(node, peer, 2)
@@ -516,7 +517,7 @@ def test_4_3_an_explicit_leave_is_awaited() -> None:
         accept(node, peer, 3)
     assert effective(node).is_joint
     assert refusal_of(node, adds(5)) is ChangeRefusal.PENDING
-    node.core.propose_change(LEAVE)
+    node.raw.propose_change(LEAVE)
     assert refusal_of(node, LEAVE) is ChangeRefusal.PENDING
     for peer in (2, 3, 4):
         accept(node, peer, 4)
@@ -529,7 +530,7 @@ def test_4_3_a_voter_that_is_demoted_is_an_outgoing_voter_and_then_a_learner() -
     node = leader_in(voters(1, 2, 3))
     for peer in (2, 3):
         accept(node, peer, 1)
-    node.core.propose_change(adds_learners(3))
+    node.raw.propose_change(adds_learners(3))
     assert (effective(node).learners, effective(node).learners_next) == (ids(), ids(3))
     accept(node, 2, 2)
     assert effective(node) == Membership(ids(1, 2), learners=ids(3))
@@ -538,7 +539,7 @@ def test_4_3_a_voter_that_is_demoted_is_an_outgoing_voter_and_then_a_learner() -
 def test_4_3_learners_and_details_change_without_a_joint_configuration() -> None:
     """They affect no quorum."""
     node = leader_in(voters(1, 2, 3))
-    node.core.propose_change(MembershipChange(learners=ids(4), details=((4, b"d"),)))
+    node.raw.propose_change(MembershipChange(learners=ids(4), details=((4, b"d"),)))
     assert effective(node) == Membership(ids(1, 2, 3), learners=ids(4), details=((4, b"d"),))
     accept(node, 2, 2)
     assert node.core.membership.committed == effective(node)

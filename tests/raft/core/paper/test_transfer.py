@@ -37,7 +37,7 @@ def test_3_10_a_complete_transfer() -> None:
     leader = group.elect(1)
     leader.core.propose([b"x"])
     term = leader.core.term
-    assert leader.core.transfer_leadership(3) == 3
+    assert leader.raw.transfer_leadership(3) == 3
     group.run()
     assert group.leaders == [3]
     assert group[3].core.term == term + 1
@@ -49,14 +49,14 @@ def test_3_10_a_complete_transfer() -> None:
 
 def test_3_10_no_proposals_meanwhile() -> None:
     node = leading()
-    node.core.transfer_leadership(2)
+    node.raw.transfer_leadership(2)
     last = node.core.last_index
     with pytest.raises(Transferring):
         node.core.propose([b"x"])
     reply = the(ProposeReply, node.step(Propose(3, 1, 1, 1, 7, [b"y"])))
     assert (reply.reason, reply.request_id, reply.run_id) == (DropReason.TRANSFERRING, 1, 7)
     with pytest.raises(ChangeRefused) as refused:
-        node.core.propose_change(adds_learners(9))
+        node.raw.propose_change(adds_learners(9))
     assert refused.value.refusal is ChangeRefusal.TRANSFERRING
     assert node.core.last_index == last
 
@@ -66,7 +66,7 @@ def test_3_10_timeout_now_waits_until_the_target_has_everything() -> None:
     node = leading()
     node.core.propose([b"x"] * 3)
     node.settle()
-    node.core.transfer_leadership(2)
+    node.raw.transfer_leadership(2)
     assert of_kind(TimeoutNow, node.settle()) == []
     assert of_kind(TimeoutNow, accept(node, 2, 3)) == []
     assert of_kind(TimeoutNow, accept(node, 3, 4)) == [], "the other one"
@@ -82,7 +82,7 @@ def test_3_10_a_target_that_is_far_behind_is_brought_up_first() -> None:
         leader.core.propose([b"x"] * 20)
         group.run()
     group.heal()
-    leader.core.transfer_leadership(3)
+    leader.raw.transfer_leadership(3)
     group.tick(2)
     assert group.leaders == [3]
     assert group[3].core.log.matches(leader.core.last_index, group[3].core.term)
@@ -90,7 +90,7 @@ def test_3_10_a_target_that_is_far_behind_is_brought_up_first() -> None:
 
 def test_3_10_a_target_that_is_up_to_date_is_told_at_once() -> None:
     node = leading()
-    node.core.transfer_leadership(2)
+    node.raw.transfer_leadership(2)
     assert the(TimeoutNow, node.settle()).to == 2
 
 
@@ -100,7 +100,7 @@ def test_3_10_given_up_after_an_election_timeout() -> None:
     group = Group(3)
     leader = group.elect(1)
     group.cut(3)
-    leader.core.transfer_leadership(3)
+    leader.raw.transfer_leadership(3)
     for _ in range(ELECTION_TICKS):
         assert leader.core.status().transfer_target == 3
         group.tick()
@@ -109,7 +109,7 @@ def test_3_10_given_up_after_an_election_timeout() -> None:
     group.run()
     assert leader.core.commit_index == leader.core.last_index
     # Another may begin.
-    assert leader.core.transfer_leadership(2) == 2
+    assert leader.raw.transfer_leadership(2) == 2
     group.run()
     assert 2 in group.leaders
 
@@ -117,7 +117,7 @@ def test_3_10_given_up_after_an_election_timeout() -> None:
 def test_3_10_a_lost_timeout_now_is_sent_again() -> None:
     """It is repeated at each answer of the target."""
     node = leading()
-    node.core.transfer_leadership(2)
+    node.raw.transfer_leadership(2)
     the(TimeoutNow, node.settle())
     assert of_kind(TimeoutNow, heard(node, 3)) == []
     assert the(TimeoutNow, heard(node, 2)).to == 2
@@ -163,7 +163,7 @@ def test_3_10_the_leader_grants_a_forced_request_in_spite_of_stickiness() -> Non
     group = Group(3, options={"check_quorum": 1, "pre_vote": 1})
     leader = group.elect(1)
     group.cut(3)
-    leader.core.transfer_leadership(2)
+    leader.raw.transfer_leadership(2)
     group.run()
     # By the votes of 1, who led, and its own.
     assert group.leaders == [2]
@@ -174,7 +174,7 @@ def test_3_10_the_target_loses_if_another_has_more() -> None:
     """A late TimeoutNow: the transfer was given up, and the leader went on without the target."""
     group = Group(3)
     leader = group.elect(1)
-    leader.core.transfer_leadership(3)
+    leader.raw.transfer_leadership(3)
     late = the(TimeoutNow, leader.settle())
     group.cut(3)
     group.tick(ELECTION_TICKS)
@@ -192,7 +192,7 @@ def test_3_10_the_target_loses_if_another_has_more() -> None:
 def test_3_10_the_target_dies() -> None:
     group = Group(3)
     leader = group.elect(1)
-    leader.core.transfer_leadership(3)
+    leader.raw.transfer_leadership(3)
     group.cut(3)
     group.tick(ELECTION_TICKS)
     assert group.leaders == [1]
@@ -204,7 +204,7 @@ def test_3_10_the_target_dies() -> None:
 def test_3_10_the_leader_dies_meanwhile() -> None:
     group = Group(3)
     leader = group.elect(1)
-    leader.core.transfer_leadership(3)
+    leader.raw.transfer_leadership(3)
     leader.settle()
     leader.crash()
     group.cut(1)
@@ -220,35 +220,35 @@ def test_3_10_targets_that_are_refused() -> None:
         (1, "1 is not another voter"),
     ):
         with pytest.raises(TransferFailed, match=text):
-            node.core.transfer_leadership(target)
+            node.raw.transfer_leadership(target)
     assert node.core.status().transfer_target == 0
     node.core.propose([b"x"])
     alone = leader_in(voters(1))
     with pytest.raises(TransferFailed, match="there is no other voter"):
-        alone.core.transfer_leadership()
+        alone.raw.transfer_leadership()
     follower = member(size=3)
     with pytest.raises(NotLeader) as refused:
-        follower.core.transfer_leadership(2)
+        follower.raw.transfer_leadership(2)
     assert refused.value.leader_hint == 0
     follower.step(heartbeat(2, 1, 1))
     with pytest.raises(NotLeader) as refused:
-        follower.core.transfer_leadership(3)
+        follower.raw.transfer_leadership(3)
     assert refused.value.leader_hint == 2
 
 
 def test_3_10_one_transfer_at_a_time() -> None:
     node = leading()
-    node.core.transfer_leadership(2)
-    assert node.core.transfer_leadership(2) == 2
+    node.raw.transfer_leadership(2)
+    assert node.raw.transfer_leadership(2) == 2
     with pytest.raises(TransferFailed, match="already being transferred to 2"):
-        node.core.transfer_leadership(3)
+        node.raw.transfer_leadership(3)
     assert len(of_kind(TimeoutNow, node.settle())) == 1
 
 
 def test_3_10_asking_again_does_not_prolong_it() -> None:
     node = leading()
     for _ in range(ELECTION_TICKS):
-        node.core.transfer_leadership(2)
+        node.raw.transfer_leadership(2)
         node.tick()
     assert node.core.status().transfer_target == 0
 
@@ -263,15 +263,15 @@ def test_3_10_the_fittest_target_is_heard_and_has_the_longest_log() -> None:
         accept(node, 4, 1)
         node.tick()
     # 2 has more, but has not been heard for long. 5 has not been heard either.
-    assert node.core.transfer_leadership() == 3
+    assert node.raw.transfer_leadership() == 3
 
 
 def test_3_10_in_a_joint_configuration_the_target_must_stay() -> None:
     joint = Membership(ids(1, 2, 4), voters_outgoing=ids(1, 2, 3))
     node = leader_in(joint)
     with pytest.raises(TransferFailed, match="3 is not another voter"):
-        node.core.transfer_leadership(3)
-    node.core.transfer_leadership(4)
+        node.raw.transfer_leadership(3)
+    node.raw.transfer_leadership(4)
     # Nothing is appended meanwhile, not even the next step of the change.
     last = node.core.last_index
     accept(node, 2, last)
@@ -281,8 +281,8 @@ def test_3_10_in_a_joint_configuration_the_target_must_stay() -> None:
 def test_3_10_a_change_continues_after_a_failed_transfer() -> None:
     """The joint configuration is committed while nothing may be appended, so it ends later."""
     node = leader_in(voters(1, 2, 3))
-    node.core.propose_change(MembershipChange(voters=ids(4), removes=ids(3), is_strict=False))
-    node.core.transfer_leadership(4)
+    node.raw.propose_change(MembershipChange(voters=ids(4), removes=ids(3), is_strict=False))
+    node.raw.transfer_leadership(4)
     accept(node, 2, 2)
     accept(node, 3, 2)
     assert node.core.membership.committed.is_joint
@@ -302,7 +302,7 @@ def test_3_10_a_waiting_change_also_needs_an_entry_of_the_leaders_own_term() -> 
     node.settle()
     node.step(*[RequestVoteReply(peer, 1, 2, granted=True) for peer in (2, 3)])
     assert node.leads and node.core.membership.committed == joint
-    node.core.transfer_leadership(4)
+    node.raw.transfer_leadership(4)
     node.tick(ELECTION_TICKS)
     assert node.core.status().transfer_target == 0
     assert node.core.membership.effective == joint, "it changed the members too early (known bug 41)"
@@ -316,7 +316,7 @@ def test_3_10_reads_stay_linearizable() -> None:
     term, or asked of the new one. There is no lease that a transfer could break."""
     group = Group(3)
     leader = group.elect(1)
-    leader.core.transfer_leadership(2)
+    leader.raw.transfer_leadership(2)
     position = leader.core.read_index()
     reader = group[3].core.read_index()
     # The heartbeats of the round reach nobody before the transfer is done.
@@ -334,7 +334,7 @@ def test_3_10_a_round_of_the_old_leader_is_not_confirmed_by_answers_of_the_new_t
     group = Group(3)
     leader = group.elect(1)
     leader.core.read_index()
-    leader.core.transfer_leadership(2)
+    leader.raw.transfer_leadership(2)
     sent = [m for m in leader.settle() if isinstance(m, Heartbeat | TimeoutNow)]
     now = the(TimeoutNow, sent)  # type: ignore[arg-type]
     group[2].core.step(now)
@@ -352,7 +352,7 @@ def test_3_10_appends_go_on_to_everyone_meanwhile() -> None:
     """Commands that were accepted before still have to be committed."""
     node = leading()
     node.core.propose([b"x"])
-    node.core.transfer_leadership(3)
+    node.raw.transfer_leadership(3)
     assert {m.to for m in of_kind(AppendEntries, node.settle())} == {2, 3}
     accept(node, 2, 2)
     assert node.core.commit_index == 2
@@ -362,15 +362,15 @@ def test_a_second_request_without_a_target_joins_the_transfer() -> None:
     group = Group(3)
     leader = group.elect(1)
     group.cut(2, 3)
-    assert leader.core.transfer_leadership(3) == 3
-    assert leader.core.transfer_leadership() == 3
+    assert leader.raw.transfer_leadership(3) == 3
+    assert leader.raw.transfer_leadership() == 3
 
 
 def test_a_removed_leader_steps_down_even_if_no_ready_was_taken() -> None:
     """A loop that was blocked may let many ticks pass at once."""
     group = Group(3)
     leader = group.elect(1)
-    leader.core.propose_change(removes(1))
+    leader.raw.propose_change(removes(1))
     group.run(lambda message: message.to != 1 or 1 in effective(leader).members)
     last = leader.core.last_index
     for peer in (2, 3):

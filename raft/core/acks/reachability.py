@@ -9,10 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Set
 
+from raft.core.acks.policy import AckView, suffice
 from raft.core.raft import Raft
 from raft.core.types import NodeId
-from raft.semisync.health import suffice
-from raft.semisync.policy import AckView
 
 
 def survey_successors(core: Raft, view: AckView | None) -> None:
