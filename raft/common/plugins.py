@@ -4,16 +4,15 @@ The driver calls the core, and then shows its plugins what has happened. A plugi
 write nothing. It gets only the rare events, by which it can find out that it is needed:
 
     on_tick, after_tick, on_restored, fail_all    always
-    on_message                                    for its own `message_types`
     on_ready                                      if it has `soft_state`, `membership` or `acks`
 
-The plugins are the ack policy and leader-only acknowledgements (raft.semisync), and the comparison of states
-(raft/runtime/state_check.py).
+The plugins are the ack policy and leader-only acknowledgements (raft.semisync), and in raft/runtime the
+comparison of states (state_check.py), the sampling of writes (write_times.py) and the installation of
+snapshots.
 """
 
 from __future__ import annotations
 
-from raft.core.messages import Message
 from raft.core.ready import Ready
 from raft.core.types import LogIndex
 
@@ -21,14 +20,8 @@ from raft.core.types import LogIndex
 class Plugin:
     """The events of a turn in their order, and then those between turns. By default each does nothing."""
 
-    message_types: tuple[type[Message], ...] = ()
-    """The messages that are meant for this plugin alone."""
     is_active = True
     """Whether it gets the frequent events too. Change it with `Plugins.set_active`."""
-
-    def on_message(self, message: Message) -> None:
-        """Called after the core has handled `message`, if it is meant for the core. Not called for another
-        plugin's `message_types`, nor for proposals that wait for a shared round."""
 
     def on_tick(self) -> None:
         """Called after each tick of the core."""
@@ -61,11 +54,9 @@ class Plugins:
     def __init__(self) -> None:
         self.all: tuple[Plugin, ...] = ()
         self.active: tuple[Plugin, ...] = ()
-        self.by_message_type: dict[type[Message], tuple[Plugin, ...]] = {}
 
     def add(self, plugin: Plugin) -> None:
         self.all += (plugin,)
-        self.by_message_type.update(dict.fromkeys(plugin.message_types, (plugin,)))
         self._refresh()
 
     def set_active(self, plugin: Plugin, is_active: bool) -> None:

@@ -22,29 +22,22 @@ def check_invariants(core: Raft, before: HardState) -> None:
     """Raise InvariantViolation if the indexes are out of order, or the hard state has regressed from
     `before`."""
     log = core.log
-    applied, applying, commit, last = (
-        log.applied_index,
-        log.applying_index,
-        log.commit_index,
-        log.last_index,
-    )
-    if not applied <= applying <= commit <= last:
+    if not (
+        log.applied_index <= log.applying_index <= log.commit_index <= log.last_index
+        and log.applying_index <= log.stable_index < log.next_write_index <= log.last_index + 1
+    ):
         raise InvariantViolation(
-            f"the log is [{log.first_index}, {last}]: commit index {commit}, applying {applying},"
-            f" applied {applied}"
-        )
-    if applying > log.stable_index or not log.stable_index < log.next_write_index <= last + 1:
-        raise InvariantViolation(
-            f"the log is durable through {log.stable_index}: applying {applying}, handed to the writer"
-            f" below {log.next_write_index}, last {last}"
+            f"the log is [{log.first_index}, {log.last_index}], durable through {log.stable_index}, and"
+            f" handed to the writer below {log.next_write_index}: commit index {log.commit_index}, applying"
+            f" {log.applying_index}, applied {log.applied_index}"
         )
     # Term and commit index never fall, and in a term the vote is given once.
     if (
         core.term < before.term
-        or commit < before.commit_index
-        or (core.term == before.term and before.voted_for not in (NO_NODE, core.voted_for))
+        or log.commit_index < before.commit_index
+        or (core.voted_for != before.voted_for and before.voted_for != NO_NODE and core.term == before.term)
     ):
-        now = HardState(core.term, core.voted_for, commit)
+        now = HardState(core.term, core.voted_for, log.commit_index)
         raise InvariantViolation(f"the hard state goes from {before} to {now}")
     if core.leadership is not None and core.voted_for != core.node_id:
         raise InvariantViolation(

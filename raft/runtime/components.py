@@ -52,7 +52,7 @@ class Components:
         self.fail = driver.fail
         self.stats = NodeStats()
         self.plugins = Plugins()
-        self.write_sampler = WriteSampler(parts.core.view, lambda: parts.core.acks.view, self._loop.time)
+        self.write_sampler = WriteSampler(parts.core, self.plugins, self._loop.time)
         self.semisync = SemiSync(
             parts.core,
             self.plugins,
@@ -72,7 +72,8 @@ class Components:
         )
         self.committed = CommittedCommands(parts.core.view, self._state_index)
         self.state_check = self._make_state_check()
-        for plugin in (self.state_check, self.semisync, self.leader_acks):
+        installer = None if self.snapshots is None else self.snapshots.installer
+        for plugin in (self.state_check, self.semisync, self.leader_acks, self.write_sampler, installer):
             if plugin is not None:
                 self.plugins.add(plugin)
 
@@ -144,7 +145,7 @@ class Components:
             deadlines=self._make_deadlines(),
             acks=self.semisync.waits,
             stats=self.stats,
-            propose=self.parts.core.propose,
+            propose=self._driver.propose,
             leader_term=lambda: self.parts.core.view.term if self.parts.core.view.leader else 0,
             is_ordered=config.orders_proposals,
             election_timeout_ticks=config.election_timeout_ticks,
@@ -242,6 +243,7 @@ class Components:
             worker=self.parts.snapshot_worker,
             random_bits=self.parts.random_bits,
             stats=self.stats,
+            plugins=self.plugins,
             wake=self.wake,
             installed=self._driver.on_snapshot_installed,
             failed=self.fail,
@@ -256,7 +258,7 @@ class Components:
         config, clock = self.config, self._loop.time
         return LeaderAcks(
             self.parts.core.view,
-            self.parts.core.propose,
+            self._driver.propose,
             limits=UnreplicatedLimits(
                 config.unreplicated_entries_max, config.unreplicated_bytes_max, config.unreplicated_ms_max
             ),

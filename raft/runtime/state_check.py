@@ -27,7 +27,6 @@ STATE_MESSAGES = (StateRequest, StateReport)
 class StateCheck(Plugin):
     """The check of an ordinary state machine, which trusts its state. It only answers other members."""
 
-    message_types = STATE_MESSAGES
     is_active = False
     mismatched: Set[NodeId] = frozenset()
     """The members whose state differed from this one's when they were last compared."""
@@ -44,6 +43,7 @@ class StateCheck(Plugin):
         return ""
 
     def on_message(self, message: Message) -> None:
+        """Handle one of STATE_MESSAGES."""
         core = self._parts.core.view
         if isinstance(message, StateRequest) and self._donor is not None:
             self._donor.state_requested(message)

@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from raft.common.plugins import Plugin, Plugins
 from raft.core.acks.policy import AckView
+from raft.core.raw_node import RawNode
+from raft.core.ready import Ready, Role
 from raft.core.types import LogIndex, NodeId, Term
-from raft.core.view import RaftView
 from raft.storage.durations import Durations
 
 SAMPLE_INTERVAL_S: Final = 0.5
@@ -74,20 +76,33 @@ class WriteTimes:
             self.is_sampling = False
 
 
-class WriteSampler:
-    """Feeds `times` from the driver's turns."""
+class WriteSampler(Plugin):
+    """Feeds `times` from the driver's turns. It is active while a sample is due or being taken."""
 
-    def __init__(self, core: RaftView, progress: Callable[[], AckView], now_s: Callable[[], float]) -> None:
+    def __init__(self, core: RawNode, plugins: Plugins, now_s: Callable[[], float]) -> None:
         self._core = core
-        self._progress = progress
+        self._plugins = plugins
         self._now_s = now_s
         self.times = WriteTimes(now_s)
 
-    def appended(self, index: LogIndex) -> None:
-        """Sample the entry that the leader has just appended, if a sample is due."""
-        if not self.times.is_sampling and self._now_s() >= self.times.due_s:
-            self.times.begin(self._progress(), index)
+    def after_tick(self, now_s: float) -> None:
+        is_due = self._core.view.role is Role.LEADER and now_s >= self.times.due_s
+        self._plugins.set_active(self, is_due or self.times.is_sampling)
 
-    def update(self) -> None:
+    def on_ready(self, ready: Ready) -> None:
+        """Note a commit before it is applied, or sample the entry that the leader has just appended."""
         if self.times.is_sampling:
-            self.times.update(self._progress(), self._core.commit_index, self._core.applied_index)
+            self._update()
+        elif ready.append and ready.append.entries and self._core.view.role is Role.LEADER:
+            if self._now_s() >= self.times.due_s:
+                self.times.begin(self._core.acks.view, ready.append.entries[-1].index)
+                self._plugins.set_active(self, True)
+
+    def end_turn(self) -> None:
+        if self.times.is_sampling:
+            self._update()
+
+    def _update(self) -> None:
+        core = self._core
+        self.times.update(core.acks.view, core.view.commit_index, core.view.applied_index)
+        self._plugins.set_active(self, self.times.is_sampling)

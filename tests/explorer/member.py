@@ -21,6 +21,7 @@ from raft.core.ready import (
     ConnectionRefused,
     HoldVotes,
     LogWriteStalled,
+    LoopDelay,
     MessagesLost,
     Ready,
     SnapshotFinished,
@@ -253,9 +254,10 @@ class Member(Node):
             self.on_tick()
 
     def on_send_deferred(self) -> None:
-        _require(self.core.commit_broadcast_pending or self.core.timed_round)
-        self.core.broadcast_commit()
-        self.core.round_overdue()
+        leadership = self._leadership()
+        _require(leadership.eager_commit_index < self.core.commit_index or leadership.reads.timed)
+        leadership.announce_commits(self.core.commit_index)
+        leadership.round_overdue()
 
     def on_suspect(self) -> None:
         """The leader's port refuses a connection, whether or not the leader is down."""
@@ -368,13 +370,13 @@ class Member(Node):
         self.is_batching = False
 
     def on_busy(self) -> None:
-        self.core.set_coalescing(True)
+        self.report(LoopDelay(1))
 
     def on_catch_up(self) -> None:
         """Nothing is slow or held back any more."""
         self.has_slow_disk = self.applies_slowly = self.is_batching = False
         self.report(LogWriteStalled(False))
-        self.core.set_coalescing(False)
+        self.report(LoopDelay(0))
         self.report(HoldVotes(False))
 
     def on_restart(self) -> None:

@@ -26,6 +26,8 @@ IGNORED = frozenset(
         *("_recent", "_recent_index", "_recent_bytes"),
         # Accounting for limits that no model reaches
         *("_pending", "_uncommitted_bytes"),
+        # Timers are events of their own
+        *("deferred", "timers"),
         # Only reported
         *("reason", "_reason", "_has_had_leader", "counts", "views", "_last_view", "ticks", "last_offer"),
         # Only used to choose a successor. Models name theirs
@@ -37,7 +39,7 @@ IGNORED = frozenset(
 IGNORED_WITHOUT_TIME = IGNORED | {"is_active", "was_active", "is_trusted", "heard_ticks"}
 """When a leader last heard from whom matters only if time passes, or a learner is to be promoted."""
 
-_SCALARS = frozenset({NoneType, bool, int, str, bytes, frozenset, type})
+_SCALARS = frozenset({NoneType, bool, int, float, str, bytes, frozenset, type})
 _HASHABLE = (tuple, Enum, Membership)
 
 

@@ -31,6 +31,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Protocol
 
+from raft.common.plugins import Plugin, Plugins
 from raft.core.errors import LogsDiverged
 from raft.core.raw_node import RawNode
 from raft.core.ready import StateRestored
@@ -67,9 +68,11 @@ class Phase(Enum):
     MARKING = "marking"
 
 
-class Installer:
+class Installer(Plugin):
     """Replaces the state with a received snapshot. Owned by the driver; all methods run on the event loop's
     thread."""
+
+    is_active = False
 
     def __init__(
         self,
@@ -84,6 +87,7 @@ class Installer:
         notes: InstallNotes,
         worker: Worker,
         stats: NodeStats,
+        plugins: Plugins,
         wake: Callable[[], None],
         installed: Callable[[], None],
         failed: Callable[[BaseException], None],
@@ -101,6 +105,7 @@ class Installer:
         self._notes = notes
         self._worker = worker
         self._stats = stats
+        self._plugins = plugins
         self._wake = wake
         self._installed = installed
         self._failed = failed
@@ -174,6 +179,7 @@ class Installer:
         else:
             self._meta, self._terms, self._sink, self._outcome = meta, terms, sink, outcome
             self.phase = Phase.OFFERED if self._replaces_log else Phase.FINISHING
+            self._plugins.set_active(self, True)
         self._wake()
         return outcome
 
@@ -181,8 +187,8 @@ class Installer:
         """Record that the log writer has the append with the snapshot, and holds it back."""
         self.phase = Phase.FINISHING
 
-    def poll(self) -> None:
-        """Switch the state once the applier is idle. To be called after each turn in phase FINISHING."""
+    def end_turn(self) -> None:
+        """Switch the state once the applier is idle (raft/core/ready.py, step 8)."""
         if self.phase is not Phase.FINISHING or not self._applier.is_idle:
             return
         meta = self._meta
@@ -193,6 +199,7 @@ class Installer:
             # committed would pass for the one that the state ends with.
             return
         self.phase = Phase.SWITCHING
+        self._plugins.set_active(self, False)
         self._applier.is_suspended = True
         sink, notes, replaces_log = self._sink, self._notes, self._replaces_log
         terms = self._terms

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from raft.common.plugins import Plugins
 from raft.core.messages import StateRequest
 from raft.core.raw_node import RawNode
 from raft.core.ready import Role, SnapshotFinished
@@ -55,6 +56,7 @@ class Snapshots:
         worker: Worker,
         random_bits: RandomBits,
         stats: NodeStats,
+        plugins: Plugins,
         wake: Callable[[], None],
         installed: Callable[[], None],
         failed: Callable[[BaseException], None],
@@ -74,6 +76,7 @@ class Snapshots:
             notes=notes,
             worker=worker,
             stats=stats,
+            plugins=plugins,
             wake=wake,
             installed=installed,
             failed=failed,

@@ -45,10 +45,12 @@ def watched(make: type[RawNode], node: SimNode) -> type[RawNode]:
             node.world.counts["ticks"] += 1
             super().tick()
 
-        def propose(self, payloads: Sequence[bytes], max_batch_delay_us: int = 0) -> Proposed:
+        def propose(
+            self, payloads: Sequence[bytes], max_batch_delay_us: int = 0, idle_s: float = 0.0
+        ) -> Proposed:
             counts = node.world.counts
             try:
-                proposed: Proposed = super().propose(payloads, max_batch_delay_us)
+                proposed: Proposed = super().propose(payloads, max_batch_delay_us, idle_s)
             except ProposalDropped:
                 counts["proposals_refused"] += 1
                 raise

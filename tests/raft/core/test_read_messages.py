@@ -81,9 +81,9 @@ def leader_with_a_quick_follower():
 
 def test_a_round_goes_to_the_quickest_quorum_and_then_to_the_others():
     node = leader_with_a_quick_follower()
-    assert asked(read(node)) == [3] and node.core.timed_round == 2
-    node.core.round_overdue()
-    assert asked(node.settle()) == [2] and not node.core.timed_round
+    node.fire_timers()
+    assert asked(read(node)) == [3]
+    assert asked(node.fire_timers()) == [2] and not node.timers
     node.step(HeartbeatReply(2, 1, 1, read_position=2))
     assert node.reads[-1].position == 2
     assert asked(read(node)) == [2]

@@ -172,35 +172,34 @@ def leader_that_delays_commits() -> Node:
 
 def test_a_delayed_commit_travels_with_the_next_append() -> None:
     node = leader_that_delays_commits()
-    node.core.propose([b"a"])
+    node.raw.propose([b"a"])
     node.settle()
     assert notices(accept(node, 2, 2)) == {}
-    assert node.core.commit_index == 2 and node.core.commit_broadcast_pending
-    node.core.propose([b"b"])
+    assert node.core.commit_index == 2
+    node.raw.propose([b"b"])
     sent = of_kind(AppendEntries, node.settle())
     assert [(m.to, len(m.entries), m.commit_index) for m in sent] == [(2, 1, 2), (3, 1, 2)]
-    assert not node.core.commit_broadcast_pending
+    assert node.fire_timers() == []
 
 
-def test_a_delayed_commit_is_told_on_demand() -> None:
+def test_a_delayed_commit_is_told_when_its_timer_fires() -> None:
     node = leader_that_delays_commits()
-    node.core.propose([b"a"])
+    node.raw.propose([b"a"])
     node.settle()
     accept(node, 2, 2)
-    node.core.broadcast_commit()
-    assert notices(node.settle()) == {2: 2, 3: 2}
-    assert not node.core.commit_broadcast_pending
+    assert notices(node.fire_timers()) == {2: 2, 3: 2}
+    assert not node.timers
 
 
 def test_a_commit_for_which_a_follower_may_wait_is_not_delayed() -> None:
     node = leader_that_delays_commits()
     node.step(Propose(2, 1, 1, request_id=1, run_id=7, payloads=[b"a"]))
-    node.core.propose([b"own"])
+    node.raw.propose([b"own"])
     node.settle()
     assert notices(accept(node, 2, 2)) == {2: 2, 3: 2}
     assert notices(accept(node, 2, 3)) == {}, "but that of our own command is"
     node.step(AckInterest(3, 1, 1, wants_applied=True))
-    node.core.propose([b"own"])
+    node.raw.propose([b"own"])
     node.settle()
     assert notices(accept(node, 2, 4)) == {2: 4, 3: 4}
 

@@ -63,7 +63,7 @@ def _hand_over_twice(core: Raft) -> None:
         (_take_back, "hard state goes from"),
         (_apply_uncommitted, "applying 3"),
         (_report_unapplied, "applied 3"),
-        (_hand_over_nothing, "last 3"),
+        (_hand_over_nothing, "to the writer below 5"),
         (_hand_over_twice, "durable through 3"),
     ],
 )

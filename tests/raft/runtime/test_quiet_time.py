@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
-from raft.core.ready import Ready, Role, SoftState, StorageAppend, StorageAppendDone
-from raft.core.types import Entry
+from raft.core.ready import Role
 from raft.runtime.quiet_time import QuietTime
 
 
@@ -18,7 +15,7 @@ class Member:
         self.now_s = 100.0
         self.role = Role.FOLLOWER
         self.commit_index = 5
-        self.follower_commit = SimpleNamespace(last_offer=None)
+        self.last_offer = None
         self.quiet = QuietTime(lambda: self.now_s, self, last_limit_s)
 
     def passes(
@@ -26,11 +23,10 @@ class Member:
     ) -> None:
         self.now_s += seconds
         self.commit_index += commits
-        done = StorageAppendDone(1, 6, 1)
-        append = StorageAppend([Entry(6, 1, 0, b"")], None, True, (), done) if appends else None
-        state = SoftState(self.role, 1, 2) if has_advanced else None
-        if has_advanced or self.role is not Role.LEADER:
-            self.quiet.on_ready(Ready(soft_state=state, append=append))
+        if has_advanced:
+            self.quiet.record_role(self.role)
+        if appends and self.role is not Role.LEADER:
+            self.quiet.record_append()
 
     def ticks(self) -> None:
         self.quiet.record_progress()
@@ -53,6 +49,7 @@ def test_it_begins_with_the_last_known_commit() -> None:
     member = Member()
     member.passes(3, appends=True)
     member.passes(1, commits=1)
+    member.ticks()
     assert member.wins(6) == 6
 
 

@@ -53,7 +53,7 @@ def group(policy: AckPolicy | None, size: int = 3) -> Group:
 
 
 def write(cluster: Group, text: bytes = b"x", at: int = 1) -> int:
-    index = cluster[at].core.propose([text]).first_index
+    index = cluster[at].raw.propose([text]).first_index
     cluster.run()
     return index
 

@@ -11,7 +11,6 @@ from random import Random
 import pytest
 
 from raft.core.errors import InvariantViolation
-from raft.core.types import LogIndex
 from raft.runtime import node
 from raft.runtime.driver import Driver
 from raft.runtime.node import Node
@@ -73,7 +72,7 @@ def test_commands_that_wait_for_each_other_survive_all_faults(monkeypatch) -> No
 
 
 class _Stumbles(Driver):
-    def _on_applied(self, index: LogIndex) -> None:
+    def _apply(self) -> None:
         raise InvariantViolation("two and two are five")
 
 

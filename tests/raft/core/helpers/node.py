@@ -25,6 +25,7 @@ from raft.core.ready import (
     Report,
     Role,
     StorageAppend,
+    Timer,
 )
 from raft.core.types import (
     Entry,
@@ -184,6 +185,7 @@ class Node:
         self.changes: list[ChangeAnswer] = []
         self.snapshots_wanted: list[NodeId] = []
         self.views: list[AckView] = []
+        self.timers: list[Timer] = []
 
     @property
     def leads(self) -> bool:
@@ -202,6 +204,7 @@ class Node:
         if ready.apply:
             self.applies.append(ready.apply)
         self.reads += ready.reads
+        self.timers += ready.timers
         self.dropped += ready.dropped
         self.changes += ready.changes
         self.snapshots_wanted += ready.snapshots_wanted
@@ -306,6 +309,12 @@ class Node:
         """Take in `messages`, then settle."""
         for message in messages:
             self.give(message)
+        return self.settle()
+
+    def fire_timers(self) -> list[Message]:
+        """Let all requested timers fire, then settle."""
+        while self.timers:
+            self.raw.timer_fired(self.timers.pop(0))
         return self.settle()
 
     def tick(self, count: int = 1) -> list[Message]:

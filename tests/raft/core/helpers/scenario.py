@@ -226,7 +226,7 @@ class Scenario:
 
     def do_propose(self, words: list[str]) -> None:
         try:
-            term, index, request_id = self._live(words[0]).core.propose([word.encode() for word in words[1:]])
+            term, index, request_id = self._live(words[0]).raw.propose([word.encode() for word in words[1:]])
         except RaftError as error:
             self._say(f"{type(error).__name__}: {error}")
         else:

@@ -19,7 +19,7 @@ from raft.core.messages import (
     RequestVote,
     RequestVoteReply,
 )
-from raft.core.ready import Role
+from raft.core.ready import LoopDelay, Role
 from tests.raft.core.helpers.node import ELECTION_TICKS
 from tests.raft.core.helpers.one_node import (
     accept,
@@ -308,7 +308,7 @@ def test_10_2_2_entries_that_wait_for_the_window_form_one_batch() -> None:
 def test_a_busy_leader_sends_one_small_append_at_a_time() -> None:
     node = leader()
     accept(node, 2, 1)
-    node.core.set_coalescing(is_on=True)
+    node.report(LoopDelay(0.002))
     sent = []
     for _ in range(5):
         node.core.propose([b"x"])
@@ -321,7 +321,7 @@ def test_a_busy_leader_sends_one_small_append_at_a_time() -> None:
 def test_a_busy_leader_does_not_wait_behind_a_large_append() -> None:
     node = leader()
     accept(node, 2, 1)
-    node.core.set_coalescing(is_on=True)
+    node.report(LoopDelay(0.002))
     sent = []
     for _ in range(3):
         node.core.propose([bytes(SMALL_BYTES_MAX)])

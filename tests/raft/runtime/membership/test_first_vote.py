@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raft.core.raft import Raft
+from raft.core.raw_node import RawNode
 from raft.core.types import HardState, Membership
 from raft.runtime.config import NodeConfig
 from raft.runtime.membership.first_vote import WAIT_AFTER_COPY_S, FirstVote
@@ -42,7 +43,7 @@ def starts(
         applied_index=0,
         random=FixedTimeout(),
     )
-    return core, FirstVote(config, core, directory)
+    return core, FirstVote(config, RawNode(core), directory)
 
 
 def ticks_held(core: Raft, vote: FirstVote, connected: frozenset[int] = frozenset()) -> int:

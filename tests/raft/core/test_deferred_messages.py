@@ -1,4 +1,4 @@
-"""When a leader sends the messages that it has deferred. On virtual time, with a real core."""
+"""When a leader sends the messages that it has deferred. On virtual time."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from raft.core.messages import AppendEntries, Heartbeat, HeartbeatReply
-from raft.core.ready import Ready
-from raft.runtime.deferred_messages import COMMIT_DELAY_S, ROUND_DELAY_S, DeferredMessages
+from raft.core.deferred_messages import COMMIT_DELAY_S, ROUND_DELAY_S
+from raft.core.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply
+from raft.core.ready import LoopDelay
 from tests.raft.core.helpers.node import voters
-from tests.raft.core.helpers.one_node import accept, leader_in, of_kind
+from tests.raft.core.helpers.one_node import leader_in, of_kind
 from tests.support.virtual_loop import run_virtually
 
 
@@ -18,26 +18,33 @@ class Leader:
     def __init__(self):
         self.node = leader_in(voters(1, 2, 3), delays_commits=True, asks_quorum_first=True)
         self.sent = []
-        self.deferred = DeferredMessages(self.node.core, self.settle)
+        self.applied_s = -1
 
-    def settle(self):
-        self.sent += self.node.settle()
+    def settle(self, *replies):
+        loop, sent = asyncio.get_running_loop(), self.node.step(*replies)
+        self.sent += sent
+        while self.node.timers:
+            timer = self.node.timers.pop()
+            loop.call_later(timer.delay_s, self.fire, timer)
+        return sent
+
+    def fire(self, timer):
+        self.node.raw.timer_fired(timer)
+        self.settle()
 
     async def write(self, replication_s):
-        index = self.node.core.propose([b"x"]).first_index
+        now_s = asyncio.get_running_loop().time
+        index = self.node.raw.propose([b"x"], idle_s=now_s() - self.applied_s).first_index
         self.settle()
-        self.deferred.appended()
         await asyncio.sleep(replication_s)
-        self.sent += accept(self.node, 2, index)
-        self.deferred.on_ready(Ready(commit_broadcast_pending=True))
-        self.settle()
+        self.settle(AppendEntriesReply(2, 1, 1, rejected=False, match_index=index))
+        self.applied_s = now_s()
 
     def read(self, confirmed_by=None):
-        position = self.node.core.read_index()
+        position = self.node.raw.read_index()
         self.settle()
-        self.deferred.on_ready(Ready(has_timed_round=True))
         if confirmed_by:
-            self.node.step(HeartbeatReply(confirmed_by, 1, 1, read_position=position))
+            self.settle(HeartbeatReply(confirmed_by, 1, 1, read_position=position))
 
     def announced_commits(self):
         appends = of_kind(AppendEntries, self.sent)
@@ -96,13 +103,12 @@ class DistantLeader(Leader):
 
     def settle(self, *replies):
         loop = asyncio.get_running_loop()
-        for one in of_kind(Heartbeat, self.node.step(*replies) if replies else self.node.settle()):
+        for one in of_kind(Heartbeat, super().settle(*replies)):
             if one.to == 2 or one.read_position < 10:
                 reply = HeartbeatReply(one.to, 1, 1, read_position=one.read_position)
                 loop.call_later(self.round_trip_s - one.to * 1e-5, self.settle, reply)
         if self.node.reads:
             self.confirmed_s += [loop.time()] * (self.node.reads[-1].position - len(self.confirmed_s))
-        self.deferred.on_ready(Ready(has_timed_round=bool(self.node.core.timed_round)))
 
 
 @pytest.mark.parametrize("round_trip_s", [0.03, 0.15])
@@ -124,11 +130,10 @@ def test_under_load_a_read_takes_one_round_trip(round_trip_s):
 def test_a_busy_leader_batches_entries_but_does_not_wait_for_a_distant_member():
     async def scenario():
         leader = Leader()
-        leader.deferred.report_load(0.002)
+        leader.node.report(LoopDelay(0.002))
         for _ in range(20):
             leader.node.core.propose([b"x"])
             leader.settle()
-            leader.deferred.appended()
             await asyncio.sleep(0.001)
         await asyncio.sleep(0.012)
         sizes = [len(append.entries) for append in of_kind(AppendEntries, leader.sent) if append.to == 2]
@@ -136,3 +141,12 @@ def test_a_busy_leader_batches_entries_but_does_not_wait_for_a_distant_member():
         assert len(sizes) <= 5
 
     run_virtually(scenario())
+
+
+def test_a_timer_of_an_earlier_term_is_ignored():
+    node = leader_in(voters(1, 2, 3), asks_quorum_first=True)
+    node.raw.read_index()
+    node.settle()
+    [timer] = node.timers
+    node.raw.timer_fired(timer._replace(term=0))
+    assert node.core.leadership.reads.timed

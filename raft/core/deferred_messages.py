@@ -1,0 +1,76 @@
+"""Timers for the messages that a leader defers, because they usually turn out to be unnecessary.
+
+    a new commit index      the next append carries it (Config.delays_commits)
+    a round of reads        the quorum that was quickest last time confirms it (Config.asks_quorum_first)
+    the next round          it collects reads until the previous one is confirmed (reads.py)
+    the next append         under load, it collects entries until the previous one is acknowledged
+
+The next heartbeat would make up for all four. These timers do so sooner, and only affect latency. At most one
+of each kind runs, and none is ever cancelled: a timer that finds newer work is requested again.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raft.core.log import RaftLog
+from raft.core.ready import Timer, TimerKind
+
+if TYPE_CHECKING:
+    from raft.core.leader import Leadership
+
+COMMIT_DELAY_S: Final = 0.004
+"""How long a leader waits for an append on which to piggyback a new commit index; up to twice as long if
+another commit follows. A client that writes in a loop usually sends its next write sooner."""
+
+ROUND_DELAY_S: Final = 0.003
+"""When a round of reads is overdue: the other members are then asked too, and the next round may begin. It
+takes up to twice as long if the round closely follows another."""
+
+APPEND_DELAY_FACTOR: Final = 3
+"""A busy leader holds entries back for this many times the delay of its event loop, or up to twice as long.
+So batches grow with the load, but do not wait for a round trip to a distant member."""
+
+
+class DeferredMessages:
+    """The timers of one leader."""
+
+    __slots__ = ("_leadership", "_log", "_running")
+
+    def __init__(self, leadership: Leadership, log: RaftLog) -> None:
+        self._leadership = leadership
+        self._log = log
+        self._running: set[TimerKind] = set()
+
+    def request_timers(self) -> tuple[Timer, ...]:
+        """Return a timer for each kind of message that is deferred, and has none."""
+        leadership, log = self._leadership, self._log
+        timers: tuple[Timer, ...] = ()
+        if leadership.eager_commit_index < log.commit_index:
+            timers += self._request("commit", COMMIT_DELAY_S, log.commit_index)
+        if leadership.reads.timed:
+            timers += self._request("round", ROUND_DELAY_S, leadership.reads.timed)
+        if leadership.loop_delay_s and leadership.overdue_index < log.last_index:
+            timers += self._request("append", APPEND_DELAY_FACTOR * leadership.loop_delay_s, log.last_index)
+        return timers
+
+    def _request(self, kind: TimerKind, delay_s: float, position: int) -> tuple[Timer, ...]:
+        if kind in self._running:
+            return ()
+        self._running.add(kind)
+        return (Timer(delay_s, kind, self._leadership.term, position),)
+
+    def timer_fired(self, timer: Timer) -> None:
+        """Send what has waited since `timer` was requested."""
+        leadership = self._leadership
+        self._running.discard(timer.kind)
+        match timer.kind:
+            case "round" if not leadership.reads.timed:
+                return
+            case "round" if leadership.reads.timed == timer.position:
+                leadership.round_overdue()
+            case "commit" if self._log.commit_index == timer.position:
+                leadership.announce_commits(timer.position)
+            case "append":
+                leadership.overdue_index = timer.position
+        leadership.has_changed = True  # the next Ready sends it, or requests another timer
