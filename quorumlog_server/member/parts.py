@@ -14,7 +14,8 @@ The start, in this order, because each step protects the next:
                      the service manager count it as started
 
 Shutdown goes in reverse: the gRPC server refuses new requests, the node finishes those in flight and hands
-over leadership, the gRPC server closes when all clients have their answers, and then the rest follows.
+over leadership, the gRPC server closes when all clients have their answers, and then the rest follows. The
+waits of these steps share one deadline (run.py).
 """
 
 from __future__ import annotations

@@ -65,12 +65,12 @@ async def serve_clients(run: Run, node: Node, store: Store, probes: StoreHttpSer
         probes.disconnect()
 
     run.stack.callback(end_monitor)
-    await listen_for_clients(run.config, run.stack, methods, monitor.answer, monitor.servers)
+    await listen_for_clients(run.config, run.stack, methods, monitor.answer, monitor.servers, run.wait_left_s)
 
     async def wind_down() -> None:
         for server in monitor.servers:
             server.refuse()
-        await node.drain()
+        await node.drain(timeout_s=run.wait_left_s())
 
     run.stack.push_async_callback(wind_down)
     return monitor
@@ -99,8 +99,14 @@ async def listen_for_clients(
     methods: Mapping[str, AnyMethod],
     pages: Handler,
     servers: list[GrpcServer],
+    wait_left_s: Callable[[], float] = lambda: GRPC_GRACE_S,
 ) -> None:
-    """Start a server for each URL, and add it to `servers`."""
+    """Start a server for each URL, and add it to `servers`. `wait_left_s` returns the longest time that a
+    server may give its clients when it stops."""
+
+    async def stop(server: GrpcServer) -> None:
+        await server.stop(min(GRPC_GRACE_S, wait_left_s()))
+
     tls = config.client_tls
     settings = GrpcServerSettings(
         max_request_bytes=config.max_request_bytes,
@@ -114,7 +120,7 @@ async def listen_for_clients(
         server = ClientPort(methods, settings, pages, credentials)
         servers.append(server)
         await server.start(address_of(url, may_be_https=True))
-        stack.push_async_callback(server.stop, GRPC_GRACE_S)
+        stack.push_async_callback(stop, server)
 
 
 def listen_for_probes(config: ServeConfig, stack: AsyncExitStack) -> StoreHttpServer:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
@@ -22,6 +23,10 @@ logger = logging.getLogger("quorumlog.serve")
 
 STOP_S_MAX: Final = 10.0
 """The timeout of a clean stop. If it took longer, a supervisor might kill the process first."""
+
+STOP_WAITS_S_MAX: Final = 6.0
+"""How long the steps of a stop may wait in total for participants, other members and clients. Without a
+quorum each step would use up its own timeout, and their sum exceeds `STOP_S_MAX`."""
 
 
 class EndedEarly(Exception):
@@ -49,6 +54,7 @@ class Run:
         self.faults: FaultyTransport | None = None
         """None without --enable-fault-injection: then nothing stands between the node and its network."""
         self._is_stopping = False
+        self._waits_end_s = math.inf
 
     async def serve(self, start: Callable[[Run], Coroutine[Any, Any, None]]) -> None:
         """Call `start`, wait for the end, and stop what was started. Raises the fatal error, if any."""
@@ -65,6 +71,7 @@ class Run:
                 self.fatal = error
         finally:
             self._is_stopping = True
+            self._waits_end_s = asyncio.get_running_loop().time() + STOP_WAITS_S_MAX
             if self.fatal is None:  # otherwise the process fails, or goes on: systemd would then kill it
                 notify("STOPPING=1\nSTATUS=stopping")
             self.host.on_stopping()
@@ -80,6 +87,10 @@ class Run:
         if self.fatal is not None:
             raise self.fatal
         logger.info("stopped")
+
+    def wait_left_s(self) -> float:
+        """Return how much longer the steps of the stop may wait for others."""
+        return max(self._waits_end_s - asyncio.get_running_loop().time(), 0.0)
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Run `work` in the background. If it fails, its error ends the run, unless it only shows

@@ -63,8 +63,9 @@ class _Child:
 
 
 class VirtualCluster(LocalCluster):
-    def __init__(self, world, **options):
+    def __init__(self, world, *, has_coordinator=False, **options):
         self._world, self._machines, self._cut = world, [], []
+        self._flags = () if has_coordinator else ("--listen-coordinator-urls=none",)
         super().__init__(world.root, **options)
         world.listeners.append(self._log)
 
@@ -84,7 +85,7 @@ class VirtualCluster(LocalCluster):
 
     def spawn(self, command, log_path):
         machine = self._world.machine(log_path.stem)
-        machine.start("--listen-coordinator-urls=none", *command[2:])
+        machine.start(*self._flags, *command[2:])
         return _Child(machine)
 
     def kill(self, *indices):
