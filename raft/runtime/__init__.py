@@ -5,6 +5,7 @@ driver.py      the loop around the core
 parts.py       opens the data directory, the log and the network; components.py builds the rest on them
 proposals/     a write, until its caller has the result; on its way are log_writer.py and applier.py
 reads.py       a linearizable read
+waiters.py     how the caller of either gets the outcome
 snapshots/     sending and installing snapshots, and compacting the log
 membership/    joining, and changes of the members or the leader
 """

@@ -21,7 +21,7 @@ from raft.runtime.membership.group import Group
 from raft.runtime.parts import Parts
 from raft.runtime.proposals.table import Proposals
 from raft.runtime.proposals.window import ProposalWindow
-from raft.runtime.reads import Barrier, Reads
+from raft.runtime.reads import Reads
 from raft.runtime.snapshots.compaction import LogCompaction
 from raft.runtime.snapshots.snapshots import Snapshots
 from raft.runtime.state_check import CheckedMachine, StateCheck
@@ -79,7 +79,7 @@ class Components:
 
     # The callers
 
-    def wait_applied(self, index: LogIndex) -> Barrier:
+    def wait_applied(self, index: LogIndex) -> asyncio.Future[None]:
         if self.snapshots is not None and self.snapshots.is_lost:
             index = max(index, self.snapshots.needed_index)
         return self.reads.wait_applied(index, self.parts.core.view.applied_index, self._loop)

@@ -17,8 +17,9 @@ is a later one, a full window that does not drain admits a single proposal now a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable
 from typing import Final
+
+from raft.runtime.proposals.pending import Batch
 
 MEASURED_PERIODS: Final = 4
 """The drain rate is an average over at most this many periods."""
@@ -29,11 +30,10 @@ class ProposalWindow:
 
     def __init__(self, bytes_min: int, period_ticks: int) -> None:
         self._period_ticks = period_ticks
-        self.free_bytes = bytes_min
-        """While this is positive, another proposal is admitted, whatever its size."""
+        self._size_bytes = bytes_min
         self.in_flight_bytes = 0
-        self._in_flight: dict[Hashable, int] = {}
-        """The size of each batch, in the order of admission."""
+        self._in_flight: dict[Batch, None] = {}
+        """In the order of admission."""
         self._applied = deque([0] * period_ticks)
         """The bytes applied in each tick of the last period."""
         self._drained: deque[int] = deque(maxlen=MEASURED_PERIODS * period_ticks)
@@ -43,9 +43,10 @@ class ProposalWindow:
         self._probe_ticks = period_ticks
 
     @property
-    def is_stuck(self) -> bool:
-        """Whether it is time to admit a proposal although the window is full."""
-        return self._stuck_ticks >= self._probe_ticks
+    def free_bytes(self) -> int:
+        """While this is positive, another proposal is admitted, whatever its size."""
+        is_stuck = self._stuck_ticks >= self._probe_ticks
+        return 1 if is_stuck else self._size_bytes - self.in_flight_bytes
 
     @property
     def bytes_per_tick(self) -> float:
@@ -53,33 +54,32 @@ class ProposalWindow:
         drained = self._drained
         return sum(drained) / len(drained) if len(drained) >= self._period_ticks else 0.0
 
-    def admit(self, batch: Hashable, size_bytes: int) -> None:
-        if self.is_stuck:
+    def admit(self, batch: Batch) -> None:
+        if self._stuck_ticks >= self._probe_ticks:
             self._probe_ticks *= 2
         self._stuck_ticks = 0
-        self._in_flight[batch] = size_bytes
-        self.in_flight_bytes += size_bytes
-        self.free_bytes -= size_bytes
+        self._in_flight[batch] = None
+        self.in_flight_bytes += batch.size
 
-    def applied(self, batch: Hashable, size_bytes: int) -> None:
+    def applied(self, batch: Batch) -> None:
         """Grow by a batch that was applied. The batches before it are no longer in flight either."""
         while batch in self._in_flight:
             self.remove(next(iter(self._in_flight)))
-        self._applied[-1] += size_bytes
-        self.free_bytes += size_bytes
+        self._applied[-1] += batch.size
+        self._size_bytes += batch.size
         self._stuck_ticks, self._probe_ticks = 0, self._period_ticks
 
-    def remove(self, batch: Hashable) -> None:
+    def remove(self, batch: Batch) -> None:
         """Stop counting a batch, if it is still counted."""
-        size_bytes = self._in_flight.pop(batch, 0)
-        self.in_flight_bytes -= size_bytes
-        self.free_bytes += size_bytes
+        if batch in self._in_flight:
+            del self._in_flight[batch]
+            self.in_flight_bytes -= batch.size
 
     def tick(self, *, has_queue: bool) -> None:
         """`has_queue`: whether proposals wait for room in the window."""
         applied_bytes = self._applied[-1]
         self._applied.append(0)
-        self.free_bytes -= self._applied.popleft()
+        self._size_bytes -= self._applied.popleft()
         if not has_queue:
             self._stuck_ticks = 0
             self.forget_rate()

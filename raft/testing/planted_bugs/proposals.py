@@ -52,7 +52,7 @@ class RepeatsTheUnanswered(Node):
 
 class _ShedsInFlight(Proposals):
     def _shed(self, now_s: float, bytes_per_s: float) -> None:
-        self.refuse(list(self._waiters), lambda: Overloaded("the queue is too long"))
+        self.refuse(list(self._pending), lambda: Overloaded("the queue is too long"))
 
 
 class ShedsWhatIsInFlight(Node):

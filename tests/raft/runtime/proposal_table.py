@@ -63,9 +63,9 @@ class Table:
     def submit(
         self, command: bytes = b"x", due_s: float = 5.0, max_batch_delay_s: float = 0.0, **options: bool
     ) -> asyncio.Future[object]:
-        return self.table.submit(
-            command, due_s, asyncio.get_running_loop(), None, max_batch_delay_s, **options
-        )
+        future = asyncio.get_running_loop().create_future()
+        self.table.submit(future, command, due_s, None, max_batch_delay_s, **options)
+        return future
 
     def _propose(self, payloads: Sequence[bytes], max_batch_delay_us: int) -> Proposed:
         """Stand for the core."""

@@ -96,7 +96,9 @@ async def test_reads_that_wait_together_share_a_round(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         node = cluster.nodes[await cluster.a_follower()]
         # In one go: between tasks a turn of the node could come.
-        barriers = [node._driver.reads.submit(node._loop.time() + 10, node._loop) for _ in range(300)]
+        barriers = [asyncio.Future() for _ in range(300)]
+        for barrier in barriers:
+            node.read_barrier_for(barrier, timeout_s=10)
         await asyncio.gather(*barriers)
         assert node.stats.reads == 300 and node.stats.read_batches == 1
 

@@ -13,18 +13,23 @@ from raft.runtime.reads import Reads
 from raft.runtime.stats import NodeStats
 
 
+def submit(reads: Reads, due_s: float) -> asyncio.Future[None]:
+    barrier = asyncio.get_running_loop().create_future()
+    reads.submit(barrier, due_s)
+    return barrier
+
+
 def make_reads(count_max: int = 100) -> Reads:
     return Reads(count_max=count_max, deadlines=Deadlines(1.0, 0.0), stats=NodeStats(), wake=lambda: None)
 
 
 async def test_a_confirmation_serves_every_earlier_read_once_its_index_is_applied() -> None:
     reads = make_reads()
-    loop = asyncio.get_running_loop()
-    first, second, third = (reads.submit(9.0, loop) for _ in range(3))
+    first, second, third = (submit(reads, 9.0) for _ in range(3))
     reads.asked(1)
-    fourth = reads.submit(9.0, loop)
+    fourth = submit(reads, 9.0)
     reads.asked(2)
-    fifth = reads.submit(9.0, loop)
+    fifth = submit(reads, 9.0)
     reads.asked(3)
     reads.confirmed(ReadState(2, 7), applied_index=6)
     assert not first.done()
@@ -51,16 +56,15 @@ async def test_waiting_for_the_state_machine_has_no_deadline_but_ends_with_the_n
 
 async def test_a_read_without_confirmation_ends_at_its_deadline_and_frees_its_place() -> None:
     reads = make_reads(count_max=2)
-    loop = asyncio.get_running_loop()
-    early, late = reads.submit(1.0, loop), reads.submit(50.0, loop)
+    early, late = submit(reads, 1.0), submit(reads, 50.0)
     reads.asked(1)
     with pytest.raises(Overloaded):
-        reads.submit(1.0, loop)
+        submit(reads, 1.0)
     reads.expire(3.0)
     with pytest.raises(NoQuorum):
         await early
     assert len(reads) == 1 and not late.done()
-    reads.submit(9.0, loop).cancel()
+    submit(reads, 9.0).cancel()
     reads.expire(12.0)
     assert len(reads) == 1, "a read that was given up still holds its place"
     reads.fail_all()

@@ -1,0 +1,63 @@
+"""Delivers the outcome of a proposal or a read to whoever waits for it: a future, or an object like one.
+
+A future wakes its caller in the next iteration of the event loop. Any other waiter runs its own code, so a
+server can answer its client in the turn that has the result. That code may call the node again, or raise:
+
+    a result    is delivered at once, so the owner of the waiter must have finished its own bookkeeping
+    an error    is delivered in the next iteration, since errors arise in the middle of loops over the queues
+
+An exception of a waiter is treated like that of any callback of the event loop. It does not stop the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Protocol, TypeVar
+
+T_contra = TypeVar("T_contra", contravariant=True)
+
+
+class Waiter(Protocol[T_contra]):
+    """Gets the outcome of one call, at most once. An asyncio.Future is a waiter."""
+
+    def done(self) -> bool:
+        """Return whether nobody waits any more. The node then drops the call, if it still can."""
+        ...
+
+    def set_result(self, result: T_contra, /) -> None: ...
+
+    def set_exception(self, exception: Exception, /) -> None: ...
+
+
+def succeed(waiter: Waiter[Any], result: object) -> None:
+    """Give its result to a waiter that is not done."""
+    try:
+        waiter.set_result(result)
+    except Exception as error:
+        context = {"message": f"Exception in {type(waiter).__name__}.set_result", "exception": error}
+        asyncio.get_running_loop().call_exception_handler(context)
+
+
+def fail(waiter: Waiter[Any], error: Exception) -> None:
+    """Give an error to a waiter, unless it is done."""
+    if not waiter.done():
+        as_future(waiter).set_exception(error)
+
+
+def as_future(waiter: Waiter[Any]) -> asyncio.Future[Any]:
+    """Return a future whose outcome `waiter` gets."""
+    if isinstance(waiter, asyncio.Future):
+        return waiter
+
+    def relay(ended: asyncio.Future[Any]) -> None:
+        error = ended.exception()
+        if waiter.done():
+            return
+        if isinstance(error, Exception):
+            waiter.set_exception(error)
+        else:
+            waiter.set_result(ended.result())
+
+    future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    future.add_done_callback(relay)
+    return future

@@ -1,0 +1,63 @@
+"""Waiters that are not futures: they run their own code inside the node."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from raft import AckRequest, NotLeader
+from raft.core.ready import Proposed
+from tests.raft.runtime.proposal_table import Table
+from tests.support.raft.cluster import Cluster, until
+
+
+class Waiter:
+    def __init__(self, then=lambda: None) -> None:
+        self.outcomes, self.has_gone, self._then = [], False, then
+
+    def done(self) -> bool:
+        return self.has_gone
+
+    def set_result(self, outcome) -> None:
+        self.outcomes.append(outcome)
+        self._then()
+
+    set_exception = set_result
+
+
+async def test_a_waiter_gets_its_result_at_once() -> None:
+    t, waiter = Table(), Waiter()
+    t.table.submit(waiter, b"x", 5.0, AckRequest())
+    t.applied(*t.hand(term=1), "result")
+    assert [each.result for each in waiter.outcomes] == ["result"]
+
+
+async def test_the_command_of_a_waiter_that_has_gone_does_not_reach_the_core() -> None:
+    t, waiter = Table(), Waiter()
+    t.table.submit(waiter, b"x", 5.0)
+    waiter.has_gone = True
+    assert not t.offer(lambda _: Proposed(1, 1, 0))
+    assert not len(t.table)
+
+
+async def test_a_waiter_gets_an_error_only_after_the_table_has_finished() -> None:
+    t = Table()
+    waiter = Waiter(then=t.submit)
+    t.table.submit(waiter, b"x", 1.0)
+    t.expire(9.0)
+    assert not waiter.outcomes
+    await asyncio.sleep(0)
+    assert [type(each) for each in waiter.outcomes] == [NotLeader]
+    assert t.hand(term=1) == [2]
+
+
+async def test_a_waiter_that_raises_does_not_stop_the_node(tmp_path: Path) -> None:
+    reported = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
+    async with Cluster(tmp_path, size=1) as cluster:
+        node = cluster.nodes[await cluster.leader()]
+        node.propose_for(Waiter(then=lambda: 1 / 0), b"add x 1")
+        node.read_barrier_for(Waiter(then=lambda: 1 / 0))
+        await until(lambda: len(reported) == 2, "both have raised")
+        await node.propose(b"add x 1")
+    assert [type(each) for each in reported] == [ZeroDivisionError] * 2
