@@ -26,6 +26,13 @@ def write_response(context: ApiContext, kind: CommandKind, result: Result) -> Wr
     raise SESSION_EXPIRED.error()  # its session has stored this for the same bytes, sent to another method
 
 
+def encoded_write_response(context: ApiContext, kind: CommandKind, result: Result) -> bytes:
+    """Like `write_response`, but serialized. That of a plain put is only a header."""
+    if isinstance(result, Revision) and kind == CommandKind.PUT:
+        return context.encoded_header(result)
+    return write_response(context, kind, result).SerializeToString()
+
+
 def get_response(context: ApiContext, key: bytes) -> bytes:
     """Return the response to a read of one key, as of now. Raises ValueUnavailable."""
     header, stored = context.encoded_header(context.store.revision), context.store.get_nowait(key)

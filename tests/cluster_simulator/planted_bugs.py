@@ -58,10 +58,10 @@ def _record_in_memory(sessions, state, tag, result, record=Sessions.record):
     return record(sessions, mock.Mock(), tag, result)
 
 
-async def _refuse_now_and_then(kv, *arguments, wait=DirectKv._wait_for_log):
+def _refuse_now_and_then(kv, batch, wait=DirectKv._wait_for_log):
     if kv._context.replica.term > 1 and random.random() < 0.2:
-        return NO_LEADER.error()
-    return await wait(kv, *arguments)
+        raise NO_LEADER.error()
+    wait(kv, batch)
 
 
 def _wait_once(lock, found, previous=Lock._previous):
@@ -93,7 +93,7 @@ PLANTED_BUGS: Final = {
     ),
     # The member may be behind, or know nothing of a new leader.
     "a get does not wait for the log": PlantedBug(
-        DirectKv, "_wait_for_log", _do_nothing, "a read saw revision"
+        DirectKv, "_wait_for_log", lambda kv, batch: batch.set_result(None), "a read saw revision"
     ),
     # Its deletes have left the history (etcd #18089).
     "a watch from the compact revision misses an event": PlantedBug(

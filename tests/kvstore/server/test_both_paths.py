@@ -15,6 +15,7 @@ from kvstore import ApiContext, ApiSettings, CommandKind, Store, accelerated, bu
 from kvstore.auth.checked import Precondition, split_checked, was_skipped
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.calls import SESSION_KEY
+from kvstore.server.write_batches import Write
 from raft import AckState, NoQuorum, Overloaded, PolicyUnmet
 from tests.support.kvstore.auth import ENABLE, PASSWORD, USERS, revoke
 from tests.support.kvstore.channel import Channel, Server
@@ -247,7 +248,7 @@ def test_a_batch_has_only_writes_that_were_checked_at_one_revision(tmp_path):
             waiters = {each: asyncio.Future() for each in (None, *map(Precondition, (current - 1, current)))}
             for precondition, waiter in waiters.items():
                 member.context.write_batches.propose(
-                    CommandKind.PUTS, CommandKind.PUT, data, b"", precondition, 1, waiter
+                    Write(CommandKind.PUTS, CommandKind.PUT, data, b"", precondition, 1, waiter)
                 )
             results = await asyncio.gather(*waiters.values(), return_exceptions=True)
             assert list(map(was_skipped, results)) == [False, True, False]

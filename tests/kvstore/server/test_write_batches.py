@@ -36,6 +36,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.server.write_batches import BATCH_BYTES_MAX, REQUEST_BYTES_MAX
 from kvstore.store import GROUP_REVISIONS_MAX
 from raft import AckState, Command, Overloaded, PolicyUnmet
+from tests.support.kvstore.helpers import until
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, command_of
 
 OWN = LocalReplica.node_id
@@ -209,8 +210,7 @@ async def test_a_batch_that_nobody_awaits_any_more_is_withdrawn(puts: Puts) -> N
     for client in clients:
         client.cancel()
         await asyncio.wait([client])
-    await asyncio.sleep(0)
-    assert puts.replica.withdrawn == 1
+    await until(lambda: puts.replica.withdrawn == 1)
 
 
 async def test_without_permission_each_goes_alone(puts: Puts) -> None:
