@@ -16,7 +16,7 @@ from kvstore.server.access import reconnect_error
 from kvstore.server.access_rules import Required
 from kvstore.server.calls import BidiMethod, Call, Reply
 from kvstore.server.context import ApiContext
-from kvstore.watch.stream import KIB, WatchStream
+from kvstore.watch.stream import KIB, WatchStream, WriteNowait
 from kvstore.watch.watcher import Watcher
 from raft import RaftError
 
@@ -63,7 +63,7 @@ class WatchService:
             await self._await_leader()
         self._context.admit(call)
         permissions = self._context.access.permissions(call, may_have_expired=True)
-        stream = self._hub.open()
+        stream = self._hub.open(self._writer_for(call))
         self._callers[stream] = call, permissions
         if self._clock is None:
             self._clock = asyncio.create_task(self._run_timers())
@@ -87,6 +87,15 @@ class WatchService:
                 self._clock.cancel()
                 self._clock = None
                 self._unfollow()
+
+    def _writer_for(self, call: Call) -> WriteNowait:
+        """Return the function by which events reach a waiting client without waking the task of its call."""
+        write, header = getattr(call, "write_nowait", lambda _: False), self._context.encoded_header
+
+        def write_nowait(revision: int, head: bytes, events: bytes) -> bool:
+            return len(events) <= LARGE_BYTES and write(b"".join((header(revision), head, events)))
+
+        return write_nowait
 
     async def _await_leader(self) -> None:
         """Return when there is a leader, or when an election should have ended. etcd's clients abandon a

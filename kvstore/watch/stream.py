@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 from kvstore.pb.rpc_pb2 import WatchResponse
 from kvstore.watch.events import Part
@@ -37,6 +37,10 @@ COMPACTED_IDS_MAX: Final = 1024
 
 _FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
+WriteNowait: TypeAlias = Callable[[int, bytes, bytes], bool]
+"""Takes the revision, the `Watcher.head` and the events of a reply. Writes it to the client if that needs no
+wait, and returns whether it did."""
+
 
 @dataclass(slots=True)
 class Reply:
@@ -60,10 +64,14 @@ class WatchStream:
     """The state of one Watch RPC. `WatchHub.open` creates it, and `WatchHub.close` ends it."""
 
     def __init__(
-        self, waiting: Waiting, when_room: Callable[[WatchStream], None], merged_bytes_max: int
+        self,
+        waiting: Waiting,
+        when_room: Callable[[WatchStream], None],
+        merged_bytes_max: int,
+        write_nowait: WriteNowait,
     ) -> None:
         """`when_room` is called when there is room for replies again. `merged_bytes_max` limits the size of
-        a reply that further events join."""
+        a reply that further events join. With `write_nowait`, events bypass an empty send buffer."""
         self.watchers: dict[int, Watcher] = {}
         """By id."""
         self.parked: dict[Watcher, None] = {}
@@ -75,6 +83,9 @@ class WatchStream:
         """By `Watcher.head`, the last queued reply of a watch, if further events may join it."""
         self._merged_bytes_max = merged_bytes_max
         self._waiting_bytes = 0
+        self._write_nowait = write_nowait
+        self._is_idle = False
+        """Whether all replies have been written, and the stream waits for the next one."""
         self._has_reply = asyncio.Event()
         self._has_room = asyncio.Event()
         self._has_room.set()
@@ -122,6 +133,8 @@ class WatchStream:
             if self._mergeable and self._merge(watcher, part):
                 continue
             head = watcher.head + _FRAGMENT if part.is_fragment else watcher.head
+            if self._is_idle and self._write_nowait(part.revision, head, part.events):
+                continue
             reply = Reply(part.revision, [head, part.events], REPLY_BYTES + len(part.events))
             self._add(reply)
             if self._waiting_bytes >= MERGE_FROM_BYTES and not (part.is_fragment or self._is_over):
@@ -145,6 +158,7 @@ class WatchStream:
     def _add(self, reply: Reply) -> None:
         if self._is_over:
             return
+        self._is_idle = False
         self._replies.append(reply)
         self._waiting_bytes += reply.size_bytes
         self._all_waiting.size_bytes += reply.size_bytes
@@ -157,16 +171,18 @@ class WatchStream:
         """End the call with `error`, once the replies so far are sent. Accept no further replies, since
         events may be missing before them."""
         self._failure = self._failure or error
-        self._is_over = True
+        self._is_over, self._is_idle = True, False
         self._mergeable.clear()
         self._has_reply.set()
 
     async def wait_for_reply(self) -> None:
-        """Wait until there is a reply. Raises the error that was passed to `fail`."""
+        """Wait until there is a reply, after all that were taken have been written. Raises the error that was
+        passed to `fail`."""
         while not self._replies:
             if self._failure is not None:
                 raise self._failure
             self._has_reply.clear()
+            self._is_idle = not self._is_over
             await self._has_reply.wait()
 
     def take_reply(self) -> Reply | None:
@@ -189,7 +205,7 @@ class WatchStream:
 
     def drop(self) -> None:
         """Discard the buffered replies, and accept no further ones."""
-        self._is_over = True
+        self._is_over, self._is_idle = True, False
         self._replies.clear()
         self._mergeable.clear()
         self._forget(self._waiting_bytes)

@@ -172,7 +172,7 @@ def test_an_unreadable_sector_is_damage(other, monkeypatch, number):
 
 
 async def replies(hub, stream):
-    await until(lambda: not (hub._dispatch_task or hub._history_task))
+    await until(lambda: not (hub._dispatcher or hub._history_task))
     return [WatchResponse.FromString(b"".join(reply.parts)) for reply in iter(stream.take_reply, None)]
 
 

@@ -41,7 +41,7 @@ def put(store, count, value_bytes=1):
 async def dispatch(hub):
     """Let the hub finish its work, and return the most events that it sent in one iteration of the loop."""
     most = 0
-    while hub._dispatch_task or hub._history_task:
+    while hub._dispatcher or hub._history_task:
         before = hub.event_count
         await asyncio.sleep(0)
         most = max(most, hub.event_count - before)

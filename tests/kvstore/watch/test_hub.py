@@ -6,6 +6,7 @@ import asyncio
 import random
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,6 +21,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     WatchResponse,
 )
+from kvstore.state import ValueUnavailable
 from kvstore.store import Store
 from kvstore.watch import hub as hub_module
 from kvstore.watch import stream as stream_module
@@ -97,7 +99,7 @@ class Client:
 
     def __init__(self, hub: WatchHub, random_: random.Random) -> None:
         self.hub = hub
-        self.stream = hub.open()
+        self.stream = hub.open(self._write_nowait)
         self.told: dict[int, list[tuple[int, bytes, bytes | None]]] = {}
         self.wanted: dict[int, tuple[Span, int]] = {}
         self.compacted: dict[int, int] = {}
@@ -105,6 +107,7 @@ class Client:
         """The revision of each progress notification, and how many events each watch had by then."""
         self._created: list[int] = []
         self._random = random_
+        self.is_writing = False
         self.task = asyncio.create_task(self._read())
 
     def watch(self, span: Span, start: int) -> None:
@@ -127,20 +130,30 @@ class Client:
     async def _read(self) -> None:
         while True:
             reply = await next_reply(self.stream)
-            message = WatchResponse.FromString(b"".join(reply.parts))
-            for event in message.events:
-                kv = event.kv
-                value = None if event.type else kv.value
-                self.told[message.watch_id].append((kv.mod_revision, kv.key, value))
-            if message.created:
-                self._created.append(message.watch_id)
-            if message.watch_id == -1:
-                counts = {id_: len(self.told[id_]) for id_ in self._created if id_ not in self.compacted}
-                self.progress.append((reply.revision, counts))
-            if message.canceled:
-                self.compacted[message.watch_id] = message.compact_revision
-            for _ in range(self._random.choice((0, 0, 1, 30))):
+            self.is_writing = True
+            for _ in range(self._random.choice((0, 0, 1, 30))):  # the write waits
                 await asyncio.sleep(0)
+            self._receive(reply.revision, *reply.parts)
+            self.is_writing = False
+
+    def _write_nowait(self, revision: int, *parts: bytes) -> bool:
+        if has_room := self._random.randrange(3) > 0:
+            self._receive(revision, *parts)
+        return has_room
+
+    def _receive(self, revision: int, *parts: bytes) -> None:
+        message = WatchResponse.FromString(b"".join(parts))
+        for event in message.events:
+            kv = event.kv
+            value = None if event.type else kv.value
+            self.told[message.watch_id].append((kv.mod_revision, kv.key, value))
+        if message.created:
+            self._created.append(message.watch_id)
+        if message.watch_id == -1:
+            counts = {id_: len(self.told[id_]) for id_ in self._created if id_ not in self.compacted}
+            self.progress.append((revision, counts))
+        if message.canceled:
+            self.compacted[message.watch_id] = message.compact_revision
 
     def check(self, model: Model) -> None:
         """Compare what each watch received with what it should have once everything is delivered."""
@@ -157,14 +170,14 @@ class Client:
 
 async def until_dispatched(hub: WatchHub) -> None:
     """Return when every change has gone to the streams of its watches, or waits for room there."""
-    while hub._dispatch_task or hub._history_task:  # noqa: ASYNC110  # the loop must turn
+    while hub._dispatcher or hub._history_task:  # noqa: ASYNC110  # the loop must turn
         await asyncio.sleep(0)
 
 
 async def until_delivered(hub: WatchHub) -> None:
     """Return when all events are delivered."""
     while (  # noqa: ASYNC110  # the loop must turn
-        hub._dispatch_task
+        hub._dispatcher
         or hub._history_task
         or hub.waiting.size_bytes
         or any(each.parked for each in hub.streams)
@@ -202,6 +215,9 @@ async def run(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
         for _ in range(random_.choice((0, 1, 20))):
             await asyncio.sleep(0)
     await until_delivered(hub)
+    while any(client.is_writing for client in clients):  # the loop must turn
+        await asyncio.sleep(0)
+        await until_delivered(hub)
     for client in clients:
         client.task.cancel()
         hub.close(client.stream)
@@ -288,6 +304,35 @@ async def test_a_watch_from_the_compact_revision_misses_no_delete(store: Store, 
     reply = WatchResponse.FromString(b"".join((await next_reply(stream)).parts))
     assert (reply.canceled, reply.compact_revision) == ((True, 4) if is_delete else (False, 0))
     assert [event.kv.mod_revision for event in reply.events] == ([] if is_delete else [3])
+    hub.close(stream)
+
+
+async def test_a_single_change_reaches_a_waiting_client_in_the_next_iteration(store: Store) -> None:
+    hub, written = WatchHub(store, 400, lambda: True), []
+    stream = hub.open(lambda revision, *_: not written.append(revision))
+    hub.add(Watcher(stream, 0, Span(b"a", None), 2))
+    waiting = asyncio.create_task(stream.wait_for_reply())
+    await asyncio.sleep(0)
+    fill(store, PutRequest(key=b"a"))
+    await asyncio.sleep(0)
+    assert written == [2] and hub.position == 2 and not waiting.done()
+    waiting.cancel()
+    hub.close(stream)
+
+
+async def test_a_single_change_waits_for_a_damaged_previous_version(store: Store, monkeypatch) -> None:
+    """The watch before the one that needs it must not get the event twice."""
+    fill(store, PutRequest(key=b"a"))
+    damage = ValueUnavailable(Mock())
+    monkeypatch.setattr(store, "stored_before", Mock(side_effect=[damage, None]))
+    hub = WatchHub(store, 400, lambda: True)
+    stream = hub.open()
+    fill(store, PutRequest(key=b"a"))
+    for number in range(2):
+        hub.add(Watcher(stream, number, Span(b"a", None), 3, wants_previous=bool(number)))
+    await until_dispatched(hub)
+    replies = [WatchResponse.FromString(b"".join(each.parts)) for each in iter(stream.take_reply, None)]
+    assert [(each.watch_id, len(each.events)) for each in replies] == [(0, 1), (1, 1)]
     hub.close(stream)
 
 
