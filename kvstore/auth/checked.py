@@ -5,7 +5,6 @@ So a member may check a write against its own state, however far that lags behin
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -32,18 +31,26 @@ def only_if(precondition: Precondition | None, command: bytes) -> bytes:
     """Return the command that applies `command` only if `precondition` holds."""
     if precondition is None:
         return command
-    return _PREFIX + CheckedCommand(command=command, **precondition._asdict()).SerializeToString()
+    revision, lease_id, start, end = precondition
+    checked = CheckedCommand(
+        command=command, auth_revision=revision, lease_id=lease_id, range_start=start, range_end=end
+    )
+    return _PREFIX + checked.SerializeToString()
 
 
 def split_checked(command: bytes) -> tuple[Precondition | None, bytes]:
     """The inverse of `only_if`. A malformed command is returned as it is."""
-    if command.startswith(_PREFIX):
-        with suppress(DecodeError):
-            outer = CheckedCommand.FromString(command[KIND_BYTES:])
-            if outer.auth_revision:
-                found = Precondition(outer.auth_revision, outer.lease_id, outer.range_start, outer.range_end)
-                return found, outer.command
-    return None, command
+    if not command.startswith(_PREFIX):
+        return None, command
+    try:
+        outer = CheckedCommand.FromString(command[KIND_BYTES:])
+    except DecodeError:
+        return None, command
+    if not outer.auth_revision:
+        return None, command
+    return Precondition(
+        outer.auth_revision, outer.lease_id, outer.range_start, outer.range_end
+    ), outer.command
 
 
 def was_skipped(error: Exception) -> bool:
