@@ -1,0 +1,25 @@
+"""The path of a request stays short."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from bench.bytecodes import count_requests
+from quorumlog_server.compiled import missing_modules
+
+RECORDED = {"put": 31_100, "get": 7_800}
+"""What `python -m bench.bytecodes` prints. Lower a figure after a cut. Raise it only for a good reason."""
+RECORDED_PYTHON = (3, 11)
+
+
+@pytest.mark.skipif(
+    sys.version_info[:2] != RECORDED_PYTHON or bool(missing_modules()),
+    reason="the counts are recorded for Python 3.11 with the compiled modules",
+)
+def test_no_request_has_grown_by_a_tenth(tmp_path: Path) -> None:
+    for name, counts in count_requests(tmp_path).items():
+        assert counts.total() > RECORDED[name] / 4, f"record the new count of a {name}, or repair the tool"
+        assert counts.total() < RECORDED[name] * 1.1, "see `python -m bench.bytecodes --by function`"
