@@ -85,7 +85,7 @@ class TransportHandler(Protocol):
 
     def on_messages(self, messages: Sequence[Message]) -> None:
         """Take messages for this member. Those of one sender are in the order in which it sent them, except
-        for heartbeats and their replies."""
+        for heartbeats and their replies. This may call the transport's `send` and `set_peers`."""
         ...
 
     def on_unsent(self, messages: Sequence[Message]) -> None:

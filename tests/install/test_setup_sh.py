@@ -15,7 +15,7 @@ from tests.support import ROOT
 
 pytestmark = pytest.mark.slow
 
-FILES = "setup.sh setup.py pyproject.toml constraints.txt raft/_flat.pyx quorumlog_server/build_tools.py"
+FILES = "setup.sh setup.py pyproject.toml constraints.txt raft/_frames.pyx quorumlog_server/build_tools.py"
 TOOLS = ("bash", "cat", "dirname", "grep", "rm", "xargs")
 PIP = """
 import os, pathlib, re, sys, sysconfig
@@ -26,7 +26,7 @@ if "-e" in sys.argv:
     with open("builds", "a") as builds:
         builds.write("+")
     if os.environ["CC"] == "cc" and not os.environ.get("BUILD_FAILS"):
-        pathlib.Path("raft/_flat" + sysconfig.get_config_var("EXT_SUFFIX")).touch()
+        pathlib.Path("raft/_frames" + sysconfig.get_config_var("EXT_SUFFIX")).touch()
 for name in names:
     (packages / f"{name}-1.dist-info").mkdir(exist_ok=True)
 """
@@ -87,7 +87,7 @@ def test_it_compiles_only_when_the_build_has_changed(tree: Tree) -> None:
     assert "installing quorumlog (dev)" in tree.run("dev", "--only-python")
     assert tree.run() == "" and tree.builds == 1
 
-    tree.append("raft/_flat.pyx", "# changed\n")
+    tree.append("raft/_frames.pyx", "# changed\n")
     tree.run()
     tree.append("pyproject.toml", "[tool.setuptools.dynamic]\n")
     tree.run()

@@ -42,7 +42,7 @@ def test_the_test_cluster_needs_no_compiled_module() -> None:
         [
             "ngrpc._http2",
             "raft._file_writer",
-            "raft._flat",
+            "raft._frames",
             "kvstore.accelerated._apply",
             "kvstore.accelerated._gather",
             "kvstore.accelerated._known_keys",

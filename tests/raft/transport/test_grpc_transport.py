@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
+import ngrpc
 from raft.core import messages as m
 from raft.core.errors import StorageError
 from raft.core.types import Entry, NodeId
@@ -96,7 +97,40 @@ async def test_a_restarted_member_is_dialled_again(start: Start, ports: dict[Nod
     await until(lambda: again.handler.messages, "a message to the new process")
 
 
-async def test_a_full_queue_drops_appends_and_says_so(start: Start, ports: dict[NodeId, int]) -> None:
+@pytest.fixture
+def without_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every frame has to wait in the queue."""
+    monkeypatch.setattr(ngrpc.ClientCall, "has_room", False, raising=False)
+
+
+async def test_no_frame_overtakes_those_that_wait(
+    start: Start, ports: dict[NodeId, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = await start(1, ports), await start(2, ports)
+    await a.connected(2)
+    with monkeypatch.context() as patch:
+        patch.setattr(ngrpc.ClientCall, "has_room", False, raising=False)
+        a.transport.send([heartbeat(1, 2, 0)])
+    a.transport.send([heartbeat(1, 2, 1)])
+    await until(lambda: len(b.handler.messages) == 2, "both")
+    assert b.handler.messages == [heartbeat(1, 2, 0), heartbeat(1, 2, 1)]
+    assert (a.stats.frames_sent, a.stats.messages_sent) == (1, 2)
+
+
+async def test_a_handler_may_send_while_it_takes_messages(start: Start, ports: dict[NodeId, int]) -> None:
+    a, b = await start(1, ports), await start(2, ports)
+    await a.connected(2)
+    await b.connected(1)
+    b.handler.on_messages = lambda got: b.transport.send([heartbeat(2, 1, x.commit_index) for x in got])
+    for number in range(20):
+        a.transport.send([heartbeat(1, 2, number)])
+    await until(lambda: len(a.handler.messages) == 20, "the replies")
+    assert a.handler.messages == [heartbeat(2, 1, number) for number in range(20)]
+
+
+async def test_a_full_queue_drops_appends_and_says_so(
+    start: Start, ports: dict[NodeId, int], without_room: None
+) -> None:
     options = dict(
         reconnect_first_s=0.01, reconnect_max_s=0.05, queue_bytes_max=10_000, queue_messages_max=20
     )
@@ -116,7 +150,7 @@ async def test_a_full_queue_drops_appends_and_says_so(start: Start, ports: dict[
 
 
 async def test_a_single_message_larger_than_the_queue_still_goes(
-    start: Start, ports: dict[NodeId, int]
+    start: Start, ports: dict[NodeId, int], without_room: None
 ) -> None:
     options = dict(reconnect_first_s=0.01, reconnect_max_s=0.05, queue_bytes_max=100)
     a, b = await start(1, ports, options=options), await start(2, ports)

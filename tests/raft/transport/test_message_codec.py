@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from functools import partial
 
 import pytest
@@ -16,6 +17,7 @@ from raft.core.acks.types import AckPolicy
 from raft.core.errors import ChangeRefusal, DropReason
 from raft.core.log import CHECKSUMS_MAX
 from raft.core.membership_codec import DETAILS_BYTES_MAX, MEMBERS_MAX, encode_membership
+from raft.core.placement import LeaderReason
 from raft.core.types import Entry, EntryKind, Membership, MembershipChange
 from raft.pb import peer_pb2 as pb
 from raft.transport import codec
@@ -170,28 +172,54 @@ def test_a_frame_comes_back_as_it_was(messages: list[m.Message]) -> None:
     assert frame.handshake is None and frame.unknown_count == 0
 
 
-compiled = pytest.mark.skipif(codec._flat is None, reason="raft._flat is not compiled")
-FLAT_MESSAGES = MESSAGES.filter(lambda message: codec._ENCODERS[type(message)][0] in codec._FLAT_KINDS)
+compiled = pytest.mark.skipif(codec._compiled is None, reason="raft._frames is not compiled")
+FREQUENT_MESSAGES = MESSAGES.filter(lambda message: type(message) in codec._FREQUENT)
 
 
-def outcomes(work):
-    """Return what comes of `work` with compiled code, and with protobuf alone."""
-    found = []
-    for flat in (codec._flat, None):
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(codec, "_flat", flat)
-            try:
-                found.append(work())
-            except (ValueError, TypeError) as error:
-                found.append((type(error), str(error)))
-    return found
+def outcome(work) -> str:
+    """Return what comes of `work`, as text: that also tells a list from a tuple, and True from 1."""
+    try:
+        return repr(work())
+    except (ValueError, TypeError) as error:
+        return repr(error)
+
+
+def assert_same_encoding(messages: list[m.Message], bytes_max: int = 1000) -> None:
+    by_protobuf = outcome(partial(codec._encode_frames, messages, bytes_max))
+    assert outcome(partial(codec.encode_frames, messages, bytes_max)) == by_protobuf
+
+
+def assert_same_decoding(data: bytes, sender: int = 1, to: int = 2) -> None:
+    by_protobuf = outcome(partial(codec._decode_messages, data, sender, to))
+    assert outcome(partial(codec.decode_messages, data, sender, to)) == by_protobuf
+
+
+def commands(*positions: tuple[int, int]) -> list[Entry]:
+    return [Entry(index, term, 0, b"command") for index, term in positions]
 
 
 @compiled
-@given(st.lists(MESSAGES, max_size=4))
-def test_compiled_code_writes_the_bytes_of_protobuf(messages: list[m.Message]) -> None:
-    by_compiled, by_protobuf = outcomes(lambda: encoded(*messages))
-    assert by_compiled == by_protobuf
+@given(st.lists(st.tuples(MESSAGES, st.integers(2, 3)), max_size=5), st.integers(0, 300))
+def test_compiled_code_writes_and_reads_the_frames_of_protobuf(addressed, bytes_max: int) -> None:
+    messages = [dataclasses.replace(message, sender=1, to=to) for message, to in addressed]
+    appends = [message for message in messages if isinstance(message, m.AppendEntries)]
+    # Appends that are sent together come from one log.
+    messages = [message for message in messages if not any(message is other for other in appends[1:])]
+    assert_same_encoding(messages, bytes_max)
+    for frame in codec.encode_frames(messages, bytes_max):
+        assert frame.data == encoded(*frame.messages)
+        assert_same_decoding(frame.data)
+
+
+def test_each_receiver_gets_its_messages_in_order_and_in_frames_within_the_limit() -> None:
+    vote, beat, later = m.TimeoutNow(1, 2, 3), m.Heartbeat(1, 2, 3, 4), m.Heartbeat(1, 2, 3, 5)
+    large, other = m.Propose(1, 2, 3, 4, 5, [bytes(200)]), m.CommitOffer(1, 3, 3, 4)
+    assert codec.encode_frames([vote, other, beat, later, large, vote], 100) == [
+        (2, encoded(vote, beat, later), [vote, beat, later], False, beat),
+        (2, encoded(large), [large], True, None),
+        (2, encoded(vote), [vote], False, None),
+        (3, encoded(other), [other], False, None),
+    ]
 
 
 @compiled
@@ -199,16 +227,24 @@ def test_compiled_code_writes_the_bytes_of_protobuf(messages: list[m.Message]) -
     "message",
     [
         m.Heartbeat(1, 2, 3, commit_index=-1),
+        m.Heartbeat(1, 2, 3, commit_index=True),
         m.Heartbeat(1, 2**64, 3, commit_index=1),
         m.Propose(1, 2, 3, 4, 5, [b"a"], max_batch_delay_us=2**32),
         m.Propose(1, 2, 3, 4, 5, [b"a", None]),
         m.Propose(1, 2, 3, 4, 5, ["text"]),
         m.Propose(1, 2, 3, 4, 5, [b"", bytearray(b"a")]),
+        m.AppendEntriesReply(1, 2, 3, rejected=2),
+        m.AppendEntries(1, 2, 3, 0, 0, commands((0, 1)), 0),
+        m.AppendEntries(1, 2, 3, 0, 0, commands((1, 0)), 0),
+        m.AppendEntries(1, 2, 3, 0, 0, commands((1, 1), (3, 1)), 0),
+        m.AppendEntries(1, 2, 3, 0, 0, commands((1, 2), (2, 1)), 0),
+        m.AppendEntries(1, 2, 3, 0, 0, commands((2**64 - 1, 1), (0, 1)), 0),
+        m.AppendEntries(1, 2, 3, 0, 0, [Entry(1, 1, 9, b"")], 0),
+        m.AppendEntries(1, 2, 3, 0, 0, [Entry(1, 1, 0, bytearray(b"a"))], 0),
     ],
 )
 def test_compiled_code_leaves_odd_values_to_protobuf(message: m.Message) -> None:
-    by_compiled, by_protobuf = outcomes(lambda: encoded(message))
-    assert by_compiled == by_protobuf
+    assert_same_encoding([message])
 
 
 @compiled
@@ -218,16 +254,18 @@ def test_frequent_messages_need_no_protobuf(monkeypatch: pytest.MonkeyPatch) -> 
         m.Propose(1, 2, 3, 4, 5, [bytes(20_000), b""], 6),
         m.AppendEntries(1, 2, 3, 4, 3, [Entry(5, 3, 0, b"command")], 4, needs_no_reply=True),
         m.AppendEntriesReply(1, 2, 3, rejected=False, match_index=2**63, recovering=2**64 - 1),
-        m.Heartbeat(1, 2, 0, 0),
+        m.Heartbeat(1, 2, 0, 0, reason=max(LeaderReason)),
         m.HeartbeatReply(1, 2, 3, 4),
         m.ReadIndex(1, 2, 3, 4, 5),
         m.ReadIndexReply(1, 2, 3, 4, 5, 6),
+        m.AppendEntries(1, 2, 3, 0, 0, commands(*[(index, 2) for index in range(1, 5000)]), 0),
     ]
-    assert codec.decode_frame(encoded(*messages)).messages == messages
+    (frame,) = codec.encode_frames(messages, codec.FRAME_BYTES_MAX)
+    assert codec.decode_messages(frame.data, 1, 2) == (messages, 0, 0)
 
 
 @compiled
-@given(FLAT_MESSAGES, st.integers(0, 255))
+@given(FREQUENT_MESSAGES, st.integers(0, 255))
 def test_compiled_code_reads_damaged_frames_as_protobuf_does(message: m.Message, byte: int) -> None:
     whole = encoded(message)
     for at in range(min(len(whole), 100)):
@@ -238,8 +276,7 @@ def test_compiled_code_reads_damaged_frames_as_protobuf_does(message: m.Message,
             before + bytes([byte]) + after,
             before + bytes([whole[at] ^ 128]) + after,
         ):
-            by_compiled, by_protobuf = outcomes(partial(codec.decode_frame, data))
-            assert by_compiled == by_protobuf
+            assert_same_decoding(data, message.sender, message.to)
 
 
 @compiled
@@ -260,17 +297,39 @@ def test_compiled_code_reads_damaged_frames_as_protobuf_does(message: m.Message,
 )
 def test_compiled_code_reads_odd_messages_as_protobuf_does(rest: str) -> None:
     envelope = pb.PeerMessage(sender=1, to=2, term=3).SerializeToString()
-    frame = codec.frame_of([envelope + bytes.fromhex(rest)])
-    by_compiled, by_protobuf = outcomes(lambda: codec.decode_frame(frame))
-    assert by_compiled == by_protobuf
+    assert_same_decoding(codec.frame_of([envelope + bytes.fromhex(rest)]))
 
 
 @compiled
-def test_compiled_code_makes_no_objects_for_very_long_lists() -> None:
-    long = [m.Propose(1, 2, 3, 4, 5, [b"ab"] * 5_000)]
-    for messages in (long, [m.Heartbeat(1, 2, 3, 4)] * 5_000):
-        assert codec._flat.decode(encoded(*messages)) is None
-        assert codec.decode_frame(encoded(*messages)).messages == messages
+def test_compiled_code_reads_damaged_entries_as_python_does() -> None:
+    whole = encoded(m.AppendEntries(1, 2, 3, 4, 2, commands((5, 2), (6, 3)), 4))
+    for at in range(len(whole)):
+        for byte in (0, 1, 2, 4, 255):
+            assert_same_decoding(whole[:at] + bytes([byte]) + whole[at + 1 :])
+
+
+@compiled
+def test_compiled_code_keeps_the_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, limit in ("FRAME_MESSAGES_MAX", 2), ("PAYLOADS_MAX", 2), ("FRAME_BYTES_MAX", 200):
+        monkeypatch.setattr(codec, name, limit)
+    cases = [
+        *([m.Heartbeat(1, 2, 3, 4)] * count for count in (2, 3)),
+        *([m.Heartbeat(1, 2, codec.TERM_MAX + excess, 4)] for excess in (0, 1)),
+        *([m.Propose(1, 2, 3, 4, 5, payloads)] for payloads in ([], [b""] * 2, [b""] * 3, [bytes(200)])),
+        *(
+            [m.AppendEntries(1, 2, 3, 0, 0, [Entry(i + 1, 1, 0, bytes(size)) for i in range(count)], 0)]
+            for count, size in ((2, 8), (3, 8), (2, 9))
+        ),
+    ]
+    frames = [encoded(*messages) for messages in cases]
+    monkeypatch.setattr(entry_codec, "BLOCK_ENTRIES_MAX", 2)
+    monkeypatch.setattr(entry_codec, "ENTRY_DATA_BYTES_MAX", 8)
+    limited = codec._compiled_codec()
+    monkeypatch.setattr(codec, "encode_frames", limited.encode_frames)
+    monkeypatch.setattr(codec, "decode_messages", limited.decode_messages)
+    for messages, frame in zip(cases, frames, strict=True):
+        assert_same_encoding(messages)
+        assert_same_decoding(frame)
 
 
 def test_every_kind_of_message_has_an_encoder_and_a_decoder() -> None:
@@ -389,6 +448,7 @@ def block(*entries: Entry) -> bytes:
     [
         (pb.PeerMessage(to=2, timeout_now=pb.TimeoutNow()), "bad envelope"),
         (pb.PeerMessage(sender=1, timeout_now=pb.TimeoutNow()), "bad envelope"),
+        (pb.PeerMessage(sender=1, heartbeat=pb.Heartbeat()), "bad envelope"),
         (
             pb.PeerMessage(
                 sender=1, to=2, term=9, append_entries=pb.AppendEntries(entries=block(Entry(2, 1, 0, b"")))
@@ -471,7 +531,7 @@ def block(*entries: Entry) -> bytes:
 )
 def test_malformed_data_is_refused_with_the_reason(body: pb.PeerMessage, text: str) -> None:
     with pytest.raises(codec.CodecError, match=text):
-        codec.decode_frame(codec.frame_of([body.SerializeToString()]))
+        codec.decode_messages(codec.frame_of([body.SerializeToString()]), 1, 2)
 
 
 @pytest.mark.parametrize(
@@ -487,7 +547,7 @@ def test_malformed_data_is_refused_with_the_reason(body: pb.PeerMessage, text: s
 )
 def test_a_change_beyond_the_limits_is_not_encoded(wish: MembershipChange) -> None:
     with pytest.raises(codec.CodecError):
-        codec.encode_message(m.ChangeRequest(1, 2, 3, 4, 5, wish), codec.BlockCache())
+        codec.encode_frames([m.ChangeRequest(1, 2, 3, 4, 5, wish)], 1000)
 
 
 def test_an_oversize_frame_is_refused_before_it_is_parsed() -> None:

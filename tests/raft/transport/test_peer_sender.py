@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raft.transport.codec import OutboundFrame
 from raft.transport.interface import Peer, TransportStats
 from raft.transport.options import TransportOptions
 from raft.transport.peer_sender import Backoff, PeerSender
@@ -19,6 +20,8 @@ from raft.transport.peer_sender import Backoff, PeerSender
 
 class BrokenCall:
     """A stream on which writes fail, and whose end comes late."""
+
+    has_room = False
 
     def __init__(self) -> None:
         self.cancelled = asyncio.Event()
@@ -56,8 +59,7 @@ async def test_a_stop_while_a_stream_ends_leaves_no_error_unread() -> None:
     pump = asyncio.create_task(sender._pump(cast(Any, call)))
     await asyncio.sleep(0)
     assert sender.connected
-    sender.send(cast(Any, object()), b"x")
-    sender.flush()
+    sender.send(OutboundFrame(2, b"x", [], False, None))
     await call.cancelled.wait()
     pump.cancel()
     with pytest.raises(asyncio.CancelledError):
