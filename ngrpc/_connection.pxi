@@ -139,8 +139,10 @@ cdef class Connection:
         """On a server: how many open streams have sent no data yet."""
         return len(self.streams) - self.open_started_count
 
-    def receive(self, bytes data not None):
+    cpdef receive(self, bytes data):
         """Process received data. Return the streams that have changed. Raises ConnectionFault."""
+        if data is None:
+            raise TypeError("received data must be bytes")
         if self.session is NULL:
             return ()
         self._enter()
@@ -149,7 +151,7 @@ cdef class Connection:
         self._exit(code)
         return self.take_news()
 
-    def output(self, size_t bytes_max=262144):
+    cpdef bytes output(self, size_t bytes_max=262144):
         """Return the bytes to send now, about `bytes_max` at most, or b"". Raises ConnectionFault."""
         cdef const uint8_t* data
         cdef ssize_t size = 0
@@ -218,7 +220,7 @@ cdef class Connection:
             raise NotHttp2("what came first is not HTTP/2")
         raise ConnectionFault(nghttp2_strerror(<int>code).decode())
 
-    def take_news(self):
+    cpdef take_news(self):
         """Return the streams that have changed since the last time."""
         cdef Stream stream
         news = self.news

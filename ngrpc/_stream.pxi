@@ -8,7 +8,8 @@ cdef class Stream:
     cdef readonly Connection connection
     cdef readonly int32_t id
     cdef public object call
-    """The object that handles this stream. Not used here."""
+    """The object that handles this stream. The link calls its `wake` when the stream has changed."""
+    cdef object on_message, reader  # see `deliver_to`
 
     cdef readonly bytes method
     """Of HTTP, if it is not POST, which gRPC uses."""
@@ -59,6 +60,7 @@ cdef class Stream:
     cdef Py_ssize_t prefix_bytes  # of each message to send
     cdef _Pairs request  # a client's headers, until they are given to nghttp2
     cdef _Pairs last_words  # a server's trailers, unless they are those of OK
+    cdef bint has_changed  # in another way than by a message, since its call was last woken
     cdef bint is_listed, is_deferred, is_trailing, is_reset, is_started, is_budgeted
 
     def __init__(self):
@@ -67,7 +69,7 @@ cdef class Stream:
     def __dealloc__(self):
         Py_XDECREF(self.body)
 
-    def take(self):
+    cpdef take(self):
         """Return the next received message, or None. It is Compressed if it arrived compressed."""
         message = self.first
         if message is None:
@@ -83,7 +85,27 @@ cdef class Stream:
                 self.connection._note_output()
         return message
 
-    def send(self, message):
+    def deliver_to(self, on_message, reader):
+        """Let the link pass uncompressed messages to `on_message` instead of waking the call, until the
+        future `reader` is done. `reader` gets any exception that `on_message` raises."""
+        self.on_message, self.reader = on_message, reader
+
+    cdef bint _deliver(self) except -1:
+        """Do what `deliver_to` has asked for. Return whether the call must be woken."""
+        cdef bint has_changed = self.has_changed
+        self.has_changed = False
+        on_message, reader = self.on_message, self.reader
+        if reader is None or self.error_code or self.fault is not None:
+            return True
+        try:
+            while type(self.first) is bytes and not reader.done():
+                on_message(self.take())
+        except Exception as error:
+            if not reader.done():  # `on_message` may have cancelled its task
+                reader.set_exception(error)
+        return has_changed or self.first is not None
+
+    cpdef send(self, message):
         """Queue a message, bytes or Compressed. On a server the first one is preceded by the response's headers."""
         if not isinstance(message, bytes):
             raise TypeError(f"a message must be bytes, not {type(message).__name__}")
@@ -132,7 +154,7 @@ cdef class Stream:
         _check(nghttp2_submit_response(self.connection.session, self.id, pairs.pairs, pairs.count, &provider))
         return self.connection._note_output()
 
-    def finish(self, list trailers=None):
+    cpdef finish(self, list trailers=None):
         """End this side. On a server `trailers` contain the status; without them it is OK."""
         cdef _Pairs pairs = None if trailers is None else _Pairs(trailers, 2)
         if self.is_closed or self.is_answered or self.connection.session is NULL:
@@ -181,6 +203,10 @@ cdef class Stream:
         return 0
 
     cdef int _list(self) except -1:
+        self.has_changed = True
+        return self._add_to_news()
+
+    cdef int _add_to_news(self) except -1:
         if not self.is_listed:
             self.connection.news.append(self)
             self.is_listed = True
@@ -324,7 +350,7 @@ cdef class Stream:
             if self.more is None:
                 self.more = deque()
             self.more.append(message)
-        return self._list()
+        return self._add_to_news()
 
     cdef int _refuse(self, int status, str fault) except -1:
         """Accept no more data on this stream."""

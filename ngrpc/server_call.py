@@ -262,7 +262,9 @@ class ServerContext(ServerCall, Identities):
         data = convert(self._handler.response_serializer, response)
         if self._compression:
             data = self._compressed(data)
-        if not self._send_response(data):
+        if self._status is None and len(data) <= UNSENT_BYTES_MAX:
+            self._link.answer(self._stream, data)
+        elif not self._send_response(data):
             self._finish(StatusCode.RESOURCE_EXHAUSTED, UNREAD, ())
 
     async def _answer_many(self, handler: Any) -> None:

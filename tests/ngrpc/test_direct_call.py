@@ -153,3 +153,21 @@ async def test_a_server_that_stops_waits_for_it(serve: Serve, direct: Direct) ->
         assert await answer == b"one"
         await stopping
     assert serve.server.call_count == 0
+
+
+async def test_a_lone_answer_leaves_at_once_and_several_share_a_write(call: Any, direct: Direct) -> None:
+    lone = call(b"a")
+    await until(lambda: direct.calls)
+    _, waiting = direct.calls.pop()
+    http2 = waiting._link.http2
+    waiting.answer(b"lone")
+    assert not http2.unsent_bytes and direct.codes == [ngrpc.StatusCode.OK]
+    assert await lone == b"lone"
+
+    both = call(b"b"), call(b"c")
+    await until(lambda: len(direct.calls) == 2)
+    sent_bytes = http2.sent_bytes
+    for request, waiting in direct.calls:
+        waiting.answer(request)
+    assert http2.sent_bytes == sent_bytes
+    assert [await one for one in both] == [b"b", b"c"]

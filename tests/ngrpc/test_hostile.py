@@ -222,7 +222,7 @@ async def test_refusals_that_nobody_reads(serve: Serve, service: Service) -> Non
             many = itertools.islice(numbers, 1000)
             client.writer.write(b"".join(frame(1, 5, number, request) for number in many))
 
-        while not link._is_reading_paused:
+        while not link.is_reading_paused:
             ask()
             await asyncio.sleep(0)
             assert link.http2.queued_bytes < 3 * limit
@@ -230,7 +230,7 @@ async def test_refusals_that_nobody_reads(serve: Serve, service: Service) -> Non
         ask()
         await check_others(port)
         assert link.received_bytes == received
-        while link._is_reading_paused:
+        while link.is_reading_paused:
             await client.reader.read(65536)
 
 
@@ -372,7 +372,7 @@ async def test_a_server_pings_a_client_that_only_uploads(serve: Serve, service: 
         sent_bytes = link.http2.sent_bytes
 
         def upload() -> bool:
-            link._last_received_s = math.inf
+            link.last_received_s = math.inf
             return link.http2.sent_bytes > sent_bytes
 
         await until(upload)

@@ -41,6 +41,24 @@ async def test_each_message_is_taken_also_those_that_came_before(serve: Serve) -
     assert taken == [b"early", b"too", b"late"]
 
 
+async def test_compressed_messages_keep_their_place(serve: Serve) -> None:
+    taken: list[bytes] = []
+
+    async def behaviour(_: Any, context: Any) -> None:
+        await context.write(b"ready")
+        await ngrpc.take_each(context, taken.append)
+
+    async with ngrpc.insecure_channel(f"127.0.0.1:{await serve(handler(behaviour))}") as channel:
+        call = channel.stream_stream(PATH)(compression=ngrpc.Compression.Gzip)
+        await call.read()
+        call._stream.send(b"first")
+        await until(lambda: taken)
+        await call.write(bytes(2000))
+        call._stream.send(b"plain")
+        await until(lambda: len(taken) == 3)
+    assert taken == [b"first", bytes(2000), b"plain"]
+
+
 @pytest.mark.parametrize("writes", [1, 2])
 async def test_what_take_raises_ends_the_handler(serve: Serve, writes: int) -> None:
     taken: list[bytes] = []

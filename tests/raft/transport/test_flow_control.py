@@ -15,9 +15,6 @@ class End(Link):
         self.output = bytearray()
         self.transport = Mock(write=self.output.extend)
 
-    def stream_changed(self, stream):
-        pass
-
 
 @pytest.mark.parametrize(("flushes", "size_bytes"), [(1, 2_000_000), (2, 4_000_000)])
 async def test_appends_leave_without_waiting_for_a_window_update(flushes, size_bytes):
