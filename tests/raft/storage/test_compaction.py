@@ -362,3 +362,13 @@ def test_the_log_is_kept_by_bytes(disk):
         assert sum(span.bytes for span in log.segments()) <= 4000 + 200, "its own record comes on top"
     assert sum(span.bytes for span in log.segments()) > 2500
     assert log.compactable_index(log.first_index, 0) == 0
+
+
+def test_a_new_segment_may_replace_the_entries_of_several_older_ones():
+    disk = MemoryDisk()
+    log = open_log(disk)
+    for index in range(1, 5):
+        write(log, make_append(make_entries(index, 1, size=600), HardState(1, 0, 0)))
+    write(log, make_append(make_entries(2, 1, term=2, size=600), HardState(2, 0, 0)))
+    assert [span.first_index for span in log.segments()] == [1, 2, 2, 2, 2]
+    assert log.segments() == open_log(disk).segments()

@@ -302,10 +302,10 @@ def test_an_entry_that_is_no_configuration(disk, data):
     with pytest.raises(InvariantViolation, match="entry 4 is not a configuration"):
         open_log(clone(disk)).write([make_append([entry])])
     path, offset = segment_path(DIRECTORY, log._generation), log._offset
-    log._write_batch([Part(RecordType.ENTRIES, encode_entries([entry]), 4, 1)])
+    log._write_batch([Part(RecordType.ENTRIES, encode_entries([entry]), 1)])
     with pytest.raises(CorruptLog, match="entry 4 is not a configuration") as caught:
         open_log(disk)
-    assert (caught.value.path, caught.value.offset) == (path, offset)
+    assert caught.value.path == path and offset <= caught.value.offset < log._offset
 
 
 def test_a_refused_entry_is_not_written(disk):
