@@ -10,7 +10,7 @@ import pytest
 from raft.common.origin import ORIGIN
 from raft.core.errors import InvariantViolation
 from raft.core.types import Entry, EntryKind
-from raft.runtime.applier import Applier, StateMachineError
+from raft.runtime.applier import SLICE_BYTES_MAX, SLICE_ENTRIES_MAX, Applier, StateMachineError
 from raft.runtime.state_machine import Command
 from raft.runtime.stats import NodeStats
 
@@ -89,9 +89,10 @@ def parts() -> tuple[Applier, Pausing, Waiting]:
 def test_a_pause_gives_the_loop_a_turn_and_nothing_overtakes(parts: tuple[Applier, Pausing, Waiting]) -> None:
     applier, machine, waiting = parts
     applier.submit([entry(1, b"\x00"), entry(2, b"\x03")])
-    applier.submit([entry(3, b"\x00")])
-    for _ in range(3):
+    for turn in range(3):
         assert applier.run() == 0 and applier.has_work
+        if not turn:
+            applier.submit([entry(3, b"\x00")])
         assert machine.seen == [b"\x00"] and not waiting.results
     assert applier.run() == 2
     assert waiting.results == {1: b"\x00", 2: b"\x03"}
@@ -210,8 +211,7 @@ def test_nothing_is_applied_after_that_write_has_failed(parts: tuple[Applier, Pa
     applier, machine, _ = parts
     machine.finish_write, machine.flush_wanted = Mock(side_effect=OSError), lambda: True
     applier._budget_s = 1000
-    applier.submit([entry(1, b"\x00")])
-    applier.submit([entry(2, b"\x00")])
+    applier.submit([entry(1, bytes(SLICE_BYTES_MAX)), entry(2, b"\x00")])
     with pytest.raises(StateMachineError, match="failed in finish_write with OSError"):
         applier.run()
     assert machine.applied_index == 1
@@ -236,3 +236,10 @@ def test_only_commands_are_prefetched_and_nothing_is_applied(parts):
     applier.prefetch([entry(1, b"\x00a"), Entry(2, 1, EntryKind.NOOP, b""), entry(3, b"\x00b")])
     assert machine.prefetched == [b"\x00a", b"\x00b"]
     assert not applier.has_entries
+
+
+def test_a_backlog_is_applied_in_full_slices(parts):
+    applier, _, _ = parts
+    for index in range(1, SLICE_ENTRIES_MAX + 2):
+        applier.submit([entry(index, b"\x00")])
+    assert [applier.run(), applier.run()] == [SLICE_ENTRIES_MAX, SLICE_ENTRIES_MAX + 1]
