@@ -4,12 +4,26 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
+from collections.abc import Iterable
 from typing import Final
 
 BOUNDS_S: Final = tuple(0.001 * 2**power for power in range(14))
 """Inclusive upper bounds in seconds, the same as in etcd's disk latency histograms."""
 
 _LATEST: Final = 4
+
+
+class LatestDurations(deque[float]):
+    """The last few durations that were appended, in seconds."""
+
+    def __init__(self, durations_s: Iterable[float] = (), maxlen: int = _LATEST) -> None:
+        super().__init__(durations_s, maxlen)  # copy and pickle pass these arguments
+
+    @property
+    def lately_s(self) -> float:
+        """The shortest of them, so that a single slow one does not count. 0 if there were too few."""
+        latest_s = tuple(self)
+        return min(latest_s) if len(latest_s) == _LATEST else 0.0
 
 
 class Durations:
@@ -23,7 +37,7 @@ class Durations:
         """For each bound the number of durations up to it and above the bound before. The last counts all
         longer ones."""
         self.total_s = 0.0
-        self._latest_s: deque[float] = deque(maxlen=_LATEST)
+        self._latest_s = LatestDurations()
 
     def add(self, duration_s: float) -> None:
         self.counts[bisect_left(BOUNDS_S, duration_s)] += 1
@@ -34,5 +48,4 @@ class Durations:
     def lately_s(self) -> float:
         """The shortest of the last few durations, so that a single slow one does not count. 0 if there were
         too few."""
-        latest_s = tuple(self._latest_s)
-        return min(latest_s) if len(latest_s) == _LATEST else 0.0
+        return self._latest_s.lately_s

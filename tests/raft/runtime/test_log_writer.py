@@ -113,7 +113,7 @@ def test_replies_without_entries_wait_for_earlier_appends() -> None:
     worker.run_one()
     worker.run_one()
     assert told == [1, 0] and log.writes == [[1], [0]]
-    assert sum(writer.durations.counts) == 1, "a write without a sync would hide a slow disk"
+    assert len(writer.durations) == 1, "a write without a sync would hide a slow disk"
 
 
 def test_after_a_failed_write_nothing_is_written_or_reported() -> None:
