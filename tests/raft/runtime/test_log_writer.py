@@ -54,6 +54,9 @@ class RecordingLog:
         if self.fails_with is not None:
             raise self.fails_with
 
+    def is_preparation_due(self) -> bool:
+        return not self.preparations
+
     def prepare_segment(self) -> None:
         self.preparations += 1
 
@@ -196,9 +199,14 @@ def test_the_high_water_is_noted_only_after_something_was_written() -> None:
     worker.run_one()
     writer.record_high_water()
     writer.record_high_water()
-    worker.run_one()
     beside.run_one()
+    worker.run_one()
     assert log.notes == log.preparations == 1 and not worker.jobs and not beside.jobs
+    writer.submit(an_append(2))
+    worker.run_one()
+    writer.record_high_water()
+    beside.run_one()
+    assert log.notes == 2 and not worker.jobs, "the writer gets no job while no preparation is due"
 
 
 def test_writes_do_not_wait_for_the_high_water_mark() -> None:

@@ -191,12 +191,14 @@ def test_a_batch_larger_than_a_segment_has_one_for_itself(disk):
 def test_rotation_finds_the_next_segment_ready(disk):
     log = open_log(disk, LogOptions(segment_bytes=4096, prepare_bytes=1024))
     write(log, make_append(make_entries(1, 10, size=60)))
-    assert len(segment_names(disk)) == 1
+    assert len(segment_names(disk)) == 1 and not log.is_preparation_due()
     log.prepare_segment()
     assert len(segment_names(disk)) == 1, "a segment that is nearly empty needs no successor"
     write(log, make_append(make_entries(11, 10, size=60)))
+    assert log.is_preparation_due()
     for _ in range(5):
         log.prepare_segment()
+    assert not log.is_preparation_due()
     assert 0 < log._allocator.filled_bytes < 4096, "the pieces keep pace with the log"
     write(log, make_append(make_entries(21, 20, size=60)))
     for _ in range(5):
