@@ -95,7 +95,7 @@ class Scrub:
 
 def scrub_slice(engine: Engine, start: bytes, stop: bytes) -> Slice:
     """Verify the first few records in [start, stop). Any thread may call this. Raises plyvel.Error."""
-    read_bytes, damaged = 0, []
+    read_bytes, stubs = 0, []
     with engine.raw.raw_iterator(verify_checksums=True, fill_cache=False) as cursor:
         cursor.seek(start)
         while (start := cursor.key() if cursor.valid() else stop) < stop and read_bytes < SLICE_BYTES:
@@ -103,9 +103,6 @@ def scrub_slice(engine: Engine, start: bytes, stop: bytes) -> Slice:
             read_bytes += len(start) + len(raw) + RECORD_COST_BYTES
             if start.startswith(EVENT) and (size_bytes := file_bytes(start, raw)):
                 read_bytes += size_bytes
-                try:
-                    engine.files.verify(start, raw)
-                except ValueDamaged as error:
-                    damaged.append(error)
+                stubs.append((start, raw))
             cursor.next()
-    return Slice(start, read_bytes, damaged)
+    return Slice(start, read_bytes, engine.files.find_damaged(stubs) if stubs else [])

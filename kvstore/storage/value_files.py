@@ -15,7 +15,8 @@ import os
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
 from stat import S_ISLNK
 from threading import Lock
@@ -24,6 +25,7 @@ from weakref import WeakSet
 
 from zlib_ng.zlib_ng import crc32
 
+from kvstore import accelerated
 from kvstore.mvcc.stubs import POINTER, POINTER_BYTES, pointer_of
 from kvstore.storage import plyvel
 from kvstore.storage.damage import ValueDamaged, ValueId
@@ -113,8 +115,38 @@ class ValueFiles:
         with self._lock:
             yield self._reader
 
-    def verify(self, record: bytes, stub: bytes) -> None:
-        """Raise what `read` would. This has its own descriptor, so no other reader waits for its disk."""
+    def find_damaged(self, stubs: Sequence[tuple[bytes, bytes]]) -> list[ValueDamaged]:
+        """Read the values of these records and stubs, and return the errors of the damaged ones. Raises
+        plyvel.Error. This has its own descriptors, so no other reader waits for its disk."""
+        damaged = []
+        if not self._are_surely_intact(stubs):
+            for record, stub in stubs:
+                try:
+                    self._verify(record, stub)
+                except ValueDamaged as error:
+                    damaged.append(error)
+        return damaged
+
+    def _are_surely_intact(self, stubs: Sequence[tuple[bytes, bytes]]) -> bool:
+        """Verify values in bulk, with one system call for all that lie close together."""
+        if accelerated.bulk_reader is None:
+            return False
+        with ExitStack() as opened:
+
+            @lru_cache(maxsize=1)
+            def descriptor_of(number: int) -> int:
+                opened.close()
+                descriptor = os.open(self._path(number), os.O_RDONLY)
+                opened.callback(os.close, descriptor)
+                return descriptor
+
+            try:
+                accelerated.bulk_reader.gather(tuple(stubs), descriptor_of, crc32)
+            except OSError:
+                return False
+        return True
+
+    def _verify(self, record: bytes, stub: bytes) -> None:
         number, offset, length, checksum = POINTER.unpack_from(stub, -POINTER_BYTES)
         try:
             with open(self._path(number), "rb", buffering=0) as file:
