@@ -6,7 +6,7 @@ server can answer its client in the turn that has the result. That code may call
     a result    is delivered at once, so the owner of the waiter must have finished its own bookkeeping
     an error    is delivered in the next iteration, since errors arise in the middle of loops over the queues
 
-An exception of a waiter is treated like that of any callback of the event loop. It does not stop the node.
+An exception in that code is treated like one in any callback of the event loop. It does not stop the node.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ class Waiter(Protocol[T_contra]):
     """Gets the outcome of one call, at most once. An asyncio.Future is a waiter."""
 
     def done(self) -> bool:
-        """Return whether nobody waits any more. The node then drops the call, if it still can."""
+        """Return whether nobody waits any more. The node then drops the call, if it still can. This must
+        not raise."""
         ...
 
     def set_result(self, result: T_contra, /) -> None: ...
@@ -33,7 +34,7 @@ def succeed(waiter: Waiter[Any], result: object) -> None:
     """Give its result to a waiter that is not done."""
     try:
         waiter.set_result(result)
-    except Exception as error:
+    except (Exception, asyncio.CancelledError) as error:
         context = {"message": f"Exception in {type(waiter).__name__}.set_result", "exception": error}
         asyncio.get_running_loop().call_exception_handler(context)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Generator, Sequence
 from unittest.mock import Mock
 
@@ -159,6 +160,16 @@ def test_an_error_after_a_pause_is_fatal_too(parts: tuple[Applier, Pausing, Wait
         for _ in range(200):
             applier.run()
     assert not waiting.results
+
+
+def test_an_interrupted_apply_is_fatal(parts):
+    applier, machine, _ = parts
+    machine.seen = Mock(**{"append.side_effect": asyncio.CancelledError})
+    applier.submit([entry(1, b"\x00")])
+    with pytest.raises(asyncio.CancelledError):
+        applier.run()
+    with pytest.raises(StateMachineError, match="interrupted"):
+        applier.run()
 
 
 def test_a_machine_with_a_wrong_applied_index_is_fatal(parts: tuple[Applier, Pausing, Waiting]) -> None:
