@@ -1,4 +1,4 @@
-"""How an optional feature takes part in the driver's loop, without the driver knowing it.
+"""How a feature that is usually idle takes part in the driver's loop, without the driver knowing it.
 
 The driver calls the core, and then shows its plugins what has happened. A plugin that is not *active* costs a
 write nothing. It gets only the rare events, by which it can find out that it is needed:

@@ -14,14 +14,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raft.core.log import RaftLog
-from raft.core.ready import Timer, TimerKind
+from raft.core.ready import COMMIT_DELAY_S, Timer, TimerKind
 
 if TYPE_CHECKING:
     from raft.core.leader import Leadership
-
-COMMIT_DELAY_S: Final = 0.004
-"""How long a leader waits for an append on which to piggyback a new commit index; up to twice as long if
-another commit follows. A client that writes in a loop usually sends its next write sooner."""
 
 ROUND_DELAY_S: Final = 0.003
 """When a round of reads is overdue: the other members are then asked too, and the next round may begin. It

@@ -6,7 +6,7 @@ own, once that voter has been *fit* for a hold time: it answers, keeps up with t
 reaches a majority (links.py).
 
 The ack policy comes before priorities. If some voter could meet it as the leader, those that could not are
-unfit, and a leader that cannot hands over whatever the priorities. The driver finds out who could.
+unfit, and a leader that cannot hands over whatever the priorities. acks/reachability.py finds out who could.
 
     the leader's priority                       hold time, in election timeouts
     any, if it cannot meet the ack policy       3

@@ -1,5 +1,4 @@
-"""What a driver may read of the core: `RawNode.view` and `RawNode.acks`. Reading changes nothing, and each
-value is always current."""
+"""What a driver may read of the core: `RawNode.view` and `RawNode.acks`. Each value is always current."""
 
 from __future__ import annotations
 

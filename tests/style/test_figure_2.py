@@ -18,7 +18,7 @@ RULE_COUNTS = {
 
 def test_each_rule_is_cited_in_the_code_of_the_core():
     cited = set()
-    for name in ("raft.py", "leader.py"):
+    for name in ("raft.py", "leader.py", "raw_node.py"):
         code = (ROOT / "raft/core" / name).read_text("utf-8").split("from __future__")[1]
         cited |= set(re.findall(r"Figure 2, ([A-Z][A-Za-z ]+) (\d)", code))
     assert cited == {(box, str(n + 1)) for box, count in RULE_COUNTS.items() for n in range(count)}

@@ -46,11 +46,11 @@ def watched(make: type[RawNode], node: SimNode) -> type[RawNode]:
             super().tick()
 
         def propose(
-            self, payloads: Sequence[bytes], max_batch_delay_us: int = 0, idle_s: float = 0.0
+            self, payloads: Sequence[bytes], max_batch_delay_us: int = 0, expects_more: bool = True
         ) -> Proposed:
             counts = node.world.counts
             try:
-                proposed: Proposed = super().propose(payloads, max_batch_delay_us, idle_s)
+                proposed: Proposed = super().propose(payloads, max_batch_delay_us, expects_more)
             except ProposalDropped:
                 counts["proposals_refused"] += 1
                 raise

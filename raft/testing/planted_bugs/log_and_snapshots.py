@@ -8,7 +8,7 @@ from random import Random
 from typing import Any, cast
 
 from raft.core.leader import Leadership
-from raft.core.messages import AppendEntries
+from raft.core.messages import AppendEntries, Message
 from raft.core.raft import Raft
 from raft.core.raw_node import RawNode
 from raft.core.ready import Ready, Role, StorageAppend
@@ -110,11 +110,11 @@ class SnapshotDropsAcknowledged(Raft):
 
 
 class _RepliesAtOnce(Driver):
-    def _carry_out(self, ready: Ready) -> None:
+    def _carry_out(self, ready: Ready, outgoing: list[Message]) -> None:
         if ready.append is not None:
             ready.messages += ready.append.replies
             ready.append = replace(ready.append, replies=())
-        super()._carry_out(ready)
+        super()._carry_out(ready, outgoing)
 
 
 class RepliesBeforeWrite(Node):

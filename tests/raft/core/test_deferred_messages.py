@@ -34,7 +34,8 @@ class Leader:
 
     async def write(self, replication_s):
         now_s = asyncio.get_running_loop().time
-        index = self.node.raw.propose([b"x"], idle_s=now_s() - self.applied_s).first_index
+        expects_more = now_s() - self.applied_s <= COMMIT_DELAY_S
+        index = self.node.raw.propose([b"x"], expects_more=expects_more).first_index
         self.settle()
         await asyncio.sleep(replication_s)
         self.settle(AppendEntriesReply(2, 1, 1, rejected=False, match_index=index))

@@ -116,7 +116,7 @@ async def held_for_the_third(cluster: Cluster, hour_s: float) -> list[asyncio.Fu
     assert await cluster.leader() == 1
     await cluster.nodes[3].propose(b"add x 1", timeout_s=60, patience_s=hour_s)
     results = [cluster.nodes[i].propose_nowait(b"add x 1", timeout_s=60, patience_s=hour_s) for i in (1, 2)]
-    await until(lambda: cluster.nodes[1]._driver._rounds.present == {1, 2}, "both are held")
+    await until(lambda: cluster.nodes[1]._driver._inbox._rounds.present == {1, 2}, "both are held")
     return results
 
 

@@ -59,7 +59,9 @@ async def test_the_last_messages_of_a_vanished_leader_are_processed_first(led: C
     assert led.network is not None
     led.network.isolate(2, [1, 3])
     follower = led.nodes[2]
-    await until(lambda: not follower._driver._messages and not follower._driver._turn_due, "nothing is left")
+    await until(
+        lambda: not follower._driver._inbox.messages and not follower._driver._turn_due, "nothing is left"
+    )
     follower._driver.on_refused(1)
     follower._driver.on_messages([m.Heartbeat(1, 2, follower.status().term, 0)])
     assert follower.status().leader == 1

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
 
 from raft import AckRequest, NotLeader
+from raft.core.messages import AppendEntries
 from raft.core.ready import Proposed
 from tests.raft.runtime.proposal_table import Table
 from tests.support.raft.cluster import Cluster, until
+from tests.support.virtual_loop import run_virtually
 
 
 class Waiter:
@@ -51,13 +56,36 @@ async def test_a_waiter_gets_an_error_only_after_the_table_has_finished() -> Non
     assert t.hand(term=1) == [2]
 
 
-async def test_a_waiter_that_raises_does_not_stop_the_node(tmp_path: Path) -> None:
+@pytest.mark.parametrize("error", [ZeroDivisionError, asyncio.CancelledError])
+async def test_a_waiter_that_raises_does_not_stop_the_node(tmp_path: Path, error) -> None:
     reported = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
     async with Cluster(tmp_path, size=1) as cluster:
         node = cluster.nodes[await cluster.leader()]
-        node.propose_for(Waiter(then=lambda: 1 / 0), b"add x 1")
-        node.read_barrier_for(Waiter(then=lambda: 1 / 0))
+        node.propose_for(Waiter(then=Mock(side_effect=error)), b"add x 1")
+        node.read_barrier_for(Waiter(then=Mock(side_effect=error)))
         await until(lambda: len(reported) == 2, "both have raised")
         await node.propose(b"add x 1")
-    assert [type(each) for each in reported] == [ZeroDivisionError] * 2
+    assert [type(each) for each in reported] == [error] * 2
+
+
+def test_a_lone_caller_gets_its_result_before_the_followers_hear_of_the_commit(tmp_path: Path) -> None:
+    commits_sent, commits_sent_before_result = [], []
+
+    def record(message) -> float:
+        if isinstance(message, AppendEntries):
+            commits_sent.append(message.commit_index)
+        return 0.01
+
+    async def scenario() -> None:
+        async with Cluster(tmp_path) as cluster:
+            node = cluster.nodes[await cluster.leader()]
+            await cluster.applied_everywhere()
+            cluster.network.fault = record
+            await asyncio.sleep(1)  # after a pause, a leader defers no commit index
+            waiter = Waiter(then=lambda: commits_sent_before_result.extend(commits_sent))
+            node.propose_for(waiter, b"add x 1")
+            (result,) = await until(lambda: waiter.outcomes, "the result")
+            assert max(commits_sent_before_result) < result.index == max(commits_sent)
+
+    run_virtually(scenario())
