@@ -61,12 +61,14 @@ class DeferredMessages:
         leadership = self._leadership
         self._running.discard(timer.kind)
         match timer.kind:
-            case "round" if not leadership.reads.timed:
-                return
-            case "round" if leadership.reads.timed == timer.position:
-                leadership.round_overdue()
-            case "commit" if self._log.commit_index == timer.position:
-                leadership.announce_commits(timer.position)
+            case "round":
+                if not leadership.reads.timed:
+                    return  # it was confirmed in time, and no other has begun
+                if leadership.reads.timed == timer.position:
+                    leadership.round_overdue()
+            case "commit":
+                if self._log.commit_index == timer.position:  # otherwise a later append has carried it
+                    leadership.announce_commits(timer.position)
             case "append":
                 leadership.overdue_index = timer.position
         leadership.has_changed = True  # the next Ready sends it, or requests another timer

@@ -56,7 +56,7 @@ class Inbox:
         if takes_proposals and self._proposals.fresh:
             self._feed_proposals()
         elif self._rounds.present:
-            self._begin_round()
+            self._try_begin_round()
         if self._reads.fresh:
             self._reads.asked(self._core.read_index())
 
@@ -99,11 +99,11 @@ class Inbox:
         delay_s = self._proposals.max_batch_delay_s
         if self._rounds.present or (delay_s and self._is_leader):
             self._rounds.add_member(self._core.view.node_id, delay_s)
-            if not self._begin_round():
+            if not self._try_begin_round():
                 return
-        self._proposals.feed()
+        self._proposals.feed()  # calls `Driver.propose` for each batch
 
-    def _begin_round(self) -> bool:
+    def _try_begin_round(self) -> bool:
         """Give the core the proposals that other members have forwarded for a shared round. Return False
         instead if the round still waits for a member."""
         if self._is_leader and self._rounds.is_waiting:

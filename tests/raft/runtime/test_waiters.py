@@ -82,10 +82,13 @@ def test_a_lone_caller_gets_its_result_before_the_followers_hear_of_the_commit(t
             node = cluster.nodes[await cluster.leader()]
             await cluster.applied_everywhere()
             cluster.network.fault = record
-            await asyncio.sleep(1)  # after a pause, a leader defers no commit index
+            # A write at another member is no reason to expect more at the leader, and to defer the commit.
+            index = node.status().last_index + 1
+            cluster.nodes[await cluster.a_follower()].propose_for(Waiter(), b"add x 1")
+            await node._components.wait_applied(index)
             waiter = Waiter(then=lambda: commits_sent_before_result.extend(commits_sent))
             node.propose_for(waiter, b"add x 1")
-            (result,) = await until(lambda: waiter.outcomes, "the result")
-            assert max(commits_sent_before_result) < result.index == max(commits_sent)
+            await node._components.wait_applied(index + 1)
+            assert max(commits_sent_before_result) < index + 1 == max(commits_sent)
 
     run_virtually(scenario())
