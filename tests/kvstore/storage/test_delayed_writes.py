@@ -21,7 +21,7 @@ from kvstore.store import DELAYED_BYTES_MAX, DELAYED_ENTRIES_MAX, OVERFULL_BYTES
 from raft import Command
 from tests.kvstore.transfer import install
 from tests.support.kvstore.files import copy_state
-from tests.support.kvstore.helpers import ask, compact_request, everything, put, sweep_all
+from tests.support.kvstore.helpers import ask, compact_request, everything, put, sweep_all, until
 from tests.support.kvstore.replicas import command_of
 
 
@@ -148,6 +148,30 @@ def test_a_full_one_waits_for_the_caller_and_a_much_larger_one_does_not(store: S
     assert batches(store) == 2
     fill(store, PutRequest(key=b"d", value=bytes(OVERFULL_BYTES // 2)))
     assert batches(store) == 3
+
+
+async def start(store: Store) -> None:
+    store.start()
+    await store._key_loading  # its reads would write the batch
+
+
+async def test_a_full_one_is_written_without_a_further_group(store: Store) -> None:
+    await start(store)
+    before = batches(store)
+    fill(store, PutRequest(key=b"c", value=bytes(DELAYED_BYTES_MAX // 2)))
+    assert batches(store) == before
+    await until(lambda: batches(store) > before)
+    fill(store, PutRequest(key=b"d"))
+    fill(store, PutRequest(key=b"e"))
+    assert batches(store) == before + 1
+
+
+async def test_a_write_that_fails_in_the_background_stops_the_store(store: Store, monkeypatch) -> None:
+    await start(store)
+    store.on_failure = Mock()
+    fill(store, PutRequest(key=b"c", value=bytes(DELAYED_BYTES_MAX // 2)))
+    monkeypatch.setattr(store._db, "write", Mock(side_effect=MemoryError))
+    await until(lambda: store.on_failure.called)
 
 
 def test_members_are_read_again_only_after_one_has_published(store: Store) -> None:
