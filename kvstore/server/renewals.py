@@ -52,7 +52,10 @@ class Renewals:
         self._timeout_s = timeout_s
         self._waiting: list[tuple[int, asyncio.Future[Renewal]]] = []
         """The queued renewals. Bounded by how many each client's stream may have in flight."""
-        self._task: asyncio.Task[None] | None = None
+        self._is_idle = True
+        """Whether a new renewal has no command to join or to wait for."""
+        self._next_batch: asyncio.TimerHandle | None = None
+        """Set while the next command waits for the one in flight."""
         self._in_flight: set[asyncio.Task[None]] = set()
         """The commands in flight. Each ends after `timeout_s` at most, so there are few."""
 
@@ -60,24 +63,30 @@ class Renewals:
         """Renew a lease. The future may raise ApiError."""
         future: asyncio.Future[Renewal] = asyncio.get_running_loop().create_future()
         self._waiting.append((lease_id, future))
-        if self._task is None:
-            self._task = asyncio.create_task(self._run())
+        if self._is_idle:
+            self._begin_batch()
         return future
 
-    async def _run(self) -> None:
-        """Propose the queued renewals in batches, until none is left."""
-        while self._waiting:
-            batch = [each for each in self._waiting[:LEASES_AT_ONCE_MAX] if not each[1].done()]
-            del self._waiting[:LEASES_AT_ONCE_MAX]
-            if not batch:
-                continue
-            renewing = asyncio.create_task(self._renew(batch))
-            self._in_flight.add(renewing)
-            renewing.add_done_callback(self._in_flight.discard)
-            await asyncio.wait([renewing], timeout=BATCH_WAIT_S_MAX)
-            if len(batch) > 1:
-                await asyncio.sleep(LINGER_S)
-        self._task = None
+    def _begin_batch(self) -> None:
+        """Start the next command, if any renewals are queued."""
+        self._next_batch, self._is_idle = None, not self._waiting
+        if self._waiting:
+            task = asyncio.create_task(self._run_batch())
+            self._in_flight.add(task)
+            task.add_done_callback(self._in_flight.discard)
+
+    async def _run_batch(self) -> None:
+        """Renew the queued leases. The next batch begins when this one has ended, or is overdue."""
+        batch = [each for each in self._waiting[:LEASES_AT_ONCE_MAX] if not each[1].done()]
+        del self._waiting[:LEASES_AT_ONCE_MAX]
+        timer = self._next_batch = asyncio.get_running_loop().call_later(BATCH_WAIT_S_MAX, self._begin_batch)
+        if batch:
+            await self._renew(batch)
+        if len(batch) > 1:
+            await asyncio.sleep(LINGER_S)
+        if self._next_batch is timer:
+            timer.cancel()
+            self._begin_batch()
 
     async def _renew(self, batch: list[tuple[int, asyncio.Future[Renewal]]]) -> None:
         """Renew a batch of leases with one command, and resolve their futures."""

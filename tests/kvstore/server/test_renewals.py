@@ -76,3 +76,30 @@ async def test_only_a_batch_of_several_may_wait_for_other_members(monkeypatch) -
     await batches.begin(1)
     await asyncio.gather(batches.begin(1), batches.begin(2))
     assert patience_s[0] == 0 < patience_s[1]
+
+
+async def test_the_late_end_of_an_overdue_command_starts_no_further_one(monkeypatch) -> None:
+    results = []
+
+    async def propose_own(*_, **options):
+        results.append(asyncio.get_running_loop().create_future())
+        return await results[-1]
+
+    monkeypatch.setattr("kvstore.server.renewals.propose_own", propose_own)
+    monkeypatch.setattr("kvstore.server.renewals.BATCH_WAIT_S_MAX", 0.001)
+    renewals = Renewals(None, lambda: 1.0)
+    overdue = renewals.begin(1)
+    await asyncio.sleep(0)
+    assert len(results) == 1, "a lone renewal is proposed in the next iteration"
+    monkeypatch.setattr("kvstore.server.renewals.BATCH_WAIT_S_MAX", 3600)
+    renewals.begin(2)
+    await until(lambda: len(results) == 2)
+    queued = renewals.begin(3)
+    results[0].set_result(Renewed(1, (10,)))
+    await overdue
+    await asyncio.sleep(0)
+    assert len(results) == 2
+    results[1].set_result(Renewed(1, (20,)))
+    await until(lambda: len(results) == 3)
+    results[2].set_result(Renewed(1, (30,)))
+    assert (await queued).ttl_s == 30
