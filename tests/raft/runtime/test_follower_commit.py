@@ -10,9 +10,9 @@ from collections import defaultdict
 import pytest
 
 from raft.core.messages import AppendEntriesReply
+from raft.transport.codec import HEARTBEATS
 from raft.transport.faulty_transport import _size_bytes
 from raft.transport.memory_network import DROP
-from raft.transport.peer_sender import HEARTBEATS
 from tests.raft.runtime.virtual_cluster import ONE_WAY_S, VirtualJobs
 from tests.support.raft.machines import DictMachine
 

@@ -63,6 +63,13 @@ def test_an_entry_beyond_the_limit_is_refused(encode):
     assert outcome(encode, ((), [[entry]], None, (1, 1, 0, 0), 0, 100, 1 << 30)) is ValueError
 
 
+def test_data_may_be_a_bytearray():
+    def encoded(data):
+        return compiled.encode_batch((), [[Entry(1, 1, 0, data)]], None, (1, 1, 0, 0), 0, 100, 1000)
+
+    assert encoded(bytearray(b"data")) == encoded(b"data")
+
+
 @pytest.mark.parametrize("entries", [[], [None], [(1, 1, 0)], [(1, 1, 0, None)], [(1, 1, 0, "text")], None])
 def test_what_is_no_entry_raises(entries):
     with pytest.raises((TypeError, ValueError)):
