@@ -84,10 +84,10 @@ cdef class LinkBase:
             self.flush()
 
     def answer(self, Stream stream not None, response, list trailers=None):
-        """On a server: send the only response of a call, and end it. If no other call waits for its
-        response, and nothing else is due, then the write could not be shared, and happens at once."""
+        """On a server: send the only response of a call, and end it. If the connection has no other
+        call, and nothing else is due, then the write could not be shared, and happens at once."""
         cdef Connection http2 = self.http2
-        cdef bint is_alone = not http2.is_output_due and len(http2.streams) - http2.open_started_count == 1
+        cdef bint is_alone = not http2.is_output_due and len(http2.streams) == 1
         if is_alone:
             http2.is_output_due = True
         try:
