@@ -10,7 +10,7 @@ import pytest
 from bench.bytecodes import count_requests
 from quorumlog_server.compiled import missing_modules
 
-RECORDED = {"put": 31_100, "get": 7_800}
+RECORDED = {"put": 18_050, "get": 5_000}
 """What `python -m bench.bytecodes` prints. Lower a figure after a cut. Raise it only for a good reason."""
 RECORDED_PYTHON = (3, 11)
 
