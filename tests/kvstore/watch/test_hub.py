@@ -174,13 +174,14 @@ async def until_dispatched(hub: WatchHub) -> None:
         await asyncio.sleep(0)
 
 
-async def until_delivered(hub: WatchHub) -> None:
+async def until_delivered(hub: WatchHub, *clients: Client) -> None:
     """Return when all events are delivered."""
     while (  # noqa: ASYNC110  # the loop must turn
         hub._dispatcher
         or hub._history_task
         or hub.waiting.size_bytes
         or any(each.parked for each in hub.streams)
+        or any(client.is_writing for client in clients)
     ):
         await asyncio.sleep(0)
 
@@ -214,10 +215,7 @@ async def run(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
             hub.request_progress(client.stream)
         for _ in range(random_.choice((0, 1, 20))):
             await asyncio.sleep(0)
-    await until_delivered(hub)
-    while any(client.is_writing for client in clients):  # the loop must turn
-        await asyncio.sleep(0)
-        await until_delivered(hub)
+    await until_delivered(hub, *clients)
     for client in clients:
         client.task.cancel()
         hub.close(client.stream)
@@ -371,7 +369,7 @@ async def test_a_state_that_is_replaced_loses_and_repeats_nothing(store: Store, 
     request = random_write(random_, model)
     for each in (store, other):
         fill(each, request)
-    await until_delivered(hub)
+    await until_delivered(hub, client)
     client.check(model)
     assert not client.compacted
     client.task.cancel()
