@@ -101,8 +101,9 @@ async def slow_disk(cluster, machine):
     machine.expected_errors += (LogStalled,)
     machine.disk.job_s = cluster.random.choice((0.3, 2, math.inf))
     cluster.world.note(f"a write to the disk of {machine.name} takes {machine.disk.job_s} s")
+    machine.slow_disk_until_s = math.inf
     yield
-    machine.disk.job_s = JOB_S
+    machine.disk.job_s, machine.slow_disk_until_s = JOB_S, cluster.world.loop.now_s
 
 
 @asynccontextmanager

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import math
 from functools import cache
 
+from quorumlog_server.member.aside import SteppedAside
 from quorumlog_server.member.host import Host
 from quorumlog_server.member.member import Member
+from quorumlog_server.member.run import STOP_S_MAX
 from quorumlog_server.settings.flags import add_options, load
 from tests.cluster_simulator.world.disk import Disk, DiskWorker
 from tests.cluster_simulator.world.loop import Process, until
@@ -54,6 +57,7 @@ class Machine(Host):
         self.flags = ()
         self.expected_errors = ()
         """The classes of the errors with which the member may exit. Any other fails the run."""
+        self.slow_disk_until_s = -math.inf
         self.error = None
         """That of the last exit."""
         self.restarts = True
@@ -116,7 +120,7 @@ class Machine(Host):
         except Exception as raised:
             error = raised
         if process is self.process:
-            self.abort(error)
+            self._exit(error)
 
     def _end_process(self):
         if self._restart:
@@ -124,6 +128,21 @@ class Machine(Host):
         if self.process:
             self.process.kill()
         self.process, self.is_ready = None, False
+
+    def _exit(self, error):
+        self._world.note(f"exits with {type(error).__name__}: {error}" if error else "exits")
+        self._end_process()
+        self.error = error
+        if error is not None and not self._is_expected(error):
+            self._world.fail(error)
+        if self.is_enabled and self.restarts:
+            loop = asyncio.get_running_loop()
+            self._restart = loop.call_later(RESTART_S, self.start, context=self._world.clients.context)
+
+    def _is_expected(self, error):
+        if isinstance(error, SteppedAside):  # its stop has timed out, which only a slow disk explains
+            return self._world.loop.now_s - STOP_S_MAX < self.slow_disk_until_s
+        return isinstance(error, self.expected_errors)
 
     # Host
 
@@ -141,11 +160,5 @@ class Machine(Host):
         self.is_ready = False
 
     def abort(self, error):
-        self._world.note(f"exits with {type(error).__name__}: {error}" if error else "exits")
-        self._end_process()
-        self.error = error
-        if error is not None and not isinstance(error, self.expected_errors):
-            self._world.fail(error)
-        if self.is_enabled and self.restarts:
-            loop = asyncio.get_running_loop()
-            self._restart = loop.call_later(RESTART_S, self.start, context=self._world.clients.context)
+        self._exit(error)
+        raise asyncio.CancelledError  # as after `os._exit`, the caller must not go on
