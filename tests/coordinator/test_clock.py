@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from coordinator.clock import EXTRAPOLATION_MS_MAX, LEAD_MS_MAX, Clock
+from coordinator.transaction import Status
+from tests.support.coordinator.world import Node, World, tcc, virtually
 
 
-class Node:
+class ManualClock:
     def __init__(self):
         self.now_s = 0.0
         self.clock = Clock(lambda: self.now_s)
@@ -17,7 +21,7 @@ class Node:
 
 
 def test_a_node_that_has_extrapolated_further_waits_for_the_primary():
-    node = Node()
+    node = ManualClock()
     node.now_s = 60.0
     readings = [node.clock.now()]
     for stored in range(0, 10_000, 500):  # a primary that resumes from the value before the outage
@@ -29,8 +33,20 @@ def test_a_node_that_has_extrapolated_further_waits_for_the_primary():
 
 
 def test_values_that_arrive_ever_later_do_not_slow_the_clock():
-    node = Node()
+    node = ManualClock()
     for stored in range(0, 10_000, 500):
         node.now_s += 1
         node.receive(stored)
     assert node.clock.now() == 20_000
+
+
+@virtually
+async def test_the_first_transaction_gets_its_whole_timeout_at_a_node_that_has_just_started():
+    async with World() as world:
+        await asyncio.sleep(60)
+        world.nodes.append(new := await Node(world, "new").start())
+        await new.coordinator.prepare(tcc(timeout_to_fail_s=6))
+        new.kill()
+        await asyncio.sleep(5.5)
+        assert (await world.client.get("g")).status is Status.PREPARED
+        assert (await world.finished("g", 3)).status is Status.FAILED
