@@ -68,6 +68,7 @@ async def pause(cluster, machine):
     machine.start()
     machine.process.pause()
     yield
+    machine.stalled_until_s = cluster.world.loop.now_s
     machine.process.resume()
 
 
@@ -101,9 +102,8 @@ async def slow_disk(cluster, machine):
     machine.expected_errors += (LogStalled,)
     machine.disk.job_s = cluster.random.choice((0.3, 2, math.inf))
     cluster.world.note(f"a write to the disk of {machine.name} takes {machine.disk.job_s} s")
-    machine.slow_disk_until_s = math.inf
     yield
-    machine.disk.job_s, machine.slow_disk_until_s = JOB_S, cluster.world.loop.now_s
+    machine.disk.job_s, machine.stalled_until_s = JOB_S, cluster.world.loop.now_s
 
 
 @asynccontextmanager

@@ -80,6 +80,11 @@ class VirtualNetwork:
             counts["messages_duplicated"] += 1
             self._clock.call_later(self._delay(message), self._arrive, message)
 
+    @property
+    def drained_at(self) -> Time:
+        """When the links will have carried all data that is queued now."""
+        return max([self._clock.now, *self._busy_until.values()])
+
     def hop_delay(self) -> Time:
         """Draw the delay of something that is not a message and has a stream of its own."""
         return self._random.randrange(self.faults.delay_min, self.faults.delay_max + 1)

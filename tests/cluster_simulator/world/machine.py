@@ -57,7 +57,8 @@ class Machine(Host):
         self.flags = ()
         self.expected_errors = ()
         """The classes of the errors with which the member may exit. Any other fails the run."""
-        self.slow_disk_until_s = -math.inf
+        self.stalled_until_s = -math.inf
+        """When its last pause, or the last fault of a slow disk, has ended."""
         self.error = None
         """That of the last exit."""
         self.restarts = True
@@ -140,8 +141,8 @@ class Machine(Host):
             self._restart = loop.call_later(RESTART_S, self.start, context=self._world.clients.context)
 
     def _is_expected(self, error):
-        if isinstance(error, SteppedAside):  # its stop has timed out, which only a slow disk explains
-            return self._world.loop.now_s - STOP_S_MAX < self.slow_disk_until_s
+        if isinstance(error, SteppedAside):  # its stop has timed out
+            return self.disk.is_slow or self._world.loop.now_s - STOP_S_MAX < self.stalled_until_s
         return isinstance(error, self.expected_errors)
 
     # Host
