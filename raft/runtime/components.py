@@ -194,7 +194,7 @@ class Components:
         config, core, machine = self.config, self.parts.core.view, self.parts.machine
         return Applier(
             machine,
-            queued_index=max(core.applied_index, core.log.first_index - 1),
+            queued_index=core.applying_index,
             run_id=core.run_id,
             callers=self.proposals,
             clock=self._loop.time,

@@ -21,7 +21,7 @@ IGNORED = frozenset(
         *("_core", "_log", "_reader", "_placement", "_leadership", "_configurations"),
         *("_raft", "_tracker", "view", "acks", "speed"),
         # Follows from the rest, which `Node.has_ready` asserts
-        "is_steady",
+        "may_have_rare_output",
         # Copies of entries that the disk or the queue of writes has too
         *("_recent", "_recent_index", "_recent_bytes"),
         # Accounting for limits that no model reaches

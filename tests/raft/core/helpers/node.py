@@ -193,7 +193,7 @@ class Node:
 
     @property
     def has_ready(self) -> bool:
-        assert not (self.core.is_steady and self.raw._has_rare_output()), "is_steady was not cleared"
+        assert self.core.may_have_rare_output or not self.raw._has_rare_output(), "the flag was not set"
         return self.raw.has_ready()
 
     def take_ready(self) -> Ready:
