@@ -18,6 +18,8 @@ from tests.cluster_simulator.world.loop import now_s
 
 ROUND_TRIPS = {"read": 3, "watch": 3, "write": 4, "lease": 12, "lock": 16, "saga": 20}
 """The limit for each kind of call. A lease is granted, renewed and revoked; a lock is taken and released."""
+SKIPPED_WRITE_ROUND_TRIPS = 3
+"""A write that races with a change of roles takes a read barrier, and is proposed again (ADR 0035)."""
 ROUNDS = 4
 """So many rounds in a row must succeed, a second apart."""
 RELAPSES_MAX = 1
@@ -94,13 +96,14 @@ async def check_watch_ends(cluster, machine, serving):
 async def _call_in_every_way(cluster, machine, transactions, may_write):
     @asynccontextmanager
     async def promptly(kind):
-        began_s, limit = now_s(), ROUND_TRIPS[kind]
+        began_s, auth_revision = now_s(), store.auth.revision
         try:
             async with asyncio.timeout(10):
                 yield
         except TimeoutError:
             raise AssertionError(f"a {kind} at {machine.name} got no answer") from None
         took = (now_s() - began_s) / cluster.settings.round_trip_s
+        limit = ROUND_TRIPS[kind] + SKIPPED_WRITE_ROUND_TRIPS * (store.auth.revision - auth_revision)
         assert took <= limit, f"a {kind} at {machine.name} took {took:.1f} round trips, more than {limit}"
 
     key = f"probe/{machine.name}"
@@ -109,6 +112,7 @@ async def _call_in_every_way(cluster, machine, transactions, may_write):
         Coordinator(machine.coordinator_url) as coordinator,
     ):
         await (client.put(key) if may_write else client.get(key))  # connects, logs in and opens a session
+        store = machine.store
         async with promptly("read"):
             await client.get_prefix(key)
         if may_write:
