@@ -25,8 +25,9 @@ STOP_S_MAX: Final = 10.0
 """The timeout of a clean stop. If it took longer, a supervisor might kill the process first."""
 
 STOP_WAITS_S_MAX: Final = 6.0
-"""How long the steps of a stop may wait in total for participants, other members and clients. Without a
-quorum each step would use up its own timeout, and their sum exceeds `STOP_S_MAX`."""
+"""How long the steps of a stop may wait in total for participants, proposals and clients. Without a
+quorum each step would use up its own timeout, and their sum exceeds `STOP_S_MAX`. A leader's handover does
+not count, since the other members would pay for its failure."""
 
 
 class EndedEarly(Exception):

@@ -81,6 +81,14 @@ async def test_a_drain_without_a_quorum_is_bounded_and_tells_what_is_true(tmp_pa
                 await task
 
 
+async def test_a_leader_hands_over_although_the_timeout_of_its_drain_is_used_up(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        node = cluster.nodes[await cluster.leader()]
+        await node.propose(b"add x 1")
+        await node.drain(timeout_s=0)
+        assert node.leader != node.node_id
+
+
 async def test_the_last_member_to_stop_does_not_try_to_hand_over(tmp_path: Path, caplog) -> None:
     caplog.set_level("INFO", logger="raft")
     async with Cluster(tmp_path) as cluster:
