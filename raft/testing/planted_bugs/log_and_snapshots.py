@@ -78,7 +78,7 @@ class OlderSnapshotRollsBack(Raft):
         log.stable_index = meta.index
         log.next_write_index = meta.index + 1
         log.commit_index = log.applying_index = meta.index
-        self.pending_snapshot = meta
+        self.pending_snapshot, self.may_have_rare_output = meta, True
         return True
 
 
@@ -105,7 +105,7 @@ class SnapshotDropsAcknowledged(Raft):
         if not is_newer or self.role is Role.LEADER or not self.log.matches(meta.index, meta.term):
             return super().offer_snapshot(meta)
         self.log.restore(meta.index, meta.term)
-        self.pending_snapshot = meta
+        self.pending_snapshot, self.may_have_rare_output = meta, True
         return True
 
 
