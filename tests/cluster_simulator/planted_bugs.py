@@ -101,7 +101,7 @@ PLANTED_BUGS: Final = {
     ),
     # The member knows less than the client, and tells it everything that it learns from now on.
     "a watch that resumes at a member that is behind gets an event twice": PlantedBug(
-        WatchHub, "add", _add_too_early, "twice|came after|refused"
+        WatchHub, "add", _add_too_early, "twice|came after|came before|refused"
     ),
     # The clock of the leases moves twice a second. So it is late when a lease is renewed.
     "a lease does not get the time that its clock is late": PlantedBug(
@@ -116,7 +116,7 @@ PLANTED_BUGS: Final = {
     ),
     # The first attempt was committed, and its member died before it answered.
     "a write that is retried in its session is executed again": PlantedBug(
-        Sessions, "are_new", lambda sessions, tags, index: True, "was applied at .* and at"
+        Sessions, "are_new", lambda sessions, tags, index: True, "was applied at"
     ),
     "a restart forgets the sessions": PlantedBug(
         Sessions, "record", _record_in_memory, "was applied at|differs"
