@@ -178,7 +178,7 @@ def test_a_cut_link_that_defeats_the_ack_policy_costs_one_election(voters: int, 
     watched.run(SETTLES)
     nodes, old = watched.simulation.nodes, watched.leader()
     policy = AckPolicy(AckRequirement(voters - 1), wait_point=WaitPoint.BEFORE_APPLY)
-    nodes[old].core.propose_change(MembershipChange(ack=policy))
+    nodes[old].core.reconfiguration.propose(MembershipChange(ack=policy))
     watched.run(1)
     end = old % voters + 1
     watched.cut([[(old, end), (end, old)], [(old, end)], [(end, old)]][seed])
