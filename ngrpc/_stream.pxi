@@ -95,10 +95,10 @@ cdef class Stream:
         cdef bint has_changed = self.has_changed
         self.has_changed = False
         on_message, reader = self.on_message, self.reader
-        if reader is None or self.error_code or self.fault is not None:
+        if reader is None or reader.done() or self.error_code or self.fault is not None:
             return True
         try:
-            while type(self.first) is bytes and not reader.done():
+            while type(self.first) is bytes:
                 on_message(self.take())
         except Exception as error:
             if not reader.done():  # `on_message` may have cancelled its task

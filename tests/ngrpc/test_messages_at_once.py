@@ -129,6 +129,28 @@ async def test_a_handler_that_is_cancelled_by_its_message_harms_no_other_call(
         assert other.has_room
 
 
+async def test_messages_that_arrive_together_are_all_taken_if_the_first_cancels_the_handler(
+    serve: Serve,
+) -> None:
+    taken: list[bytes] = []
+
+    async def behaviour(_: Any, context: Any) -> None:
+        def take(message: bytes) -> None:
+            taken.append(message)
+            context.task.cancel()
+
+        await context.write(b"ready")
+        await ngrpc.take_each(context, take)
+
+    async with ngrpc.insecure_channel(f"127.0.0.1:{await serve(handler(behaviour))}") as channel:
+        call = channel.stream_stream(PATH)()
+        assert await call.read() == b"ready"
+        for message in (b"a", b"b", b"c"):  # in one packet
+            await call.write(message)
+        assert await call.code() is ngrpc.StatusCode.CANCELLED
+    assert taken == [b"a", b"b", b"c"]
+
+
 async def test_what_cannot_be_sent_holds_up_nothing(serve: Serve) -> None:
     async def behaviour(requests: Any, context: Any) -> None:
         await context.write(b"%d" % len([request async for request in requests]))
