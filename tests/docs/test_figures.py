@@ -32,7 +32,7 @@ def test_the_headlines(page: str, heading: str) -> None:
     distances = "0 ms, put", "0 ms, get", "30 ms, put", "30 ms, get", "30 ms, semi-sync put"
     steady_loads = "50 requests per second", "500 requests per second", "median lease renewal, ms"
     measured = [
-        *([cells(row)[0], cells(row)[-1]] for row in ("put", "get", "semi-sync put", "saga")),
+        *([cells(row)[1], cells(row)[-1]] for row in ("put", "get", "semi-sync put", "saga")),
         *(cells(row)[:2] for row in steady_loads),
         *(cells(row)[2].split(" / ") for row in distances),
         *(cells(row)[0].split(" / ") for row in ("one machine", "round trip of 70 ms")),
