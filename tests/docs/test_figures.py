@@ -42,6 +42,8 @@ def test_the_headlines(page: str, heading: str) -> None:
             str(min(ratios_of_workloads())),
             str(truediv(*map(float, cells("the first 15 s of a backup, MiB/s")[1::-1]))),
             str(truediv(*map(float, cells("a new member catches up, s")[:2]))),
+            str(truediv(*map(float, cells("resident memory, MiB")[:2]))),
+            str(truediv(*(float(cell.replace(",", "")) for cell in cells("disk space, MiB")[:2]))),
             cells("workflow | 1")[-1],
         ],
     ]
