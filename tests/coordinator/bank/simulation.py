@@ -15,7 +15,7 @@ from typing import Any
 from coordinator.api.bodies import read_transaction
 from coordinator.api.fields import Fields
 from coordinator.coordinator import Coordinator
-from coordinator.errors import Conflict, NotFound, Unavailable
+from coordinator.errors import Conflict, NotFound, Unavailable, Unreadable
 from coordinator.participants import Request
 from coordinator.storage import keys
 from coordinator.transaction import Attempt, Branch, Result, Transaction
@@ -230,7 +230,11 @@ class Simulation:
 
     async def _audit(self) -> AsyncIterator[str]:
         coordinator = self.cluster.any_node().coordinator
-        found = [transaction for gid in self.orders if (transaction := await coordinator.get(gid))]
+        try:
+            found = [transaction for gid in self.orders if (transaction := await coordinator.get(gid))]
+        except Unreadable as error:
+            yield str(error)
+            return
         outcomes = {one.gid: _outcome(one, await coordinator.timeline(one.gid)) for one in found}
         in_turn = {one.gid for one in found if not one.options.concurrent}
         effects = sum(map(ledger.effects, self.network.banks.values()), Counter())
