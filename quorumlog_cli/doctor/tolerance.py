@@ -123,8 +123,8 @@ def _advice_on_size(voters: int) -> list[str]:
 
 
 def _better_placements(membership: Membership) -> Iterator[str]:
-    """Yield the moves of one vote after which the cluster would survive more, first those to its own
-    zones."""
+    """Yield the moves of one vote after which the cluster would tolerate more failures, first those to its
+    own zones."""
     labels, new_id = dict(membership.labels), max(membership.members) + 1
     for label, zones in sorted(bootstrap.zones_of(membership).items()):
         places = {value: f"{label} {value}" for value in sorted(zones)}
@@ -136,4 +136,5 @@ def _better_placements(membership: Membership) -> Iterator[str]:
                     before = replace(membership, labels=(*membership.labels, (new_id, moved)))
                     after = replace(before, voters=before.voters - {voter} | {new_id})
                     if bootstrap.survives_more(after, before):
-                        yield f"to survive more, replace a voter in {label} {source} by one in {place}"
+                        move = f"replace a voter in {label} {source} by one in {place}"
+                        yield f"to tolerate more failures, {move}"
