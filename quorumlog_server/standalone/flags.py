@@ -66,7 +66,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "upgrade-storage",
             "false",
             "switch to packed transactions, which take far less space. Release 0.6.0 and earlier ones cannot "
-            "run on this etcd afterwards; see `quorumlog manual upgrading`",
+            "run on this etcd afterwards; see `quorumlog manual from-0.6.0`",
             is_switch=True,
         ),
     ),
