@@ -123,8 +123,8 @@ def _advice_on_size(voters: int) -> list[str]:
 
 
 def _better_placements(membership: Membership) -> Iterator[str]:
-    """Yield the moves of one vote after which the cluster would tolerate more failures, first those to its
-    own zones."""
+    """Yield advice to move one voter to another zone, for each move that improves fault tolerance. Existing
+    zones come before a new one."""
     labels, new_id = dict(membership.labels), max(membership.members) + 1
     for label, zones in sorted(bootstrap.zones_of(membership).items()):
         places = {value: f"{label} {value}" for value in sorted(zones)}
