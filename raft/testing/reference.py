@@ -3,6 +3,7 @@ time."""
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -62,3 +63,21 @@ def state_of(machine: StateMachine, digest: Digest | None) -> object:
     if digest is not None:
         return digest(machine)
     return machine.digest() if isinstance(machine, JsonMachine) else None
+
+
+def copy_of(value: object) -> object:
+    """Return `value` as it is now. It may be part of a machine's state, which the next command changes."""
+    if isinstance(value, BaseException):
+        return value  # some cannot be copied, and none is part of a state
+    try:
+        return copy.deepcopy(value)
+    except TypeError as error:
+        name = type(value).__name__
+        raise TypeError(f"a digest or result of type {name} cannot be copied: {error}") from error
+
+
+def is_same(one: object, other: object) -> bool:
+    """Whether two results are equal. Exceptions are compared by their type and arguments."""
+    if isinstance(one, BaseException) and isinstance(other, BaseException):
+        return type(one) is type(other) and one.args == other.args
+    return one == other

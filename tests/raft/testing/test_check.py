@@ -8,7 +8,7 @@ import json
 import random
 import sqlite3
 import sys
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -17,7 +17,9 @@ from types import ModuleType
 import pytest
 
 import raft
-from raft.testing import CheckFailed, Result, check, draw_profile
+from raft.testing import CheckFailed, Result, Violation, check, draw_profile
+from raft.testing.second_process import Applied
+from raft.testing.snapshot_steps import check_snapshot_steps
 from tests.support.seeds import SEEDS_MAX, run_until_counted
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
@@ -375,3 +377,119 @@ def test_what_a_machine_raised_is_the_cause() -> None:
     with pytest.raises(CheckFailed) as caught:
         check(Raises, draw_command, seeds=range(SEEDS_MAX), steps=500)
     assert isinstance(caught.value.__cause__, ledger.Refused)
+
+
+# Snapshots that do not survive a kill
+
+
+class _Steps(ledger.LedgerSink):
+    """Calls `fault` with the name of each step after it."""
+
+    def __init__(self, path: Path, fault: Callable[[str, Path], object]) -> None:
+        super().__init__(path)
+        self._fault = fault
+        fault("begin_restore", path)
+
+    def write(self, data: bytes) -> None:
+        super().write(data)
+        self._fault("write", self._path)
+
+    def finish(self) -> None:
+        super().finish()
+        self._fault("finish", self._path)
+
+    def commit(self) -> None:
+        super().commit()
+        self._fault("commit", self._path)
+
+
+def ledger_that(fault: Callable[[Path], object], after: str) -> type[ledger.Ledger]:
+    """Return a ledger that does `fault` to its file after one step, and has the right state in memory."""
+
+    class Faulty(ledger.Ledger):
+        def begin_restore(self) -> object:
+            return _Steps(self._path, self._step_done)
+
+        def _step_done(self, step: str, path: Path) -> None:
+            if step == "commit":
+                self._received = ledger.read_state(path)
+            if step == after:
+                fault(path)
+
+        def restore(self, sink: object, index: raft.LogIndex) -> None:
+            ledger.write_state(self._path, self._received)
+            super().restore(sink, index)
+            self._step_done("restore", self._path)
+
+    return Faulty
+
+
+def remove(path: Path) -> None:
+    path.unlink(missing_ok=True)
+
+
+def use_early(path: Path) -> None:
+    path.write_bytes(path.with_suffix(".incoming").read_bytes())
+
+
+def drop_accounts(path: Path) -> None:
+    ledger.write_state(path, ledger.read_state(path)._replace(balances={}))
+
+
+def log_of(count: int) -> list[Applied]:
+    return [Applied(index, 1, f"pay a{index % 3} 1".encode().hex(), "", "") for index in range(1, count + 1)]
+
+
+@pytest.mark.parametrize(
+    ("fault", "step", "rule"),
+    [
+        (remove, "begin_restore", "flushed_state_survives"),
+        (remove, "write", "flushed_state_survives"),
+        (remove, "finish", "flushed_state_survives"),
+        (remove, "commit", "flushed_state_survives"),
+        (remove, "restore", "flushed_state_survives"),
+        (use_early, "finish", "state_is_within_log"),
+        (drop_accounts, "commit", "state_follows_the_log"),
+    ],
+)
+def test_a_kill_follows_each_step_of_a_snapshot(fault, step: str, rule: str, tmp_path: Path) -> None:
+    with pytest.raises(Violation, match=f"{rule}: after a kill that follows a snapshot's `{step}`"):
+        check_snapshot_steps(ledger_that(fault, after=step), digest, log_of(8), tmp_path)
+
+
+class SavesInFloats(ledger.Ledger):
+    """A restored state is equal to the sender's, but has other types."""
+
+    def restore(self, sink: object, index: raft.LogIndex) -> None:
+        super().restore(sink, index)
+        self._state = ledger.State(index, {name: float(amount) for name, amount in self.balances.items()})
+
+
+@pytest.mark.parametrize("entries", [0, 1, 2, 8])
+@pytest.mark.parametrize("machine", [ledger.Ledger, SavesInFloats, Sliced, lambda _: Counter()])
+def test_a_correct_machine_survives_the_steps_of_a_snapshot(machine, entries: int, tmp_path: Path) -> None:
+    check_snapshot_steps(machine, lambda each: getattr(each, "balances", None), log_of(entries), tmp_path)
+
+
+class KeepsLeftovers(ledger.Ledger):
+    """Does not remove what an earlier attempt has left."""
+
+    def begin_restore(self) -> object:
+        self._path.with_suffix(".staging").mkdir()
+        return super().begin_restore()
+
+    def restore(self, sink: object, index: raft.LogIndex) -> None:
+        self._path.with_suffix(".staging").rmdir()
+        super().restore(sink, index)
+
+
+@pytest.mark.parametrize(
+    ("machine", "rule"),
+    [(RestoresInMemory, "flushed_state_survives"), (KeepsLeftovers, "no_exception.FileExistsError")],
+)
+def test_a_faulty_installation_is_found_although_the_seed_sends_no_snapshot(machine, rule: str) -> None:
+    def sends_no_snapshot(seed: int) -> bool:
+        return not briefly(ledger.Ledger, draw_command, seeds=[seed])["snapshots_begun"]
+
+    with pytest.raises(CheckFailed, match=rule):
+        briefly(machine, draw_command, seeds=[next(filter(sends_no_snapshot, range(1, SEEDS_MAX, 2)))])

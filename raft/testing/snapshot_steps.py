@@ -1,0 +1,151 @@
+"""Checks what a kill after each step of installing a snapshot would leave in a machine's directory.
+
+One machine applies the beginning of a log, and makes a snapshot. Another one, which is behind, installs it,
+and its directory is copied after each call. A machine that starts from a copy must have the old state before
+`commit`, and the new one from then on. It installs the snapshot if it still lacks it, and continues the log.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final, NamedTuple, cast
+
+from raft.core.types import LogIndex
+from raft.runtime.state_machine import SnapshotMachine, can_snapshot, finish_write
+from raft.testing.checkers.invariants import Violation
+from raft.testing.reference import Digest, Factory, apply_entry, copy_of, is_same, make_machine, state_of
+from raft.testing.second_process import Applied
+
+ENTRIES_MAX: Final = 40
+
+
+class _Kill(NamedTuple):
+    """What a kill after `step` has left."""
+
+    step: str
+    directory: Path
+    indexes: range
+    """The applied indexes at which a machine may start from it."""
+
+
+def check_snapshot_steps(factory: Factory, digest: Digest | None, log: Sequence[Applied], root: Path) -> None:
+    """Raises Violation, and whatever the machine raises. Works in new directories under `root`."""
+    if log:
+        _Installation(factory, digest, log[:ENTRIES_MAX], root).check()
+
+
+class _Installation:
+    def __init__(self, factory: Factory, digest: Digest | None, log: Sequence[Applied], root: Path) -> None:
+        self._factory = factory
+        self._digest = digest
+        self._log = log
+        self._root = root
+        # The receiver flushes after a quarter of the log, and gets the snapshot after half of it.
+        self._flush_index, self._behind_index = len(log) // 4, len(log) // 2
+        self._snapshot_index = len(log) - len(log) // 4
+        self._chunks: list[bytes] = []
+        self._results: dict[LogIndex, object] = {}
+        self._states: dict[LogIndex, object] = {}
+        """These two are the sender's, at each index."""
+
+    def check(self) -> None:
+        with closing(self._open(self._new_directory("sender"))) as sender:
+            if not can_snapshot(sender):
+                return
+            self._send(sender)
+        for kill in self._receive():
+            with closing(self._open(kill.directory)) as machine:
+                self._resume(machine, kill)
+
+    def _send(self, sender: SnapshotMachine) -> None:
+        self._states[0] = copy_of(state_of(sender, self._digest))
+        for entry in self._log:
+            self._results[entry.index] = copy_of(_apply(sender, entry))
+            self._states[entry.index] = copy_of(state_of(sender, self._digest))
+            if entry.index == self._snapshot_index:
+                with closing(sender.open_snapshot()) as source:
+                    self._chunks = [bytes(chunk.data) for chunk in source.chunks(None) if chunk.data]
+
+    def _receive(self) -> list[_Kill]:
+        directory, kills, when = self._new_directory("receiver"), [], "before a snapshot"
+        with closing(self._open(directory)) as receiver:
+            self._advance(receiver, self._flush_index, when)
+            finish_write(receiver)
+            indexes = range(receiver.flush(), self._behind_index + 1)
+            self._advance(receiver, self._behind_index, when)
+            for step in self._install(receiver):
+                if step == "commit":
+                    indexes = range(self._snapshot_index, self._snapshot_index + 1)
+                copy = self._root / f"after-{step}"
+                with suppress(shutil.Error):  # a background thread of the machine has removed a file
+                    shutil.copytree(directory, copy, symlinks=True)
+                    kills.append(_Kill(step, copy, indexes))
+        return kills
+
+    def _install(self, machine: SnapshotMachine) -> Iterator[str]:
+        """Install the snapshot, and yield the name of each step after it. Of the writes, only the first is a
+        step."""
+        sink = machine.begin_restore()
+        yield "begin_restore"
+        for number, data in enumerate(self._chunks):
+            sink.write(data)
+            if number == 0:
+                yield "write"
+        sink.finish()
+        yield "finish"
+        sink.commit()
+        yield "commit"
+        machine.restore(sink, self._snapshot_index)
+        if (index := machine.applied_index) != self._snapshot_index:
+            raise Violation(
+                "restored_index", f"a machine is at {index} by a snapshot of {self._snapshot_index}"
+            )
+        self._check_state(machine, "after `restore`")
+        yield "restore"
+
+    def _resume(self, machine: SnapshotMachine, kill: _Kill) -> None:
+        when = f"after a kill that follows a snapshot's `{kill.step}`"
+        is_lost, index = getattr(machine, "is_lost", False), machine.applied_index
+        if not is_lost:
+            if index < kill.indexes.start:
+                fault = f"a machine begins at {index}, although {kill.indexes.start} must be durable"
+                raise Violation("flushed_state_survives", f"{when}, {fault}")
+            if index >= kill.indexes.stop:
+                fault = f"a machine begins at {index}, although its log ends at {kill.indexes.stop - 1}"
+                raise Violation("state_is_within_log", f"{when}, {fault}")
+            self._check_state(machine, when)
+            self._advance(machine, self._behind_index, when)
+        if is_lost or index < self._snapshot_index:
+            list(self._install(machine))
+        self._advance(machine, len(self._log), when)
+
+    def _advance(self, machine: SnapshotMachine, index: LogIndex, when: str) -> None:
+        """Apply the log up to `index`, and compare each result and state with the sender's."""
+        for entry in self._log[machine.applied_index : index]:
+            found, expected = _apply(machine, entry), self._results[entry.index]
+            if not is_same(found, expected):
+                fault = f"the result at {entry.index} is {found!r}, but the log gives {expected!r}"
+                raise Violation("results_follow_the_log", f"{when}, {fault}")
+            self._check_state(machine, when)
+
+    def _check_state(self, machine: SnapshotMachine, when: str) -> None:
+        index = machine.applied_index
+        if (found := state_of(machine, self._digest)) != self._states[index]:
+            fault = f"the state at {index} is {found!r}, but the log gives {self._states[index]!r}"
+            raise Violation("state_follows_the_log", f"{when}, {fault}")
+
+    def _new_directory(self, name: str) -> Path:
+        (self._root / name).mkdir()
+        return self._root / name
+
+    def _open(self, directory: Path) -> SnapshotMachine:
+        return cast(SnapshotMachine, make_machine(self._factory, directory))
+
+
+def _apply(machine: SnapshotMachine, entry: Applied) -> object:
+    """Return the result of the entry's command, or None if it has no command."""
+    command = None if entry.command is None else bytes.fromhex(entry.command)
+    return next(iter(apply_entry(machine, entry.index, entry.term, command)), None)
