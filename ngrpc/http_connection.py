@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
+import struct
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
@@ -337,6 +339,8 @@ class Connection(asyncio.Protocol):
         self, transport: asyncio.Transport, request: Request, pieces: AsyncGenerator[bytes]
     ) -> None:
         is_chunked = request.version != "1.0"
+        if not is_chunked:  # an orderly close would pass for the end of the response, also after a crash
+            _reset_on_close(transport, is_enabled=True)
         try:
             async for piece in pieces:
                 if self._transport is None or transport.is_closing():
@@ -350,8 +354,12 @@ class Connection(asyncio.Protocol):
             logger.warning("the response to %s was cut short: %s", request.path, error)
             self.abort()
             return
-        if is_chunked and not transport.is_closing():
+        if transport.is_closing():
+            return
+        if is_chunked:
             transport.write(b"0\r\n\r\n")
+        else:
+            _reset_on_close(transport, is_enabled=False)
 
     async def _wait_for_room(self) -> None:
         try:
@@ -375,8 +383,10 @@ class Connection(asyncio.Protocol):
             head += f"{name}: {value}\r\n"
         if isinstance(response.body, bytes):
             head += f"Content-Length: {len(response.body)}\r\n"
-        elif request.version != "1.0":
-            head += "Transfer-Encoding: chunked\r\n"
+        else:
+            head += "X-Accel-Buffering: no\r\n"  # otherwise nginx holds data back until its buffer is full
+            if request.version != "1.0":
+                head += "Transfer-Encoding: chunked\r\n"
         if is_last:
             head += "Connection: close\r\n"
         elif request.version == "1.0":
@@ -389,6 +399,12 @@ def _first_lines(status: int, media_type: str, headers: tuple[tuple[str, str], .
     fields = [("Content-Type", media_type), ("Date", formatdate(unix_s, usegmt=True)), *headers]
     lines = "".join(f"{name}: {value}\r\n" for name, value in fields)
     return f"HTTP/1.1 {status:d} {HTTPStatus(status).phrase}\r\n{lines}"
+
+
+def _reset_on_close(transport: asyncio.Transport, *, is_enabled: bool) -> None:
+    """Choose whether closing the socket resets the connection, which the client sees as an error."""
+    if own := transport.get_extra_info("socket"):
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_enabled, 0))
 
 
 def _raising(error: Exception) -> _Handler:

@@ -37,7 +37,8 @@ class Request:
 @dataclass(frozen=True, slots=True)
 class Response:
     body: bytes | AsyncGenerator[bytes]
-    """A generator streams the response, one chunk for each piece. If it fails, the connection is aborted."""
+    """A generator streams the response, one chunk for each piece, and proxies are told not to buffer it. If
+    it fails, the connection is aborted."""
     status: int = 200
     media_type: str = JSON
     headers: Mapping[str, str] = field(default_factory=dict)

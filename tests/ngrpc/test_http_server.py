@@ -334,6 +334,31 @@ async def test_http_1_0_has_no_chunks() -> None:
     assert ends(await said_to(b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", handler=handler)) == ["ab"]
 
 
+@pytest.mark.parametrize("version", [b"1.0", b"1.1"])
+async def test_proxies_are_told_not_to_buffer_a_stream(version: bytes) -> None:
+    async def pieces():
+        yield b"a"
+
+    async def handler(_: Request) -> Response:
+        return Response(pieces())
+
+    request = LAST.replace(b"1.1", version)
+    assert "\r\nX-Accel-Buffering: no\r\n" in (await said_to(request, handler=handler))[0]
+    assert "X-Accel-Buffering" not in (await said_to(request))[0]
+
+
+async def test_a_stream_that_fails_resets_a_connection_of_http_1_0() -> None:
+    async def pieces():
+        yield b"a"
+        raise Expected("no majority")
+
+    async def handler(_: Request) -> Response:
+        return Response(pieces())
+
+    with pytest.raises(ConnectionResetError):
+        await said_to(b"GET / HTTP/1.0\r\n\r\n", handler=handler)
+
+
 @pytest.mark.parametrize("error", [Expected("no majority"), KeyError("defect")], ids=repr)
 async def test_an_answer_that_fails_on_its_way_breaks_the_connection(error, caplog) -> None:
     async def pieces():
