@@ -1,4 +1,4 @@
-"""Writes the log of a member to standard error."""
+"""Writes the log of a server process to standard error."""
 
 from __future__ import annotations
 

@@ -7,10 +7,11 @@ import logging
 import os
 from typing import Any, Final
 
+from quorumlog._standard_error import queue_standard_error
 from quorumlog_cli.console.exits import complain
 from quorumlog_server.descriptors import raise_limit, warn_if_few, with_limit_advice
 from quorumlog_server.event_loop import run_to_end
-from quorumlog_server.log_lines import log_to_standard_error
+from quorumlog_server.log_lines import LineFormatter, log_to_standard_error
 from quorumlog_server.settings.sources import add_flags
 from quorumlog_server.standalone.flags import OPTION_GROUPS, PASSWORD_VARIABLE, load
 from raft import ConfigError, ListenError
@@ -64,6 +65,7 @@ def run(args: argparse.Namespace) -> int:
     from coordinator.storage.etcd import MirrorLost  # imported late: --help does not need the coordinator
     from quorumlog_server.standalone import process
 
+    queue_standard_error(LineFormatter())
     try:
         config = load(args, os.environ)
         log_to_standard_error(logging.getLevelNamesMapping()[config.log_level.upper()])

@@ -15,10 +15,11 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from kvstore import StateError, shown_with_tls
+from quorumlog._standard_error import queue_standard_error
 from quorumlog_cli.console.exits import complain
 from quorumlog_server.descriptors import raise_limit, warn_if_few, with_limit_advice
 from quorumlog_server.event_loop import run_to_end
-from quorumlog_server.log_lines import log_to_standard_error
+from quorumlog_server.log_lines import LineFormatter, log_to_standard_error
 from quorumlog_server.member.ports import LEADER_ACK_STATEMENT
 from quorumlog_server.member.process import EXIT_FATAL, MemberProcess
 from quorumlog_server.settings.flags import ServeConfig, add_options, load
@@ -87,6 +88,7 @@ def add_arguments(subparsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Run a member, and return the exit status."""
+    queue_standard_error(LineFormatter())
     try:
         config = load(args, os.environ)
     except ConfigError as error:

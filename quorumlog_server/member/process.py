@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Final
 
+from quorumlog._standard_error import DRAIN_S_MAX, finish_standard_error
 from quorumlog_server.member.host import Host
 from quorumlog_server.member.loop_watchdog import LoopWatchdog
 from quorumlog_server.member.member import Member
@@ -26,8 +27,8 @@ logger = logging.getLogger("quorumlog.serve")
 
 EXIT_FATAL: Final = 1
 
-LAST_MESSAGE_S_MAX: Final = 2.0
-"""The timeout for the last message of a member whose event loop hangs: standard error may hang as well."""
+LAST_MESSAGE_S_MAX: Final = DRAIN_S_MAX + 1.0
+"""The timeout for the last message of a member whose event loop hangs."""
 
 END_S_MAX: Final = 15.0
 """The deadline for the process to exit, whatever hangs."""
@@ -103,7 +104,7 @@ class MemberProcess(Host):
             "most likely the disk hangs. Acknowledged writes are on disk; writes that were not answered "
             "may or may not have been applied. What to do: repair the disk, then start the member again",
         )
-        os._exit(EXIT_FATAL)
+        _exit_now(EXIT_FATAL)
 
 
 def _end_process_after(after_s: float) -> None:
@@ -124,5 +125,5 @@ def _null_device() -> int:
 
 def _exit_now(status: int) -> None:
     """End without cleaning up, like a crash. Acknowledged writes are on disk."""
-    logging.shutdown()
+    finish_standard_error()
     os._exit(status)

@@ -22,6 +22,7 @@ from kvstore import ApiContext, GrpcServer, Store
 from kvstore.errors import Code
 from kvstore.mvcc.leases import TTL_EXPONENT_MAX, LeaseCounts
 from kvstore.server.version import etcd_version
+from quorumlog._standard_error import lost_lines
 from quorumlog_server.compiled import MISSING_METRIC, missing_modules
 from quorumlog_server.monitoring.outsiders import outsider_metrics
 from raft import BOUNDS_S, Durations, Node
@@ -73,8 +74,14 @@ class Metrics:
                 "Unix time of the newest complete backup that this member has sent since it started, or 0.",
                 self._context.last_backup_unix_s,
             ),
+            lost_log_lines(),
             *self._process.collect(),
         ]
+
+
+def lost_log_lines() -> Metric:
+    text = "Log lines that were lost because standard error was not read in time or could not be written."
+    return counter("quorumlog_log_lines_lost", text, lost_lines())
 
 
 class _Read(Collector):

@@ -15,7 +15,7 @@ from ngrpc.http_messages import JSON, Request, Response, text_response
 from quorumlog_server.monitoring import METRICS
 from quorumlog_server.monitoring.certificates import Certificates
 from quorumlog_server.monitoring.health import SCRAPE_CHECK_S_MAX
-from quorumlog_server.monitoring.metrics import as_text, gauge
+from quorumlog_server.monitoring.metrics import as_text, gauge, lost_log_lines
 from quorumlog_server.monitoring.transactions import transaction_metrics
 from quorumlog_server.standalone.etcd_view import NO_SPACE_ALARM, EtcdView
 
@@ -82,6 +82,7 @@ class Monitor:
                 is_ready,
             ),
             gauge("quorumlog_no_space", "Whether etcd has the alarm NOSPACE.", self._view.is_full),
+            lost_log_lines(),
             *self._process.collect(),
             *await asyncio.to_thread(self._certificates.metrics),
         ]

@@ -16,6 +16,7 @@ from quorumlog.outbox.command import main
 from tests.library.outbox.consumer import Consumer
 from tests.support import ROOT
 from tests.support.outbox_producer import Producer, until
+from tests.support.stalled_pipe import stalled_pipe
 
 SERVICE = "import sqlite3\n\ndef connect():\n    return sqlite3.connect('producer.db')\n"
 
@@ -89,6 +90,22 @@ async def test_a_relay_as_a_process(producer: Producer, tmp_path: Path) -> None:
         relay.terminate()
         assert (await relay.wait(), consumer.effects()) == (0, [1])
     assert outbox.status(producer.connect) == (0, 0.0, [])
+
+
+@pytest.mark.slow
+async def test_a_relay_delivers_and_stops_although_nobody_reads_its_log(
+    producer: Producer, tmp_path: Path
+) -> None:
+    (tmp_path / "a_service.py").write_text(f"{SERVICE}\nimport logging\nlogging.warning('imported')\n")
+    consumer = Consumer(tmp_path / "consumer.db")
+    command = [sys.executable, "-m", "quorumlog", "outbox", "relay", "a_service:connect"]
+    async with consumer.serve() as url:
+        producer.add(f"{url}/do", [1])
+        with stalled_pipe() as (_, pipe):
+            relay = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, stderr=pipe)
+            await until(producer.is_done)
+            relay.terminate()
+            assert (await asyncio.wait_for(relay.wait(), 60), consumer.effects()) == (0, [1])
 
 
 def test_malformed_headers_in_the_environment(

@@ -18,6 +18,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
+from .._standard_error import queue_standard_error
 from ..databases import Source, load_source
 from .admin import drop, retry, status
 from .consumer import Consumer
@@ -27,6 +28,8 @@ from .table import FAILURES_MAX
 
 Command: TypeAlias = Callable[[argparse.Namespace, Source], "str | None"]
 """Runs a command. Returns an error message if it was given an id or a key that it could not find."""
+
+_LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
 
 _EXAMPLES = """\
 SOURCE is MODULE:NAME, what your service passes to the library to open its database, such as shop:connect.
@@ -53,6 +56,8 @@ def main(arguments: Sequence[str], program: str) -> int:
     """Run a command, and return the exit status. `program` is how users call it."""
     args = build_parser(program).parse_args(arguments)
     command = f"{program} {args.command}"
+    if args.run in (_relay, _consume):  # before the import of the source, which may set up logging
+        queue_standard_error(logging.Formatter(_LOG_FORMAT))
     try:
         source = load_source(args.source)
     except (ImportError, AttributeError, TypeError, ValueError) as error:
@@ -142,7 +147,7 @@ def _serve(new_relay: Callable[[], Relay]) -> None:
         relay = new_relay()
     except (ImportError, ValueError) as error:
         raise _BadSetting(error) from None
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.INFO)
+    logging.basicConfig(format=_LOG_FORMAT, level=logging.INFO)
 
     async def serve() -> None:
         stopped = asyncio.Event()
