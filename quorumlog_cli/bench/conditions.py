@@ -21,8 +21,8 @@ from typing import Any
 import psutil
 
 from quorumlog_cli.bench.histogram import Histogram
-from quorumlog_cli.cluster.settings import SOURCE_TREE
 from quorumlog_cli.cluster.temporary import usable_cpus
+from quorumlog_server.source_tree import SOURCE_TREE
 from raft import sync_file
 
 PROBE_SYNCS = 100

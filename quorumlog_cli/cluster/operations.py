@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import signal
 import sys
@@ -21,6 +22,7 @@ from quorumlog_cli.cluster.sockets import check_sockets
 from quorumlog_cli.console.exits import UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_server.compiled import CONSEQUENCE, local_remedy
+from quorumlog_server.source_tree import SOURCE_TREE
 
 START_S: Final = 60.0
 """Enough to replay a long log. If a node dies, the wait ends at once."""
@@ -94,7 +96,19 @@ def _warn_if_slow(cluster: Cluster) -> None:
     from quorumlog_cli.cluster.probe import lacks_compiled_modules
 
     if slow := [node.name for node in cluster.nodes if lacks_compiled_modules(node)]:
-        complain(cluster.name, f"warning: on {', '.join(slow)}, {CONSEQUENCE}. {local_remedy()}")
+        remedy = local_remedy(_update_steps(cluster))
+        complain(cluster.name, f"warning: on {', '.join(slow)}, {CONSEQUENCE}. {remedy}")
+
+
+def _update_steps(cluster: Cluster) -> str:
+    """Say how to restart the nodes with the current code. In a clone, only cluster.sh also compiles it."""
+    program = cluster.program
+    if SOURCE_TREE is not None:
+        program = shlex.quote(str(SOURCE_TREE / "cluster.sh"))
+        with suppress(OSError):  # the working directory may be inaccessible
+            if SOURCE_TREE.samefile("."):
+                program = "./cluster.sh"
+    return f"run `{program} stop`, then `{program} start`"
 
 
 def _client(cluster: Cluster) -> str:
@@ -166,18 +180,17 @@ def status(cluster: Cluster, output: Output) -> int:
 
 
 def warn_if_stale(cluster: Cluster) -> None:
-    program = cluster.program
     if moved := list(filter(stale.has_moved, cluster.nodes)):
         complain(
             cluster.name,
             f"warning: the cluster's directory has moved, so {_names(moved)} will fail without a restart. "
-            f"Run `{program} start`",
+            f"Run `{cluster.program} start`",
         )
     elif older := stale.with_older_code(cluster.nodes):
         complain(
             cluster.name,
             f"warning: quorumlog has changed, but the older code still runs on {_names(older)}. To use the "
-            f"new code, run `{program} stop`, then `{program} start`. The data is kept",
+            f"new code, {_update_steps(cluster)}. The data is kept",
         )
 
 

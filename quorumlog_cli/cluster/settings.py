@@ -10,10 +10,7 @@ from typing import Final, NamedTuple
 from quorumlog_cli.cluster.numbering import COORDINATOR_PORT_VARIABLE, PORT_VARIABLE, chosen_port
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_server.environment import given, plain_setting, unexpanded_directory
-
-_ABOVE: Final = Path(__file__).parents[2]
-SOURCE_TREE: Final = _ABOVE if (_ABOVE / "cluster.sh").exists() else None
-"""The source tree, or None if the package is installed."""
+from quorumlog_server.source_tree import SOURCE_TREE
 
 PROGRAM: Final = "./cluster.sh" if SOURCE_TREE else "quorumlog cluster"
 """The command that reports tell their readers to type."""

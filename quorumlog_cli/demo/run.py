@@ -17,7 +17,6 @@ from typing import Final, TypeVar
 
 from kvstore.checking.history_file import save_history
 from quorumlog_cli.cluster.node import ClusterError
-from quorumlog_cli.cluster.settings import SOURCE_TREE
 from quorumlog_cli.console.exits import Exit, complain, drop_output
 from quorumlog_cli.console.signals import on_interrupt
 from quorumlog_cli.demo import patterns
@@ -31,6 +30,7 @@ from quorumlog_cli.demo.saga import run_saga
 from quorumlog_cli.demo.screen import Screen
 from quorumlog_cli.demo.semisync import run_semisync
 from quorumlog_cli.demo.three_phase import run_three_phase
+from quorumlog_server.source_tree import SOURCE_TREE
 
 T = TypeVar("T")
 Scenario = Callable[[Screen, Times], Awaitable[Recording]]

@@ -22,7 +22,7 @@ from quorumlog_cli.doctor.rejoining import diagnose_set_aside
 from quorumlog_cli.doctor.space import diagnose_space
 from quorumlog_cli.doctor.transactions import diagnose_transactions
 from quorumlog_cli.doctor.voters import diagnose_voters
-from quorumlog_server.compiled import CONSEQUENCE, MISSING_METRIC, REMEDY
+from quorumlog_server.compiled import CONSEQUENCE, MISSING_METRIC, general_remedy
 
 LAG_ENTRIES: int = 10_000
 """A member that is this far behind does not keep up. Under load, some hundred entries are normal."""
@@ -550,7 +550,7 @@ def _repaired(facts: Facts) -> Iterator[Finding]:
 
 def _uncompiled(facts: Facts) -> Iterator[Finding]:
     if slow := [_name(facts, seen) for seen, _ in _answered(facts) if seen.metrics.get(MISSING_METRIC)]:
-        yield Finding(", ".join(slow), CONSEQUENCE, REMEDY, Section.COMPILED, is_urgent=False)
+        yield Finding(", ".join(slow), CONSEQUENCE, general_remedy(), Section.COMPILED, is_urgent=False)
 
 
 def _clocks(facts: Facts) -> Iterator[Finding]:

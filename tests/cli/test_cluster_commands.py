@@ -6,6 +6,7 @@ import contextlib
 import io
 import os
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -17,10 +18,13 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.cluster import stale
+from quorumlog_cli.cluster import operations, probe, stale
 from quorumlog_cli.cluster.node import process_state
+from quorumlog_cli.cluster.record import load
+from quorumlog_cli.cluster.settings import Settings
 from quorumlog_cli.commands.cluster.subcommands import main
 from quorumlog_cli.demo.run import SCENARIOS
+from quorumlog_server import compiled
 from raft import DataDirectory, InitialMember
 from tests.support.cluster.script import Script, started_at
 from tests.support.ports import port_block
@@ -282,3 +286,27 @@ def test_status_names_the_nodes_with_older_code(
     os.utime(tmp_path / file, (now_s, now_s - age_s))
     os.utime(script.directory / "n1/pid", (now_s, now_s - 100))
     assert ("the older code still runs on n1." in script.run("status").stderr) == warns
+
+
+@pytest.mark.parametrize(
+    ("clone", "directory", "program"),
+    [("a clone", "a clone", "./cluster.sh"), ("a clone", "", "{}/a clone/cluster.sh"), (None, "", None)],
+)
+def test_the_advice_after_an_update_names_the_command_that_compiles(
+    tmp_path, monkeypatch, capsys, clone, directory, program
+) -> None:
+    (tmp_path / "a clone").mkdir()
+    monkeypatch.chdir(tmp_path / directory)
+    monkeypatch.setattr(operations, "SOURCE_TREE", clone and tmp_path / clone)
+    monkeypatch.setattr(compiled, "SOURCE_TREE", tmp_path / "a clone")
+    monkeypatch.setattr(stale, "with_older_code", list)
+    monkeypatch.setattr(probe, "lacks_compiled_modules", lambda _: True)
+    cluster = load(Settings(tmp_path / "cluster"))
+    cluster.numbers = [1]
+    operations.warn_if_stale(cluster)
+    operations._warn_if_slow(cluster)
+    words = [program.format(tmp_path)] if program else ["quorumlog", "cluster"]
+    older, slow = capsys.readouterr().err.splitlines()
+    for warning in (older, slow):
+        commands = [shlex.split(each) for each in re.findall("`(.*?)`", warning)]
+        assert commands[:2] == [[*words, "stop"], [*words, "start"]]

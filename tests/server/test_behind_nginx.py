@@ -14,6 +14,7 @@ import pytest
 from coordinator.api import v1
 from coordinator.errors import Unavailable
 from kvstore.client import Client
+from tests.support.cluster.cluster import wait_until
 from tests.support.members import config_for, running, served
 from tests.support.ports import free_port
 from tests.support.servers.nginx import Nginx
@@ -47,8 +48,8 @@ async def behind_nginx(tmp_path, version: str, port: str) -> AsyncIterator[aioht
             asyncio.timeout(30),
         ):
             await served(client)
-            while port == "coordinator" and not await is_ready(session):
-                await asyncio.sleep(0.02)
+            if port == "coordinator":
+                await wait_until(lambda: is_ready(session), "the coordinator is ready", 30)
             yield session
     finally:
         nginx.stop()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import subprocess
 import sys
@@ -98,8 +97,7 @@ coordinator.warn_if_few = lambda: [coordinator.logger.warning("x" * 70_000) for 
             return False
 
     with stalled_pipe() as (_, pipe), started(logs_three_lines, arguments, pipe) as coordinator:
-        async with asyncio.timeout(60):
-            await wait_until(has_lost_lines, "the coordinator counts lost lines", 60)
+        await wait_until(has_lost_lines, "the coordinator counts lost lines", 60)
         coordinator.terminate()
         assert coordinator.wait(60) == 0
 

@@ -199,6 +199,7 @@ async def test_without_ngrpc_the_advice_is_to_reinstall_from_the_source(
     """The project is on no package index, where its name could belong to anybody."""
     missing = {"ngrpc._http2": "it was not compiled"}
     monkeypatch.setattr("quorumlog_server.member.ports.missing_modules", lambda: missing)
+    monkeypatch.setattr("quorumlog_server.compiled.SOURCE_TREE", None)
     caplog.set_level("INFO", "quorumlog.serve")
 
     async def has_started() -> bool:

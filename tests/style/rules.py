@@ -270,8 +270,8 @@ _NOT_INSTALLED = re.compile(r"\b(docs|design)/[\w/-]+\.md|\bsetup\.sh\b|\b(bench
 
 def messages_name_what_is_installed(source: Source) -> Iterator[str]:
     """Who installed a package has no docs/ and no scripts. Docstrings and comments are for readers of the
-    source, and may name them."""
-    if source.layer not in LAYERS or not source.is_python:
+    source, and may name them. So may source_tree.py, whose paths are for a program that runs from a clone."""
+    if source.layer not in LAYERS or not source.is_python or str(source.path).endswith("/source_tree.py"):
         return
     docstrings = {id(node.value) for node in _nodes(source, ast.Expr)}
     for node in _nodes(source, ast.Constant):

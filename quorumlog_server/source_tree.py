@@ -1,0 +1,15 @@
+"""The clone that this program runs from, if it does."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+_ABOVE: Final = Path(__file__).parents[1]
+SOURCE_TREE: Final = _ABOVE if (_ABOVE / "cluster.sh").exists() else None
+"""The source tree, or None if the package is installed."""
+
+
+def setup_script(clone: Path) -> Path:
+    """Return the script that installs the packages into a clone's .venv, and builds the compiled modules."""
+    return clone / "setup.sh"
