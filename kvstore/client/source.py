@@ -11,10 +11,11 @@ from kvstore.pb.history_pb2 import HistorySourceRequest
 
 
 class Source(NamedTuple):
-    """The cluster and the revision of the backup that a cluster was restored from; zeros if none is known."""
+    """The backup that a cluster was restored from; zeros if none is known."""
 
     cluster_id: int = 0
     revision: int = 0
+    """No later revision is from the backup. It may be known although the backup's cluster is not."""
 
     def cluster_at(self, revision: int) -> int:
         """Return the id of the backup's cluster if the backup includes `revision`, and otherwise 0."""

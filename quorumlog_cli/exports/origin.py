@@ -10,6 +10,9 @@ The line of a key has the revision of its put. A put at another revision is no e
 have made it. That revision also serves if the file has lost its first line, or comes from a restored copy,
 whose history equals the original's only up to the backup. For such a key, a restored cluster also has the id
 of the original. If a file has no revision at all, the whole history takes its place.
+
+An earlier import may also have hit that very revision. So if the file names another cluster, a put is
+evidence only in the part of the history that this cluster has from a backup.
 """
 
 from __future__ import annotations
@@ -57,6 +60,8 @@ class Origin:
         if in_file.cluster_id and not self._cluster_id:
             self._source = await source_of(self._client._calls)
             self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
+        names_other = bool(in_file.cluster_id) and not self._matches_cluster_id(in_file)
+        may_be_imported = names_other and in_file.ttl_s is not None  # no import grants a lease without a TTL
         revisions, scan_revision = in_file.revisions, next(iter(in_file.revisions), None)
         if in_file.put_revision and (not revisions or in_file.cluster_id not in (0, self._cluster_id)):
             revisions, scan_revision = (*revisions, in_file.put_revision), None
@@ -68,10 +73,9 @@ class Origin:
                     return True
             else:
                 if found is not None and found.lease == lease and self._is_exported_put(found):
-                    return True
-        if in_file.cluster_id and not self._matches_cluster_id(in_file):
-            return False
-        return await self._any_key_had(lease, key, scan_revision)
+                    if not may_be_imported or found.mod_revision <= self._source.revision:
+                        return True
+        return not names_other and await self._any_key_had(lease, key, scan_revision)
 
     def _is_exported_put(self, kv: KeyValue) -> bool:
         """Return whether `kv` has a lease of the file, and was put at the revision that the file names."""

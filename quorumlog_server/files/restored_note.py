@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from kvstore.pb.ack_pb2 import Recovery
-from kvstore.snapshots.restore import Base
+from kvstore.snapshots.restore import REVISION_MAX, Base
 from quorumlog_server.files.part_file import PartFile
 from raft import StorageError
 
@@ -40,13 +40,14 @@ def read_recovery(data_dir: str) -> Recovery | None:
 
 
 def read_source(data_dir: str) -> tuple[int, int]:
-    """Return the cluster id and the revision of the backup that this member was restored from. Return zeros
-    if it was not restored, has joined later, or began with a snapshot of etcd. Raises StorageError."""
+    """Return the cluster id and the revision of the backup that this member's cluster was restored from, or
+    zeros. The id of a snapshot of etcd is 0. A member that has joined later knows neither, and returns 0 and
+    the largest revision. Raises StorageError."""
 
-    def parse(note: Any) -> tuple[int, int] | None:
-        if "from_cluster" not in note or note["from_cluster"] == "etcd":
-            return None
-        return int(note["from_cluster"], 16), int(note["revision"])
+    def parse(note: Any) -> tuple[int, int]:
+        if "from_cluster" not in note:
+            return 0, REVISION_MAX
+        return 0 if note["from_cluster"] == "etcd" else int(note["from_cluster"], 16), int(note["revision"])
 
     return _read(data_dir, parse) or (0, 0)
 

@@ -333,6 +333,32 @@ def test_an_earlier_import_does_not_make_a_lease_local(run, ours, file, has_same
         assert run("import", file, at=ours)[0] == 0 and client.get("token").lease == 7
 
 
+@pytest.mark.parametrize(
+    ("source", "restored_from", "is_renewed"),
+    [
+        pytest.param((0, 0), 0, True, id="never restored"),
+        pytest.param((0, 0), 5, True, id="the other cluster was restored"),
+        pytest.param((1, 1), 0, True, id="restored before the put"),
+        pytest.param((0, 2), 0, False, id="restored after it, from an unknown cluster"),
+    ],
+)
+def test_a_put_at_the_revision_of_another_cluster_is_local_only_if_it_is_from_a_backup(
+    run, tmp_path, file, request, source, restored_from, is_renewed
+) -> None:
+    server = LocalServer(str(tmp_path / "standby"))
+    request.addfinalizer(server.stop)
+    server.replica.cluster_id, server.context.restored_from, at = 9, source, f"127.0.0.1:{server.port}"
+    line = json.loads(entry_line(KeyValue(b"token", b"v", 2, 2, 1, 7), 600, 1, restored_from))
+    file.write_text(json.dumps(line))
+    assert run("import", file, at=at)[1] == "imported 1 key in revision 2\n"
+    with SyncClient(at, timeout_s=60) as client:
+        for fields in (line, {name: line[name] for name in line if name != "revision"}):
+            file.write_text("\n".join([first_line(2), json.dumps(fields), LAST_LINE]))
+            if client.lease_status(7):
+                client.lease_revoke(7)
+            assert run("import", file, at=at)[0] == 0 and (client.get("token") is not None) == is_renewed
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["etcd", "quorumlog"])
 def test_an_edited_export_of_a_restricted_user_revives_no_key(run, tmp_path, file, kind) -> None:

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.snapshots.restore import REVISION_MAX, Base
+from quorumlog_server.files.restored_note import read_source, write_note
 from quorumlog_server.member.data_directory import open_directory
 from quorumlog_server.settings.flags import ServeConfig
 from raft import ConfigError, NodeId, StorageError, WrongIdentity
@@ -118,3 +120,14 @@ async def test_a_list_that_was_corrected_after_the_first_start(
             async with running(config_for(tmp_path, *flags)):
                 await until(lambda: "listens for clients" in caplog.text, "it has started")
         assert (f"{tmp_path} was made for a cluster of " in caplog.text) == is_outdated
+
+
+def test_each_member_of_a_restored_cluster_bounds_the_revisions_of_the_backup(tmp_path: Path) -> None:
+    assert read_source(str(tmp_path)) == (0, 0)
+    for fields, source in [
+        ({"from_cluster": "1f", "revision": 5}, (0x1F, 5)),
+        ({"from_cluster": "etcd", "revision": 5}, (0, 5)),
+        ({}, (0, REVISION_MAX)),
+    ]:
+        write_note(str(tmp_path), Base(bytes(32), 0), fields)
+        assert read_source(str(tmp_path)) == source
