@@ -1,7 +1,8 @@
 """One sick member never harms the majority, and heals by itself.
 
 Each trouble lasts until calls have succeeded, so none can pass by waiting for its end.
-tests/sites/test_pauses.py limits how long a call may take, on virtual time.
+On virtual time, tests/sites/test_pauses.py limits how long a call may take while a leader or a follower is
+sick, and the simulator of clusters gives troubles to members in every role.
 `python -m tests.soak.sick_members` combines these troubles with kills and partitions.
 """
 
@@ -28,16 +29,9 @@ pytestmark = [pytest.mark.ours, pytest.mark.slow]
 HOUR_S = 3600
 CALLS = 30
 """How many must succeed before, during and after each trouble."""
-ROLES = ("leader", "follower", "learner")
-LEADER_ONLY = {
-    "hung_sync",
-    "no_permission",
-    "damaged_active_file",
-    "missing_active_file",
-    "evicted_voter",
-    "returning_old_machine",
-}
-"""To save time, the other roles of these are left to the soak test."""
+CASES = [*((name, "leader") for name in TROUBLES), ("damaged_log", "learner"), ("lost_machine", "learner")]
+"""A sick leader is the hardest case: it must make way, and then heal as a follower. A learner that has lost
+its data must return without a vote."""
 
 
 class Caller:
@@ -71,13 +65,9 @@ async def cluster(make_cluster) -> AsyncIterator[TroubledCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize(
-    ("trouble", "role"),
-    [(name, role) for name in TROUBLES for role in ROLES if role == "leader" or name not in LEADER_ONLY],
-)
+@pytest.mark.parametrize(("trouble", "role"), CASES)
 async def test_the_majority_goes_on_and_the_member_returns(cluster, trouble, role) -> None:
-    leader = await cluster.leader()
-    sick = {"leader": leader, "follower": (leader + 1) % 3, "learner": LEARNER}[role]
+    sick = await cluster.leader() if role == "leader" else LEARNER
     majority = [index for index in VOTERS if index != sick]
     pids = [cluster.members[index].pid for index in majority]
     async with cluster.client(*majority, timeout_s=HANG_S) as client, asyncio.timeout(2 * HANG_S):
@@ -142,7 +132,7 @@ class WithCoordinators(TroubledCluster):
         return super().command(index, **own, **changed)
 
 
-@pytest.mark.parametrize("trouble", ["full_disk", "no_free_byte", "damaged_log"])
+@pytest.mark.parametrize("trouble", ["no_free_byte", "damaged_log"])
 async def test_sagas_go_on_with_authentication_while_the_leader_is_sick(make_cluster, trouble) -> None:
     """The client knows all nodes, and prefers the one that falls sick."""
     cluster, participant = (

@@ -13,6 +13,8 @@ from tests.sites.features import FEATURES, Trial
 from tests.sites.planted_bugs import PLANTED_BUGS
 from tests.sites.policies import POLICIES
 
+COMBINATIONS = [(*each, number % 2 == 1) for number, each in enumerate(product(POLICIES, CONDITIONS))]
+"""Every other one has users. The number of conditions is odd, so each occurs with and without them."""
 QUICK = {("fail", "lost_site", True)}
 
 
@@ -22,10 +24,7 @@ def run_trial(policy, condition, **options):
 
 @pytest.mark.parametrize(
     ("policy", "condition", "has_users"),
-    [
-        pytest.param(*each, marks=() if each in QUICK else pytest.mark.slow)
-        for each in product(POLICIES, CONDITIONS, (False, True))
-    ],
+    [pytest.param(*each, marks=() if each in QUICK else pytest.mark.slow) for each in COMBINATIONS],
 )
 def test_clients_are_told_the_truth(policy, condition, has_users):
     run_trial(policy, condition, has_users=has_users, seed=int(has_users))

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raft import AckPolicy, AckRequirement
-from tests.cluster_simulator.world.disk import JOB_S
+from tests.cluster_simulator.world.disk import FREE_BYTES, JOB_S
 from tests.cluster_simulator.world.loop import now_s
 from tests.sites.cluster import run_sites
 
@@ -41,6 +41,14 @@ async def hung_disk(sites):
     disk.job_s = JOB_S
 
 
+@asynccontextmanager
+async def full_disk(sites):
+    disk = sites.running[SICK].disk
+    disk.free_bytes = 0
+    yield
+    disk.free_bytes = FREE_BYTES
+
+
 async def keep_calling(client, seconds):
     end_s = now_s() + seconds
     while (began_s := now_s()) < end_s:
@@ -52,7 +60,7 @@ async def keep_calling(client, seconds):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("leader", [SICK, MAJORITY[0]], ids=["leader", "follower"])
-@pytest.mark.parametrize("trouble", [killed, cut_off, hung_disk])
+@pytest.mark.parametrize("trouble", [killed, cut_off, hung_disk, full_disk])
 def test_calls_pause_only_briefly(trouble, leader):
     async def work(sites):
         await sites.lead(leader)
