@@ -1,4 +1,4 @@
-# Runs the slow tests too, so that they cannot fail unnoticed until the next release.
+# Runs the slow tests too, with all planted bugs and releases, so that they cannot fail unnoticed until the next release.
 name: all tests
 
 on:

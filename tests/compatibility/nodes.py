@@ -1,8 +1,8 @@
 """Runs nodes on archived data.
 
 Stored data contains addresses: those of the members, and those of the participants that unfinished
-transactions will call. So these tests have fixed ports, and take turns with them. The ports lie between the
-range of `free_port` and that of outgoing connections.
+transactions will call. So these tests have fixed ports, and take turns with them unless each has a network
+namespace. The ports lie between the range of `free_port` and that of outgoing connections.
 """
 
 from __future__ import annotations

@@ -52,7 +52,7 @@ def test_further_walks_pass(first, capsys):
         *RECOVERY_BUGS,
     ],
 )
-def test_the_short_run_finds_the_bug_several_times(bug):
+def test_the_short_run_finds_a_planted_bug_several_times(bug):
     failures = filter(None, (walk(seed, BUGS[bug]) for seed in range(SHORT_RUN_SEEDS)))
     assert len(list(islice(failures, 3))) == 3
 
@@ -63,7 +63,7 @@ def seeds_that_seek_offers():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", [*OPEN_OFFER_BUGS, *ACK_BUGS, "believes-an-old-leader"])
-def test_the_short_run_finds_the_bug_in_offers_or_reports(bug):
+def test_the_short_run_finds_a_planted_bug_in_offers_or_reports(bug):
     failures = filter(None, (walk(seed, BUGS[bug]) for seed in seeds_that_seek_offers()))
     assert any(isinstance(failure.violation, Violation) for failure in failures)
 

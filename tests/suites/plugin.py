@@ -1,4 +1,4 @@
-"""A pytest plugin that selects the files of suites, records outcomes, and leaves out what has passed."""
+"""A pytest plugin that selects the tests of suites, records outcomes, and leaves out what has passed."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from tests.suites.results import Results
-from tests.suites.table import suite_of
+from tests.suites.table import owner_of, suite_of, suites_in
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--suites", type=str.split, help="run only the files of these suites")
+    parser.addoption("--suites", type=str.split, help="run only the tests of these suites")
     parser.addoption("--results", type=Path, help="record outcomes here, and leave out what has passed")
 
 
@@ -21,7 +21,16 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     suites = config.getoption("suites")
     if not suites or not collection_path.match("test_*.py"):
         return None
-    return suite_of(collection_path.relative_to(config.rootpath).as_posix()) not in suites or None
+    return suites_in(collection_path.relative_to(config.rootpath).as_posix()).isdisjoint(suites) or None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if suites := config.getoption("suites"):
+        items[:] = [
+            item
+            for item in items
+            if (suite_of if item.get_closest_marker("slow") else owner_of)(item.nodeid) in suites
+        ]
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -11,6 +11,8 @@ class Attempt(NamedTuple):
     commit: str
     seconds: float
     result: Literal["passed", "FAILED", "interrupted"]
+    inputs: str = ""
+    """A hash of the files that it ran with, if they are known."""
 
 
 class Results:
@@ -30,6 +32,10 @@ class Results:
 
     def has_passed(self) -> bool:
         return any(each.result == "passed" for each in self.attempts())
+
+    def has_passed_with(self, inputs: str) -> bool:
+        """Whether all its tests have passed with these very files."""
+        return bool(inputs) and self.has_passed() and all(each.inputs == inputs for each in self.attempts())
 
     def save(self, attempts: list[Attempt]) -> None:
         self.directory.mkdir(parents=True, exist_ok=True)

@@ -1,8 +1,11 @@
-"""Runs suites in turn, goes on after a failure, and ends with a table of their results."""
+"""Runs suites, goes on after a failure, and ends with a table of their results."""
 
 from __future__ import annotations
 
 import argparse
+import multiprocessing
+import os
+import shlex
 import subprocess
 import sys
 import time
@@ -15,8 +18,13 @@ from typing import Final
 from pytest import ExitCode
 
 from quorumlog_cli.console.format import columns
+from release import ReleaseError
+from tests.suites.changed import digest_of_inputs, git
 from tests.suites.results import Attempt, Results
-from tests.suites.table import SUITES
+from tests.suites.table import SUITES, Suite
+from tests.support.builds import built
+from tests.support.cluster import netns
+from tests.support.releases import RELEASES
 
 RESULTS: Final = Path(".test-results")
 
@@ -35,9 +43,24 @@ def run_tests(name: str, options: list[str]) -> int:
         return ExitCode.INTERNAL_ERROR
     return call(
         *("pytest", "-q", *options, f"--suites={name}", "-m", "slow or hypothesis"),
-        *("--hypothesis-profile=thorough", f"-n{suite.workers}", f"--dist={suite.distribution}"),
+        *("--hypothesis-profile=thorough", *worker_options(suite)),
         *("--durations=5", "-o", "tmp_path_retention_policy=failed"),
     )
+
+
+def worker_options(suite: Suite) -> list[str]:
+    """Return the options of pytest-xdist. Without network namespaces, tests take turns with fixed ports."""
+    if not suite.has_fixed_ports:
+        return [f"-n{suite.workers}", f"--dist={suite.distribution}"]
+    if not netns.missing():
+        with suppress(ReleaseError):  # the tests that need this release will report it
+            built(RELEASES[-1].commit)  # pip has no network in a namespace
+            python = netns.inside(["sh", "-c", 'ip link set lo up && exec "$0" "$@"', sys.executable])
+            return [
+                f"--tx={suite.workers}*popen//python={shlex.join(python)}",
+                f"--dist={suite.distribution}",
+            ]
+    return [f"-n{suite.workers}", "--dist=loadfile"]
 
 
 def call(*command: str) -> int:
@@ -50,14 +73,13 @@ def call(*command: str) -> int:
 
 
 def current_commit() -> str:
-    described = ["git", "describe", "--always", "--dirty", "--exclude=*"]
-    return subprocess.run(described, capture_output=True, text=True).stdout.strip() or "unknown"
+    return git("describe", "--always", "--dirty", "--exclude=*", check=False).strip() or "unknown"
 
 
 def run_suite(name: str, results: Results, run: RunTests) -> None:
     earlier = results.attempts()
     print(f"\n{'Resuming' if earlier else 'Running'} the suite {name}", flush=True)
-    attempt, begun = Attempt(current_commit(), 0, "interrupted"), time.monotonic()
+    attempt, begun = Attempt(current_commit(), 0, "interrupted", digest_of_inputs(name)), time.monotonic()
     results.save([*earlier, attempt])  # in case this process is killed
     try:
         status = run(name, ["-p", "tests.suites.plugin", f"--results={results.directory.resolve()}"])
@@ -65,6 +87,37 @@ def run_suite(name: str, results: Results, run: RunTests) -> None:
         attempt = attempt._replace(result="passed" if status == ExitCode.OK or none_left else "FAILED")
     finally:
         results.save([*earlier, attempt._replace(seconds=time.monotonic() - begun)])
+
+
+def run_in_turn(suites: dict[str, Results], run: RunTests) -> None:
+    with suppress(KeyboardInterrupt):
+        for name, results in suites.items():
+            run_suite(name, results, run)
+
+
+def run_side_by_side(first: dict[str, Results], background: dict[str, Results], run: RunTests) -> None:
+    """Give the background suites the CPU time that the others leave, and show their output afterwards."""
+
+    def run_in_background() -> None:
+        os.nice(19)
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+        # A test may get almost no CPU time for as long as another suite runs.
+        run_in_turn(
+            background, lambda name, options: run(name, [*options, "-o", "faulthandler_timeout=7200"])
+        )
+
+    RESULTS.mkdir(exist_ok=True)
+    log = RESULTS / "background.log"
+    print(f"Running {', '.join(background)} in the background, with the output in {log}", flush=True)
+    with log.open("w") as output:
+        process = multiprocessing.get_context("fork").Process(target=run_in_background)
+        process.start()
+    run_in_turn(first, run)
+    while process.is_alive():
+        with suppress(KeyboardInterrupt):  # it gets the signal too
+            process.join()
+    print(log.read_text("utf-8", "replace"), end="")
 
 
 def row(name: str, results: Results) -> list[str]:
@@ -96,12 +149,19 @@ def run_suites(names: Sequence[str], resume: bool, run: RunTests = run_tests) ->
     """Return whether all these suites have passed."""
     suites = {name: Results(RESULTS / name) for name in names}
     if not resume:  # all at once, or resuming this run would count the passes of the one before
-        for results in suites.values():
-            results.clear()
-    with suppress(KeyboardInterrupt):
         for name, results in suites.items():
-            if not results.has_passed():
-                run_suite(name, results, run)
+            if results.has_passed_with(digest_of_inputs(name)):
+                print(
+                    f"The suite {name} has passed with these files. To repeat it, remove {results.directory}"
+                )
+            else:
+                results.clear()
+    due = {name: results for name, results in suites.items() if not results.has_passed()}
+    computing = {name: due.pop(name) for name in [*due] if name in SUITES and SUITES[name].only_computes}
+    if due and computing:
+        run_side_by_side(due, computing, run)
+    else:
+        run_in_turn(due or computing, run)
     report(suites)
     return all(results.has_passed() for results in suites.values())
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final, NamedTuple
+
+from tests.support.releases import RELEASES
 
 
 class Suite(NamedTuple):
@@ -10,14 +13,29 @@ class Suite(NamedTuple):
 
     tests: str
     """Prefixes of paths in tests/. A file belongs to the suite with the longest prefix of its path."""
-    sources: str
-    """Prefixes of the paths whose changes most likely affect the suite."""
+    sources: str = ""
+    """Prefixes of the paths outside tests/ whose changes most likely affect the suite."""
+    keywords: str = ""
+    """If there are any, the suite owns no file. It takes only the slow tests that have one in their id."""
     needs: str = ""
     """The arguments of tests/install-servers."""
     workers: int = 3
     """Processes of pytest. Tests of real servers mostly wait, but too many would cause elections."""
     distribution: str = "worksteal"
     """The `--dist` of pytest-xdist. With "loadfile", the fixtures of a module are built only once."""
+    only_computes: bool = False
+    """Whether its tests run on virtual time, so that they pass however little CPU time they get."""
+    has_fixed_ports: bool = False
+    """Whether each worker needs a network namespace to run at the same time as the others."""
+
+    def match_length(self, path: str) -> int:
+        """Return the length of its longest prefix of a path from the top of the tree, or 0."""
+        return max((len(each) for each in self.tests.split() if path.startswith(f"tests/{each}")), default=0)
+
+
+simulations = partial(Suite, workers=2, only_computes=True)
+mutations = partial(simulations, keywords="planted_bug")
+"""Planted bugs test a simulator and its judges, so a change of the product does not select them."""
 
 
 SUITES: Final = {
@@ -25,21 +43,15 @@ SUITES: Final = {
         tests="raft/ raft_simulator/ mixed_programs/ ngrpc/",
         sources="raft/ ngrpc/",
     ),
-    "mutations": Suite(
-        tests="raft/testing/test_planted_bugs raft/testing/test_join_simulator",
-        sources="raft/",
-        workers=2,
-    ),
-    "explorer": Suite(tests="explorer/", sources="raft/core/", workers=2),
+    "explorer": simulations(tests="explorer/", sources="raft/core/"),
     "store": Suite(
         tests="kvstore/ powercut/ fuzz/",
         sources="kvstore/ raft/ proto/",
         needs="fault-tools etcd",
     ),
-    "clusters": Suite(
+    "clusters": simulations(
         tests="cluster_simulator/ sites/",
         sources="quorumlog_server/ kvstore/ raft/ ngrpc/ coordinator/",
-        workers=2,
     ),
     "members": Suite(
         tests="server/ process/",
@@ -50,7 +62,7 @@ SUITES: Final = {
         tests="""soak/ lab/ process/minority/ process/test_sick_members process/test_bad_disks
             process/test_faults""",
         sources="quorumlog_server/ kvstore/ raft/",
-        needs="fault-tools sql drivers mysql etcd kubernetes",
+        needs="fault-tools",
     ),
     "cli": Suite(
         tests="""cli/ bench/ process/test_bench process/test_check_history process/test_cluster_sh
@@ -63,15 +75,16 @@ SUITES: Final = {
         sources="quorumlog_cli/testing/ quorumlog_cli/pytest_plugin.py examples/",
     ),
     "transactions": Suite(
-        tests="coordinator/ library/ process/test_transactions process/test_coordinator_on_etcd",
+        tests="""coordinator/ library/ process/test_transactions process/test_coordinator_on_etcd
+            soak/test_short_runs_of_transactions""",
         sources="coordinator/ packages/",
-        needs="browser sql",
+        needs="browser fault-tools sql drivers mysql etcd",
     ),
     "workflows": Suite(
         tests="library/workflows/ library/testing/",
         sources="coordinator/ packages/",
     ),
-    "workflow-seeds": Suite(tests="workflow_simulator/", sources="coordinator/ packages/", workers=2),
+    "workflow-seeds": simulations(tests="workflow_simulator/", sources="coordinator/ packages/"),
     "databases": Suite(
         tests="""library/databases/ library/outbox/databases/ library/testing/databases/
             process/test_patroni""",
@@ -81,7 +94,8 @@ SUITES: Final = {
     "upgrades": Suite(
         tests="compatibility/",
         sources="proto/ raft/storage/ raft/transport/ kvstore/storage/ coordinator/storage/",
-        distribution="loadfile",  # or all workers would wait for the fixed ports of the stored data
+        needs="fault-tools",
+        has_fixed_ports=True,
     ),
     "docs": Suite(
         tests="docs/ style/ suites/",
@@ -94,15 +108,32 @@ SUITES: Final = {
         needs="fault-tools promtool kubernetes minimal-debian",
         distribution="loadfile",
     ),
+    "mutations": mutations(tests="raft/testing/ raft_simulator/ explorer/", sources="raft/testing/"),
+    "cluster-mutations": mutations(tests="cluster_simulator/ sites/", sources="kvstore/checking/"),
+    "workflow-mutations": mutations(tests="workflow_simulator/"),
+    "power-cut-mutations": Suite(tests="powercut/", keywords="planted_bug", needs="fault-tools"),
+    "older-releases": Suite(
+        tests="compatibility/",
+        keywords=" ".join(release.version for release in RELEASES[:-1]),
+        needs="fault-tools",
+        has_fixed_ports=True,
+    ),
 }
 
 
-def suite_of(path: str) -> str | None:
-    """Return the suite of a file in tests/, by its path from the top of the tree."""
-    matches = {
-        prefix: name
-        for name, suite in SUITES.items()
-        for prefix in suite.tests.split()
-        if path.startswith(f"tests/{prefix}")
-    }
-    return matches[max(matches, key=len)] if matches else None
+def owner_of(path: str) -> str | None:
+    """Return the suite that owns a file in tests/, by its path from the top of the tree."""
+    owners = {suite.match_length(path): name for name, suite in SUITES.items() if not suite.keywords}
+    return owners[max(owners)] if max(owners) else None
+
+
+def suites_in(path: str) -> set[str]:
+    """Return the owner of a file, and the suites that may take tests from it."""
+    takers = {name for name, suite in SUITES.items() if suite.keywords and suite.match_length(path)}
+    return takers | {owner} if (owner := owner_of(path)) else takers
+
+
+def suite_of(test: str) -> str | None:
+    """Return the suite of a slow test, by its id, which begins with the path of its file."""
+    takers = (name for name in suites_in(test) if any(word in test for word in SUITES[name].keywords.split()))
+    return next(takers, owner_of(test))

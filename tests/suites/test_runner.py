@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.suites.runner import run_suites
+from tests.suites import runner
+from tests.suites.table import SUITES, Suite
 from tests.support import ROOT
 
 pytestmark = pytest.mark.slow
@@ -29,6 +30,7 @@ def test_name(request):
 def test(test_name):
     with open("ran", "a") as file:
         print(test_name, file=file)
+    assert os.nice(0) == 19 or trouble(test_name) != "priority"
     if trouble(test_name) == "crash":
         os._exit(1)
     if trouble(test_name) == "interrupt":
@@ -56,7 +58,7 @@ def run(request, tmp_path, monkeypatch, capsys):
             return status
 
         Path("ran").write_text("")
-        has_passed = run_suites(["a", "b"], resume, run_tests)
+        has_passed = runner.run_suites(["a", "b"], resume, run_tests)
         return has_passed, sorted(Path("ran").read_text().split()), capsys.readouterr().out
 
     return run
@@ -83,3 +85,20 @@ def test_an_interrupted_run_goes_on_where_it_stopped(run):
     assert (has_passed, ran) == (False, ["a1", "a2"])
     assert re.search(r"(?m)^a .* interrupted .*\nb .* not run ", output)
     assert run(resume=True)[:2] == (True, ["a2", "a3", "b1", "b2", "b3"])
+
+
+def test_a_suite_that_only_computes_runs_in_the_background(run, monkeypatch):
+    monkeypatch.setitem(SUITES, "a", Suite("", only_computes=True))
+    has_passed, ran, output = run(a1="priority", a2="assertion")
+    assert (has_passed, len(ran)) == (False, 6)
+    assert re.search(r"(?m)^E .*'assertion'(.|\n)*^a .* FAILED +2 passed, 1 failed ", output)
+
+
+def test_a_pass_is_repeated_only_with_other_files(run, monkeypatch):
+    inputs = {"a": "old", "b": "old"}
+    monkeypatch.setattr(runner, "digest_of_inputs", inputs.get)
+    assert not run(a3="assertion")[0]
+    inputs["a"] = "new"
+    assert run(resume=True)[:2] == (True, ["a3"])
+    assert run()[:2] == (True, ["a1", "a2", "a3"])
+    assert run()[:2] == (True, [])

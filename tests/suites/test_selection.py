@@ -10,16 +10,16 @@ from collections import Counter
 import pytest
 
 from tests.scheduling import BASIC_TESTS, part_of
-from tests.suites.changed import selected
-from tests.suites.table import SUITES, suite_of
+from tests.suites.changed import digest_of_inputs, selected
+from tests.suites.table import SUITES, owner_of, suite_of
 from tests.support import ROOT
+from tests.support.releases import RELEASES
 
 
 def test_every_test_file_has_one_suite():
     files = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")]
-    assert [file for file in files if not suite_of(file)] == []
-    assert set(map(suite_of, files)) == set(SUITES)
-    prefixes = [prefix for suite in SUITES.values() for prefix in suite.tests.split()]
+    assert [file for file in files if not owner_of(file)] == []
+    prefixes = [prefix for suite in SUITES.values() if not suite.keywords for prefix in suite.tests.split()]
     assert len(prefixes) == len(set(prefixes))
 
 
@@ -56,7 +56,10 @@ def test_the_guide_for_contributors_shows_the_table():
     [
         ("docs/tour.md", "docs"),
         ("README.md", "docs"),
-        ("raft/core/raft.py", "raft mutations explorer store clusters members faults"),
+        ("raft/core/raft.py", "raft explorer store clusters members faults"),
+        ("raft/testing/check.py", "raft store clusters members faults mutations"),
+        ("tests/cluster_simulator/world/disk.py", "clusters cluster-mutations"),
+        ("tests/sites/test_cases.py", "clusters"),
         ("coordinator/coordinator.py", "clusters transactions workflows workflow-seeds"),
         ("tests/cli/test_typos.py", "cli"),
         ("tests/library/databases/test_xa.py", "databases"),
@@ -73,6 +76,38 @@ def test_a_change_selects_the_suites_of_its_folder(path, suites):
 )
 def test_any_other_change_selects_every_suite(path):
     assert selected([path]) == list(SUITES)
+
+
+@pytest.mark.parametrize(
+    ("test", "suite"),
+    [
+        ("sites/test_a.py::test_a_planted_bug_is_found[a]", "cluster-mutations"),
+        ("workflow_simulator/test_planted_bugs.py::test_a", "workflow-mutations"),
+        ("kvstore/test_a.py::test_a_planted_bug_is_found", "store"),
+        (f"compatibility/test_a.py::test_a[{RELEASES[-1]}-log]", "upgrades"),
+        (f"compatibility/test_a.py::test_a[{RELEASES[-2]}-log]", "older-releases"),
+    ],
+)
+def test_planted_bugs_and_older_releases_have_suites_of_their_own(test, suite):
+    assert suite_of(f"tests/{test}") == suite
+
+
+@pytest.mark.parametrize(
+    ("path", "repeated"),
+    [
+        ("docs/tour.md", "quick docs"),
+        ("tests/sites/test_new.py", "quick cluster-mutations"),
+        ("raft/core/raft.py", "quick docs upgrades cluster-mutations"),
+    ],
+)
+def test_a_pass_holds_until_a_file_changes_that_may_affect_it(path, repeated, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    subprocess.run(["git", "init", "--quiet"], check=True)
+    (tmp_path / path).parent.mkdir(parents=True)
+    (tmp_path / path).write_text("old")
+    before = {name: digest_of_inputs(name) for name in ("quick", "docs", "upgrades", "cluster-mutations")}
+    (tmp_path / path).write_text("new")
+    assert [name for name in before if digest_of_inputs(name) != before[name]] == repeated.split()
 
 
 def test_the_basic_tests_exist():

@@ -44,7 +44,7 @@ async def silence_means_moved(*arguments):
         (startup, "refuse_known_copy", lambda _: None),
     ],
 )
-def test_a_broken_rule_is_found(monkeypatch: pytest.MonkeyPatch, owner, rule: str, bug) -> None:
+def test_a_planted_bug_is_found(monkeypatch: pytest.MonkeyPatch, owner, rule: str, bug) -> None:
     monkeypatch.setattr(owner, rule, bug)
     with pytest.raises(Violation):
         for seed in range(200):

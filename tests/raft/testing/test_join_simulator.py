@@ -50,7 +50,7 @@ def forgets_removals(request, current, *more):
     ("rule", "bug"),
     [("decide", founds_without_answers), ("admission", drops_labels), ("admission", forgets_removals)],
 )
-def test_a_broken_rule_is_found(monkeypatch: pytest.MonkeyPatch, rule: str, bug) -> None:
+def test_a_planted_bug_is_found(monkeypatch: pytest.MonkeyPatch, rule: str, bug) -> None:
     monkeypatch.setattr(join_rules, rule, bug)
     with pytest.raises(Violation):
         for seed in range(200):
@@ -108,7 +108,7 @@ def inherits_any_labels(request, current, *more):
         (join_rules, "admission_with_target", inherits_any_labels, "policy_stays"),
     ],
 )
-def test_a_broken_rule_for_dead_voters_is_found(monkeypatch, owner, name, bug, broken) -> None:
+def test_a_planted_bug_about_dead_voters_is_found(monkeypatch, owner, name, bug, broken) -> None:
     monkeypatch.setattr(owner, name, bug)
     with pytest.raises(Violation, match=broken):
         for seed in range(200):
