@@ -52,6 +52,14 @@ class Tools:
     """Returns whether the cluster may switch to packed transactions (ADR 0049), which rules out a downgrade.
     It is told whether the coordinator has any records yet."""
 
+    async def update_clocks(self) -> None:
+        """Catch up with the store, unless the clocks are known to be current. Raises KVUnavailable.
+
+        Call this before starting a deadline or a timer, so that it counts from when the cluster accepts it.
+        """
+        if not self.clock.is_current:
+            await self.kv.catch_up()
+
     def set_finish_time(self, transaction: Transaction) -> None:
         """Record that a transaction has finished now."""
         transaction.finished_unix_ms = self.unix_ms()

@@ -334,6 +334,9 @@ class Workflows:
                 )
             return decision
 
+        if any(entry.kind == "timer" for entry in request.entries):
+            with TRANSLATING_ERRORS:
+                await self.tools.update_clocks()
         try:
             before, decision, _ = await self.store.apply(service, gid, decide)
         except NotRunning:
