@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 import grpc
 import pytest
+from google.protobuf.struct_pb2 import Struct
 from grpc import StatusCode
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -249,6 +251,16 @@ def test_a_dataclass_that_resembles_a_protobuf_message_is_sent_as_json():
             return b"\x08\x03"
 
     assert Saga().step("http://pay/take", payload=Amount(3)).to_wire()["payloads"] == ['{"euros": 3}']
+
+
+@pytest.mark.parametrize("url", ["http://pay/take", "topic://orders"])
+def test_a_struct_is_sent_as_json_except_to_a_grpc_method(url):
+    order = Struct()
+    order.update({"item": "apples", "boxes": [{"count": 3}], "note": None})
+    message = Message(check_back="").step(url, payload=order).step("pay:1/B/Move", payload=order)
+    as_json, binary = message.to_wire()["payloads"]
+    assert as_json == '{"boxes": [{"count": 3.0}], "item": "apples", "note": null}'
+    assert Struct.FromString(b64decode(binary["base64"])) == order
 
 
 def test_the_host_of_a_method_does_not_count_for_the_digest():

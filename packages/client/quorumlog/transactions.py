@@ -31,15 +31,29 @@ def to_payload(value: Any) -> str:
 
 
 def payload_for(url: str, value: Any) -> Payload:
-    """Like `to_payload`, but serialize a protobuf message. A gRPC method also takes bytes, and None."""
+    """Like `to_payload`, but serialize a protobuf message. A gRPC method also takes bytes, and None.
+
+    A `Struct` is a JSON object too, so it is serialized only for a gRPC method.
+    """
     # `SerializeToString` is no proof: betterproto's dataclasses have it too, and they are sent as JSON.
     protobuf = sys.modules.get("google.protobuf.message")
     if protobuf is not None and isinstance(value, protobuf.Message):
+        if isinstance(value, Mapping) and not method_of(url):
+            return to_payload(_from_struct(value))
         serialized: bytes = value.SerializeToString(deterministic=True)  # a retry must have the same bytes
         return serialized
     if method_of(url) and (value is None or isinstance(value, bytes)):
         return value or b""
     return to_payload(value)
+
+
+def _from_struct(value: Any) -> Any:
+    """Convert a `Struct` to plain values. Sort its keys, since their order differs between processes."""
+    if isinstance(value, Mapping):
+        return {key: _from_struct(value[key]) for key in sorted(value)}
+    if isinstance(value, Sequence) and not isinstance(value, str):
+        return [_from_struct(item) for item in value]
+    return value
 
 
 @dataclass(kw_only=True)
