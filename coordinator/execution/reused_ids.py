@@ -65,6 +65,16 @@ def hold_message(transaction: Transaction, reason: str) -> bool:
     return bool(transaction.last_error)
 
 
+def keep_finding(transaction: Transaction) -> None:
+    """Add to the reason of a rollback that earlier work may stand, if the transaction is flagged for that.
+
+    The flag ends with the transaction, but its initiator may retry later, and reads the reason.
+    """
+    flag, reason = Refusal.parse(transaction.last_error), Refusal.parse(transaction.rollback_reason)
+    if transaction.status is Status.ABORTING and flag.work_may_stand and not reason.work_may_stand:
+        transaction.rollback_reason += f"; its {ID_REUSED}, and that work may stand"
+
+
 def _flag(transaction: Transaction, key: CallKey, refusal: Refusal, *, can_roll_back: bool = False) -> None:
     """Tell an operator of such a refusal, and what to do."""
     if not transaction.status.is_final:
@@ -73,6 +83,7 @@ def _flag(transaction: Transaction, key: CallKey, refusal: Refusal, *, can_roll_
             f"{key}: {_finding(refusal)}. Check what each participant has done, and run `{stop}`"
             + f", or `{rollback}` to compensate the other steps" * can_roll_back
         )
+        keep_finding(transaction)
 
 
 def _flag_look_up(transaction: Transaction, key: CallKey, refusal: Refusal) -> None:

@@ -64,7 +64,7 @@ class ClientError(Exception):
     def __init__(self, message: str, *, code: str, endpoint: str = "", is_write: bool = False) -> None:
         super().__init__(message)
         self.message = message
-        """The server's text, unchanged (clients match on it), or ours if no server answered."""
+        """The server's text, unchanged, or ours if no server answered. Decide by the class and `code`."""
         self.code = code
         """The gRPC status by name, e.g. "INVALID_ARGUMENT"."""
         self.endpoint = endpoint

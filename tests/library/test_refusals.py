@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 
+from quorumlog import OutcomeUnknown, Rejected, RolledBack, RollingBack, Stopped
 from quorumlog._protocol.refusals import BEFORE_RESTORE, Refusal, attempt_refusal, reuse_refusal
 
 OWN, EARLIER = "0123abcd", "89abcdef"
@@ -41,6 +44,24 @@ def test_the_words_are_those_of_earlier_releases() -> None:
 def test_a_verdict_is_found_however_a_handler_wraps_it(message: str, verdict: dict) -> None:
     for text in message, f'HTTP 409: {{"error": "{message}"}}':
         assert {name: value for name, value in Refusal.parse(text)._asdict().items() if value} == verdict
+
+
+@pytest.mark.parametrize(
+    ("reason", "when_rolled_back", "when_rolling_back"),
+    [
+        ("not enough money", False, True),
+        (reuse_refusal(OWN, "try", work_stands=False), False, False),
+        (reuse_refusal(OWN, "try", work_stands=True), True, True),
+        (", ".join(reuse_refusal(OWN, "try", work_stands=each) for each in (False, True)), True, True),
+        (f"{REUSED}: use a new id", True, True),  # release 0.7.0 does not say
+        (f"too late, after action: {STANDS}", True, True),  # XA
+        (BEFORE_RESTORE, True, True),
+    ],
+)
+def test_an_error_says_whether_work_may_be_committed(reason, when_rolled_back, when_rolling_back) -> None:
+    errors = [kind("g", reason) for kind in (RolledBack, RollingBack, Stopped, Rejected, OutcomeUnknown)]
+    expected = [when_rolled_back, when_rolling_back, True, True, True]
+    assert [copy.copy(error).may_be_committed for error in errors] == expected
 
 
 @pytest.mark.parametrize("digest", [OWN, EARLIER, ""])

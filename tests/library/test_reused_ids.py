@@ -15,7 +15,7 @@ from aiohttp import web
 
 from coordinator.models import MODELS
 from coordinator.storage import encoding
-from coordinator.transaction import Transaction
+from coordinator.transaction import CallKey, Transaction
 from quorumlog import (
     AlreadyCommitted,
     Barrier,
@@ -25,6 +25,7 @@ from quorumlog import (
     RolledBack,
     Saga,
     Tcc,
+    TransactionError,
     Xa,
     answer_check_back,
     outcomes,
@@ -172,6 +173,12 @@ def test_a_try_that_is_only_looked_up_never_runs(bank: Bank) -> None:
 # --- once the cluster has forgotten the id ---
 
 
+async def may_be_committed(request: Callable[..., object], *arguments: object) -> bool:
+    with pytest.raises(TransactionError) as raised:
+        await asyncio.to_thread(request, *arguments)
+    return raised.value.may_be_committed
+
+
 async def test_a_saga_needs_attention_unless_it_is_the_same(new_cluster, bank: Bank) -> None:
     for _ in range(2):
         async with new_cluster() as village:
@@ -179,7 +186,7 @@ async def test_a_saga_needs_attention_unless_it_is_the_same(new_cluster, bank: B
     async with new_cluster() as village:
         with pytest.raises(RolledBack, match=STANDS) as raised:
             await asyncio.to_thread(village.client.run, village.paying(10, 25, request_timeout_s=1))
-        assert "new id" not in str(raised.value)
+        assert raised.value.may_be_committed and "new id" not in str(raised.value)
         assert [each.op for each in await village.coordinator.timeline("g")] == ["action"]
         assert (await village.flagged()).due > 3_600_000, "the executor does not poll it"
         await village.stop_flagged("aborting")
@@ -192,6 +199,7 @@ async def test_a_saga_just_fails_if_the_earlier_work_was_undone(village: Village
     await asyncio.to_thread(village.client.submit, village.paying(10))
     assert (await village.coordinator.wait("g", 60)).status == "failed"
     assert not (await village.coordinator.get("g")).attention()
+    assert not await may_be_committed(village.client.run, village.paying(10))
 
 
 async def test_a_saga_needs_attention_if_only_its_compensation_meets_the_work(village: Village) -> None:
@@ -226,6 +234,7 @@ async def test_only_an_operator_compensates_what_may_be_the_first_use(new_cluste
         assert (await village.coordinator.wait("g", 60)).status == "failed"
         assert not (await village.coordinator.get("g")).attention()
         assert (village.plain_calls, village.bank.balance()) == (["action", "compensate"], START - 10)
+        assert await may_be_committed(village.client.run, saga)
 
 
 @pytest.mark.slow
@@ -240,8 +249,9 @@ async def test_a_message_is_rejected_unless_it_is_the_same(new_cluster, bank: Ba
             assert await send(village, 10) == 10
             assert (await village.coordinator.wait("g", 60)).has_succeeded
     async with new_cluster() as village:
-        with pytest.raises(Rejected, match="used before with another payload"):
+        with pytest.raises(Rejected, match="used before with another payload") as raised:
             await send(village, 25)
+        assert raised.value.may_be_committed
         assert (await village.coordinator.get("g")).attention()
         await village.stop_flagged("prepared")
     async with new_cluster() as village:  # without a local transaction, only its receiver notices
@@ -265,6 +275,38 @@ async def test_a_block_needs_attention_unless_it_is_the_same(new_cluster, bank: 
             await asyncio.to_thread(pay, village, 25)
         await village.stop_flagged("aborting")
     assert bank.balance() == START - 10
+
+
+@pytest.mark.parametrize(
+    ("earlier", "amount", "expected"),
+    [(["try", "confirm"], 10, True), (["try", "cancel"], 10, False), ([], START + 1, False)],
+    ids=["committed", "undone", "none, and the work refuses"],
+)
+async def test_a_block_says_whether_earlier_work_may_stand(
+    village: Village, earlier, amount, expected
+) -> None:
+    def pay() -> None:
+        with village.client.tcc(Tcc(gid="g")) as tries:
+            village.reserve(tries, amount)
+
+    for op in earlier:
+        call(village.bank, op, FIRST)
+    assert await may_be_committed(pay) is expected
+    await (village.flagged() if expected else village.coordinator.wait("g", 60))
+    assert await may_be_committed(pay) is expected, "so does its retry"
+
+
+async def test_a_try_without_an_answer_rules_out_no_earlier_work(village: Village) -> None:
+    def pay() -> None:
+        with village.client.tcc(Tcc(gid="g")) as tries:
+            tries.call(f"{village.url}/missing", f"{village.url}/keep", f"{village.url}/give", 10)
+
+    call(village.bank, "try", FIRST)
+    assert await may_be_committed(pay)
+    await village.flagged()
+    await village.coordinator.repair("g", CallKey("01", "cancel"), "skip", "ada", "it stays paid")
+    assert (await village.coordinator.wait("g", 60)).status == "failed"
+    assert await may_be_committed(pay)
 
 
 async def test_no_credential_reaches_a_row(new_cluster, bank: Bank) -> None:

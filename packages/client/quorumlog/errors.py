@@ -14,11 +14,15 @@ transaction gets a `TransactionError`:
       OutcomeUnknown      perhaps                  retry with the same id, or ask `Coordinator.find`
         PolicyUnmet       unless a zone is lost    the same: it is stored, but on too few members
       NeedsAttention      perhaps                  tell an operator: a workflow is blocked
+
+Before you do the work again under a new id, check that the error's `may_be_committed` is false.
 """
 
 from __future__ import annotations
 
 from typing import Any
+
+from ._protocol.refusals import Refusal
 
 
 class Refused(Exception):
@@ -62,6 +66,10 @@ class StepFailed(Exception):
 class TransactionError(Exception):
     """The base class of all errors that the initiator of a transaction or workflow gets."""
 
+    may_be_committed = True
+    """Whether work under this id may be committed, by this attempt or an earlier one. If so, a new id could
+    do the work twice. It is false only after a rollback that has met no earlier work."""
+
     def __init__(self, gid: str, text: str) -> None:
         super().__init__(f"transaction {gid}: {text}" if gid else text)
         self.gid = gid
@@ -94,6 +102,9 @@ class AlreadyCommitted(Rejected):
 class Unavailable(TransactionError):
     """No node of the coordinator could take the request, and it had no effect. It is safe to retry."""
 
+    is_rolled_back = False
+    """Whether this has ended a TCC or XA block, which is rolled back. Its retry then needs a new id."""
+
 
 class RolledBack(TransactionError):
     """The transaction failed, and all its steps are compensated.
@@ -107,6 +118,11 @@ class RolledBack(TransactionError):
         super().__init__(gid, f"{self._STATE}: {reason}")
         self.reason = reason
         """Why it failed, such as the text of a participant's `Refused`."""
+        self.may_be_committed = self._may_be_committed(Refusal.parse(reason))
+
+    @staticmethod
+    def _may_be_committed(refusal: Refusal) -> bool:
+        return refusal.work_may_stand
 
 
 class RollingBack(RolledBack):
@@ -114,11 +130,19 @@ class RollingBack(RolledBack):
 
     _STATE = "being rolled back"
 
+    @staticmethod
+    def _may_be_committed(refusal: Refusal) -> bool:
+        return refusal.work_stands or not refusal.no_work_stands  # a compensation may yet meet earlier work
+
 
 class Stopped(RolledBack):
     """An operator stopped the transaction. Despite the base class, its finished steps are not compensated."""
 
     _STATE = "ended as it was"
+
+    @staticmethod
+    def _may_be_committed(refusal: Refusal) -> bool:
+        return True
 
 
 class NeedsAttention(TransactionError):

@@ -246,7 +246,7 @@ class Coordinator:
         try:
             yield phase
             if phase.pending:  # the block did not await a call, or swallowed its error
-                raise RollingBack(transaction.gid, ", ".join(one.reason for one in phase.pending.values()))
+                raise phase._rolling_back(", ".join(one.reason for one in phase.pending.values()))
         except BaseException as error:
             async with self._checking_earlier_commit(transaction):
                 await self._abort(
@@ -357,7 +357,9 @@ class Coordinator:
             raise
         except IdReused as error:
             await self._abort(message, error)
-            raise Rejected(message.gid, str(error)) from None
+            rejected = Rejected(message.gid, str(error))
+            rejected.may_be_committed = error.refusal.work_may_stand
+            raise rejected from None
         except Exception as error:
             # If the connection breaks during the commit, it is unknown whether it succeeded.
             if not await self._use(connect, lambda: barrier().was_committed(connect)):
@@ -475,6 +477,7 @@ class Coordinator:
             )
         else:
             if isinstance(error, Unavailable) and error.gid == transaction.gid:
+                error.is_rolled_back, error.may_be_committed = True, False
                 error.add_note("The block is rolled back, so a retry needs a new id.")
 
 

@@ -18,6 +18,7 @@ from ._protocol.headers import given_headers
 from ._protocol.payloads import Payload, as_bytes, write_payload
 from ._protocol.redaction import redact, redact_url, secrets_of
 from ._protocol.redeliveries import RESTORED_PARAMETER
+from ._protocol.refusals import Refusal
 from ._protocol.signing import Keys
 from .acks import Ack
 from .errors import RollingBack
@@ -42,6 +43,11 @@ class PendingBranch(NamedTuple):
     @property
     def reason(self) -> str:
         return self.text if self.is_refused else self.for_operators
+
+    @property
+    def may_be_committed(self) -> bool:
+        """Whether the participant may have earlier work under this id. Only its refusal can rule that out."""
+        return not self.is_refused or Refusal.parse(self.text).work_may_stand
 
     @property
     def for_operators(self) -> str:
@@ -108,6 +114,12 @@ class FirstPhase:
         self.pending[branch_id] = PendingBranch(url)
         return {"gid": self._transaction.gid, "trans_type": self._transaction.KIND, "branch_id": branch_id}
 
+    def _rolling_back(self, reason: str) -> RollingBack:
+        """Return the error for branches that have not voted yes. Those still in flight count too."""
+        error = RollingBack(self._transaction.gid, reason)
+        error.may_be_committed = any(branch.may_be_committed for branch in self.pending.values())
+        return error
+
     async def _request_vote(self, url: str, params: Mapping[str, str], content: Payload, returns: Any) -> Any:
         """Call a participant once, and return its response. Raises RollingBack unless it votes yes."""
         branch_id = params["branch_id"]
@@ -120,12 +132,12 @@ class FirstPhase:
             secrets = secrets_of(self._headers, (url, params.get("phase2_url", "")))
             refusal = PendingBranch(url, redact(vote.text, secrets), is_refused=vote.result == "FAILURE")
             self.pending[branch_id] = refusal
-            raise RollingBack(self._transaction.gid, refusal.reason)
+            raise self._rolling_back(refusal.reason)
         try:
             answer = vote.read(returns)
         except InvalidValue as error:
             refusal = self.pending[branch_id] = PendingBranch(url, f"its response is {error}")
-            raise RollingBack(self._transaction.gid, refusal.reason) from None
+            raise self._rolling_back(refusal.reason) from None
         del self.pending[branch_id]
         return answer
 

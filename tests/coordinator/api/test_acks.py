@@ -201,6 +201,7 @@ async def test_no_try_is_made_for_a_branch_that_is_not_safely_stored(world: Worl
             world.ack = UNMET
             await tries.call("http://127.0.0.1:1/try")
     assert caught.value.__notes__ == ["The block is rolled back, so a retry needs a new id."]
+    assert (caught.value.is_rolled_back, caught.value.may_be_committed) == (True, False)
 
 
 async def test_a_block_passes_on_that_another_transaction_is_unavailable(client) -> None:

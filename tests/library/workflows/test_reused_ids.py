@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from coordinator.storage import keys
-from quorumlog import NeedsAttention, Refused, Run, answer_call, create_table
+from quorumlog import NeedsAttention, Refused, RolledBack, Run, answer_call, create_table
 from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS
 from quorumlog.http import Reply
 from tests.library.workflows.operators import set_format
@@ -95,7 +95,9 @@ async def test_other_arguments_halt_it_and_refund_nothing(world: World, billing:
     with pytest.raises(NeedsAttention, match="its id was used before"):
         await outcome(world, renew, 25)
     await world.cancel("1")
-    assert (await outcome(world, renew, 25), billing.ledger) == ("rolled back: cancelled", [10])
+    reason = await outcome(world, renew, 25)
+    assert reason.startswith("rolled back: cancelled") and RolledBack("1", reason).may_be_committed
+    assert billing.ledger == [10]
 
 
 @virtually

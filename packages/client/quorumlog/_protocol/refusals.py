@@ -72,6 +72,11 @@ class Refusal(NamedTuple):
             is_lost_branch=LOST_BRANCH in message,
         )
 
+    @property
+    def work_may_stand(self) -> bool:
+        """Whether it reports an earlier use of the id, and does not rule out that its work is committed."""
+        return self.work_stands or (self.is_id_reused and not self.no_work_stands)
+
     def is_reuse(self, digest: str) -> bool:
         """Return whether a call with this digest is refused because its id had another payload."""
         return digest in self.refused_digests
