@@ -12,12 +12,13 @@ from kvstore.client import Client, RequestRefused
 from quorumlog_cli.main import main
 from tests.compatibility import DATA
 from tests.compatibility.archives import like
-from tests.compatibility.nodes import Nodes, quorumlog
+from tests.compatibility.nodes import PARTICIPANT_PORT, Nodes, quorumlog
 from tests.compatibility.scenarios import (
     BANK,
     CHECKED,
     DEPOT,
     FINGERPRINTS,
+    GRPC_STEPS,
     LENDING,
     PACKED,
     REDELIVERIES,
@@ -32,6 +33,7 @@ from tests.compatibility.scenarios import (
     checked,
     embedded,
     fingerprints,
+    grpc_steps,
     packed,
     redeliveries,
     sessions,
@@ -41,6 +43,7 @@ from tests.compatibility.scenarios import (
 )
 from tests.compatibility.scenarios.services import run_service
 from tests.support.cluster.cluster import wait_until
+from tests.support.coordinator.over_grpc import Recorder
 from tests.support.releases import RELEASES, Release
 from tests.support.users import APP
 
@@ -249,6 +252,22 @@ async def test_a_saga_that_has_met_another_attempt_only_looks_it_up(release: Rel
             await wait_until(has_retried, "the saga has retried its second step")
             await redeliveries.wait_for_attention(nodes)
     assert all(call == look_up for call in calls)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("release", GRPC_STEPS.releases, ids=str)
+async def test_grpc_steps_get_their_bytes(release: Release, tmp_path: Path) -> None:
+    second_attempt, service = GRPC_STEPS.unpack(release, tmp_path), Recorder()
+    service.port = PARTICIPANT_PORT
+    with Nodes(tmp_path, has_coordinator=True) as nodes:
+        async with service.running():
+            await nodes.serve()
+            await grpc_steps.submit_message(nodes, second_attempt)
+            for gid in ("saga", "message"):
+                await transactions.wait_for_status(nodes, gid, "succeed")
+    received = {(await service.next()).message for _ in range(service.calls.qsize())}
+    assert received == {grpc_steps.SAGA_PAYLOAD, grpc_steps.SECOND_PAYLOAD}
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from tests.compatibility.scenarios import (
     checked,
     embedded,
     fingerprints,
+    grpc_steps,
     packed,
     redeliveries,
     services,
@@ -51,6 +52,7 @@ PACKED = Scenario("packed", packed.create, since("0.7.0"))
 FINGERPRINTS = Scenario("fingerprints", fingerprints.create, since("0.8.0"))
 CHECKED = Scenario("checked", checked.create, since("0.8.0"))
 REDELIVERIES = Scenario("redeliveries", redeliveries.create, since("0.9.0"))
+GRPC_STEPS = Scenario("grpc_steps", grpc_steps.create, since("0.10.0"))
 
 SCENARIOS = (
     STORE,
@@ -66,4 +68,5 @@ SCENARIOS = (
     FINGERPRINTS,
     CHECKED,
     REDELIVERIES,
+    GRPC_STEPS,
 )
