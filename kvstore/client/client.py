@@ -819,8 +819,9 @@ class Client:
         await self._calls.ask(endpoint, wire.MOVE_LEADER, request, timeout_s)
 
     async def defragment(self, endpoint: str, *, timeout_s: float | None = None) -> None:
-        """Make the member at `endpoint`, one of `self.endpoints`, release unused disk space. An etcd member
-        blocks all requests meanwhile."""
+        """Make the member at `endpoint`, one of `self.endpoints`, release unused disk space. If that takes
+        longer than the timeout, a quorumlog member answers in time, and finishes in the background. An etcd
+        member blocks all requests until it is done."""
         await self._calls.ask(endpoint, wire.DEFRAGMENT, rpc_pb2.DefragmentRequest(), timeout_s)
 
     async def status(self, endpoint: str, *, timeout_s: float | None = None) -> results.MemberStatus:

@@ -38,6 +38,7 @@ from kvstore.replica import ReplicaStatus, leader_reason
 from kvstore.server import ack_status, alarms
 from kvstore.server.calls import Call, Method
 from kvstore.server.context import ApiContext, logged_if_applied
+from kvstore.server.defragment import defragment
 from kvstore.server.differences import differences
 from kvstore.server.propagation import wait_propagated
 from kvstore.server.room import reason
@@ -161,10 +162,8 @@ class MaintenanceService:
         )
 
     async def defragment(self, request: DefragmentRequest, call: Call) -> DefragmentResponse:
-        """Ask LevelDB to give back what space it can, and answer at once. Nothing needs to wait: no file here
-        has holes that only a rewrite of everything would close."""
         self._context.admit(call)
-        self._context.store.reclaim_soon()
+        await defragment(self._context, call)
         return DefragmentResponse()
 
     async def move_leader(self, request: MoveLeaderRequest, call: Call) -> MoveLeaderResponse:

@@ -7,7 +7,8 @@ compacted, and reclaims the space.
 Slices run on the event loop, interleaved with other work, since they must not run concurrently with `apply`.
 After each slice the sweeper pauses for as long as the slice took, so it uses at most half of an otherwise
 idle loop. If a slice starts late, the loop or the machine is busy: the pauses then grow until the sweeper
-uses a fifth of the time, which still removes versions faster than writers can supersede them.
+uses a fifth of the time, which still removes versions faster than writers can supersede them. While
+space is short, writes depend on the sweep, so it only pauses for `PAUSE_S_MIN`.
 
 LevelDB frees the space of deleted records only when it happens to compact their tables. After a large removal
 the sweeper requests that (`leveldb.compact_range`), in a thread and piece by piece. During such a manual
@@ -61,6 +62,9 @@ RECLAIM_SHARE_SHORT = 64
 """The same divisor once the garbage exceeds the room. `RECLAIM_BYTES_MIN` does not apply then."""
 COPIES = 2
 """A removed version was also its key's latest one, and that record may still be in a table."""
+EVENT_BYTES_PER_LATEST = 2
+"""How much more a version may take as an event than as a latest record, which is shorter and compresses
+better."""
 
 FLUSH_BYTES_MIN = 4096
 """Unflushed writes are not compressed, so they are flushed early if they exceed the room, and this size."""
@@ -119,6 +123,7 @@ class Sweeper:
         self._stopped = threading.Event()
         self._is_abandoned = False
         self._is_reclaiming = False
+        self._is_reclaim_requested = False
         self._is_space_short = False
         self._room_bytes = math.inf
         self._flushing: asyncio.Future[None] | None = None
@@ -236,7 +241,14 @@ class Sweeper:
             can_free_space,
             table_bytes,
             collector.unscanned_bytes,
+            min(self._compacted_bytes(), pending_bytes),
         )
+
+    def _compacted_bytes(self) -> int:
+        """Return how much the compacted history takes in the tables, beyond the one version of each key that
+        stays. That version is also the key's latest record, unless it has changed since."""
+        history_bytes = self._approximate_size(EVENT, EVENT + swept_end(self._state()[1]))
+        return max(history_bytes - EVENT_BYTES_PER_LATEST * self._approximate_size(LATEST, LATEST_END), 0)
 
     def _unswept_share(self) -> float:
         """Return the share of the history that the sweep has yet to pass. It removes about as much."""
@@ -295,6 +307,24 @@ class Sweeper:
             self._collecting = self._loop.create_task(self._collector.run())
             self._collecting.add_done_callback(self._check_result)
 
+    def request_reclaim(self) -> None:
+        """Reclaim all the space that can be, once nothing is left to sweep."""
+        if self._loop is not None and not self._stopped.is_set():
+            self._is_reclaim_requested = True
+            self._reclaim_if_requested()
+        self.collect_soon()
+
+    @property
+    def is_reclaiming(self) -> bool:
+        """Whether space is being reclaimed, in the tables or the value files, or that is requested."""
+        is_busy = self._is_reclaim_requested or self._is_reclaiming or self._is_collecting
+        return is_busy and not self._stopped.is_set()
+
+    def _reclaim_if_requested(self) -> None:
+        if self._is_reclaim_requested and self._is_done() and not self._is_reclaiming:
+            self._is_reclaim_requested = False
+            self.reclaim_soon()
+
     def reclaim_soon(self) -> None:
         """Start reclaiming the space of LevelDB's tables in the background."""
         if self._loop is None or self._is_reclaiming or self._stopped.is_set():
@@ -324,6 +354,7 @@ class Sweeper:
         if self._stopped.is_set() or not self._pieces:
             self._pieces.clear()
             self._is_reclaiming, self._reclaiming_bytes = False, 0
+            self._reclaim_if_requested()
             return
         start, stop = self._pieces.popleft()
         try:
@@ -374,7 +405,8 @@ class Sweeper:
             self._unsynced_bytes = 0
             self._suspend_for(self._sync)
         elif not self._is_done():
-            pause_s = max((perf_counter() - began) * self._pause_slices, PAUSE_S_MIN)
+            pause_slices = 0.0 if self._is_space_short else self._pause_slices
+            pause_s = max((perf_counter() - began) * pause_slices, PAUSE_S_MIN)
             self._due_s = self._loop.time() + pause_s
             self._timer = self._loop.call_at(self._due_s, self._run_slice)
         else:
@@ -410,6 +442,7 @@ class Sweeper:
 
     def _maybe_reclaim(self) -> None:
         self._maybe_collect()
+        self._reclaim_if_requested()
         table_bytes = self._db.table_bytes()
         is_urgent = COPIES * self._removed_bytes > self._room_bytes and self._can_reclaim(table_bytes)
         enough_bytes = max(RECLAIM_BYTES_MIN, table_bytes // RECLAIM_SHARE)

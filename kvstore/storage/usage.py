@@ -25,6 +25,8 @@ class Usage(NamedTuple):
     """The part of `size_bytes` that is in tables."""
     unscanned_bytes: int = 0
     """After a start, the size of the value files whose garbage is not known yet."""
+    compacted_bytes: int = 0
+    """A cautious estimate of the part of `pending_bytes` that is compacted history in the tables."""
 
     @property
     def in_use_bytes(self) -> int:

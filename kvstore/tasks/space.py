@@ -121,12 +121,12 @@ class SpaceLimits(NamedTuple):
 
     def discount_garbage(self, space: Space, usage: Usage, before: Shortage) -> Space:
         """Return the `space` by which a shortage is judged. What the background work may yet free keeps a
-        shortage from beginning, but ends none: that would flap."""
+        shortage from beginning, but ends none: that would flap. Only history that is clearly superseded ends
+        one of the quota, since its sweep can take minutes."""
         free_bytes, state_bytes = space.free_bytes, usage.in_use_bytes
         if before is not Shortage.DISK and usage.can_free_space:
             free_bytes = max(free_bytes, self.reserve_bytes)
-        if before is not Shortage.QUOTA:
-            state_bytes -= usage.pending_bytes
+        state_bytes -= usage.compacted_bytes if before is Shortage.QUOTA else usage.pending_bytes
         return Space(free_bytes, space.state_bytes or state_bytes)
 
 
@@ -163,6 +163,7 @@ class SpaceWatch:
         self._is_below_reserve = False
         self._table_file_bytes = 0
         self._measure_failed = ""
+        context.update_shortages = self._update_shortages
 
     async def run(self) -> None:
         """Measure and publish until cancelled. This member must have published its name."""
@@ -192,14 +193,20 @@ class SpaceWatch:
             if str(error) != self._measure_failed:
                 logger.warning("cannot tell how much space there is: %s", error)
             self._measure_failed = str(error)
-        published = self._published()
-        self._steps_aside = self._can_step_aside(published)
-        found = self._found(published)
+        self._steps_aside = self._can_step_aside(self._published())
         context.store.note_space(
             is_short=bool(self._own) or self._is_below_reserve,
             is_critical=self._is_critical,
             room_bytes=self._growth_bytes,
         )
+        self._update_shortages()
+        if self._step_aside is not None and self._is_time_to_step_aside():
+            self._step_aside()
+
+    def _update_shortages(self) -> None:
+        """Refuse or admit writes, by this member's last measurement and what the others have published."""
+        context, published = self._context, self._published()
+        found = self._found(published)
         if bool(found) != bool(context.shortages):
             if found:
                 logger.warning(
@@ -211,8 +218,6 @@ class SpaceWatch:
                 logger.info("there is space again: new writes are accepted")
         context.shortages = found
         context.room.update(self._rooms(published), is_short=bool(found))
-        if self._step_aside is not None and self._is_time_to_step_aside():
-            self._step_aside()
 
     @property
     def _request_bytes(self) -> int:

@@ -27,7 +27,8 @@ examples:
 
 _DEFRAG_HELP = """\
 Make every endpoint give unused space back to its disk. A quorumlog member does this automatically after a
-compaction, and keeps serving. An etcd member needs this command, and blocks all requests until it is done.
+compaction, and keeps serving. It answers when it is done, or else shortly before --timeout, and then finishes
+in the background. An etcd member needs this command, and blocks all requests until it is done.
 """
 
 _DEFRAG_EXAMPLES = """\

@@ -217,7 +217,10 @@ async def test_a_snapshot_is_installed_during_a_defragmentation(store: Store, ot
     filled(store, 1000)
     filled(other, 2000)
     store.start()
-    await ask(ApiContext(store, LocalReplica(store)), "Maintenance/Defragment", DefragmentRequest())
+    context = ApiContext(store, LocalReplica(store))
+    defragmenting = asyncio.create_task(ask(context, "Maintenance/Defragment", DefragmentRequest()))
+    await asyncio.sleep(0)
     assert store._sweeper._is_reclaiming
     install(store, other)
+    await defragmenting
     assert await seen(store) == await seen(other)

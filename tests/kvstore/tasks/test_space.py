@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from kvstore import ApiContext, ApiError, Space, SpaceLimits, SpaceWatch, Store, build_methods, publish_member
+from kvstore.mvcc.keys import LATEST, LATEST_END
 from kvstore.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
@@ -26,6 +27,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.server import answer, room
 from kvstore.server.published import change_published
 from kvstore.server.room import Limit, Shortage
+from kvstore.storage.leveldb import compact_range
 from kvstore.storage.usage import Usage
 from raft import NoQuorum
 from tests.support.kvstore.helpers import fill, until
@@ -63,6 +65,8 @@ def test_shortages_by_disk_and_quota(space: Space, before: Shortage, found: Shor
         (1000, Usage(9000, garbage_bytes=4501), Shortage.QUOTA, Shortage.NONE),
         (1000, Usage(9000, pending_bytes=8000), Shortage.NONE, Shortage.NONE),
         (1000, Usage(9000, pending_bytes=8000), Shortage.QUOTA, Shortage.QUOTA),
+        (1000, Usage(9000, pending_bytes=8000, compacted_bytes=4500), Shortage.QUOTA, Shortage.QUOTA),
+        (1000, Usage(9000, pending_bytes=8000, compacted_bytes=4501), Shortage.QUOTA, Shortage.NONE),
         (500, Usage(), Shortage.NONE, Shortage.DISK),
         (500, Usage(can_free_space=True), Shortage.NONE, Shortage.NONE),
         (500, Usage(can_free_space=True), Shortage.DISK, Shortage.DISK),
@@ -488,6 +492,32 @@ async def test_live_data_can_use_most_of_the_quota_under_updates(member: Member,
     put(range(100, 140))
     while not member.context.shortages:
         await watch.look()
+
+
+@pytest.mark.parametrize(("keys", "is_freed"), [(10, True), (1000, False)], ids=["overwritten", "live"])
+async def test_compacting_superseded_history_ends_a_shortage_before_the_sweep(member, keys, is_freed) -> None:
+    store, random = member.store, Random(1)
+    for first in range(0, 1000, 10):
+        names = (b"%d" % (number % keys) for number in range(first, first + 10))
+        fill(store, *(PutRequest(key=name, value=random.randbytes(100)) for name in names))
+        if first % 500 == 490:
+            store.flush()
+    compact_range(store._db, LATEST, LATEST_END)  # merges the two tables, as LevelDB does in a large store
+    watch = SpaceWatch(member.context, SpaceLimits(0, store.usage().in_use_bytes), lambda: Space(1 << 40))
+    await watch.look()
+    assert not await member.takes_writes()
+    await member.ask("KV/Compact", CompactionRequest(revision=store.revision))
+    await watch.look()
+    assert await member.takes_writes() == is_freed
+
+
+async def test_a_write_is_admitted_as_soon_as_the_end_of_a_shortage_is_published(trio: Trio) -> None:
+    for space in (Space(1 << 40, LIMITS.quota_bytes), Space(1 << 40)):
+        await trio.look(1)
+        trio.members[3].space = space
+        await trio.look(3)
+        await trio.publish(3)
+    assert trio.members[1].context.shortages and await trio.members[1].takes_writes()
 
 
 @pytest.mark.parametrize("before", [Shortage.NONE, Shortage.QUOTA])
