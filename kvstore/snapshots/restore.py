@@ -13,6 +13,7 @@ index 1. The member waits for a snapshot from another member, which includes the
 
 from __future__ import annotations
 
+import hashlib
 import os
 from itertools import starmap
 from struct import Struct
@@ -51,9 +52,17 @@ class Base(NamedTuple):
     """What the members of a restored cluster must have in common before the first entry of their log."""
 
     digest: bytes
-    """SHA-256 of the snapshot."""
+    """SHA-256 of the snapshot, or a hash of that: see `of`."""
     bump_revision: int
     """How much the revision was raised."""
+
+    @classmethod
+    def of(cls, digest: bytes, bump_revision: int, *, mark_compacted: bool) -> Base:
+        """`mark_compacted` changes the state too. It goes into the digest, since earlier releases must be
+        able to read the record."""
+        return cls(
+            hashlib.sha256(digest + b"compacted").digest() if mark_compacted else digest, bump_revision
+        )
 
     def packed(self) -> bytes:
         return _BASE.pack(*self)
@@ -72,6 +81,7 @@ def restore_state(
     path: str,
     *,
     bump_revision: int = 0,
+    mark_compacted: bool = False,
     renews_leases: bool = False,
     skip_hash_check: bool = False,
     on_progress: OnProgress = no_progress,
@@ -79,6 +89,7 @@ def restore_state(
     """Restore a backup, or a snapshot of etcd, durably into `path`, which must not hold a state. Return the
     file's summary.
 
+    `mark_compacted`: compact the history at the new revision. The member sweeps it when it starts.
     `renews_leases`: give each lease its full TTL, since the backup may lack its last renewals.
     `skip_hash_check`: accept a database of etcd that has no hash.
 
@@ -86,16 +97,21 @@ def restore_state(
     an error, the contents of `path` must be discarded.
     """
     with open_reader(file, size_bytes, skip_hash_check=skip_hash_check, on_progress=on_progress) as reader:
-        slot = _write_state(reader, path, bump_revision, renews_leases, on_progress)
+        slot = _write_state(reader, path, bump_revision, mark_compacted, renews_leases, on_progress)
         summary = reader.summary
     slots.sync_slot(slot)
     slots.activate(slot)
-    _check(slot, summary, Base(summary.digest, bump_revision), on_progress)
+    _check(slot, summary, Base.of(summary.digest, bump_revision, mark_compacted=mark_compacted), on_progress)
     return summary
 
 
 def _write_state(
-    reader: Reader, path: str, bump_revision: int, renews_leases: bool, on_progress: OnProgress
+    reader: Reader,
+    path: str,
+    bump_revision: int,
+    mark_compacted: bool,
+    renews_leases: bool,
+    on_progress: OnProgress,
 ) -> str:
     """Write the state into a new slot of `path`, and return the slot."""
     header = reader.header
@@ -119,8 +135,10 @@ def _write_state(
         if renews_leases:
             _renew_leases(db, batch)
         batch.put(META_FORMAT, META_NUMBER.pack(state_format))
-        batch.put(META_POSITION, POSITION.pack(0, 0, revision, header.compact_revision))
-        batch.put(META_BASE, Base(reader.summary.digest, bump_revision).packed())
+        compact_revision = revision if mark_compacted else header.compact_revision
+        batch.put(META_POSITION, POSITION.pack(0, 0, revision, compact_revision))
+        base = Base.of(reader.summary.digest, bump_revision, mark_compacted=mark_compacted)
+        batch.put(META_BASE, base.packed())
         batch.write()
         leveldb.sync_level_db(db)
     except plyvel.Error as error:

@@ -160,6 +160,12 @@ def _add_restore(commands: Any) -> None:
         "watches then end as compacted, and fencing tokens keep growing. Use the "
         "same N for all members (default: 0)",
     )
+    restore.add_argument(
+        "--mark-compacted",
+        action="store_true",
+        help="with --bump-revision: also discard the history before the new revision, as etcdutl does. Give "
+        "it to all members or to none",
+    )
     restore.add_argument("--skip-hash-check", action="store_true", help=_SKIP_HASH_CHECK_HELP)
     restore.set_defaults(run=run_restore, command="snapshot restore")
 
@@ -441,6 +447,8 @@ def _warn(args: argparse.Namespace, warnings: Iterable[str]) -> None:
 
 
 def run_restore(args: argparse.Namespace) -> Exit:
+    if args.mark_compacted and not args.bump_revision:
+        raise UsageError("--mark-compacted needs --bump-revision N, with N above 0")
     config = _settings(args)
     from kvstore.snapshots.backup import SnapshotUnusable
     from kvstore.storage.errors import StateError
@@ -460,6 +468,7 @@ def run_restore(args: argparse.Namespace) -> Exit:
                     config.node_id,
                     config.members,
                     bump_revision=args.bump_revision,
+                    mark_compacted=args.mark_compacted,
                     skip_hash_check=args.skip_hash_check,
                     on_progress=progress.bar,
                 )

@@ -63,6 +63,7 @@ def restore(
     members: Mapping[NodeId, InitialMember],
     *,
     bump_revision: int = 0,
+    mark_compacted: bool = False,
     skip_hash_check: bool = False,
     on_progress: OnProgress = no_progress,
 ) -> SnapshotSummary:
@@ -84,6 +85,7 @@ def restore(
                 members,
                 work,
                 bump_revision,
+                mark_compacted=mark_compacted,
                 skip_hash_check=skip_hash_check,
                 on_progress=on_progress,
             )
@@ -132,6 +134,7 @@ def build(
     bump_revision: int,
     survivor: Survivor | None = None,
     *,
+    mark_compacted: bool = False,
     skip_hash_check: bool = False,
     on_progress: OnProgress = no_progress,
 ) -> SnapshotSummary:
@@ -145,11 +148,12 @@ def build(
         size_bytes,
         state_path,
         bump_revision=bump_revision,
+        mark_compacted=mark_compacted,
         renews_leases=survivor is not None,
         skip_hash_check=skip_hash_check,
         on_progress=on_progress,
     )
-    base = Base(summary.digest, bump_revision)
+    base = Base.of(summary.digest, bump_revision, mark_compacted=mark_compacted)
     sync_path(state_path)
     directory = DataDirectory.open(
         work,

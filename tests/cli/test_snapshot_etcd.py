@@ -5,10 +5,12 @@ from __future__ import annotations
 import fcntl
 import json
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from kvstore import Store
 from quorumlog_cli.console import progress
 from quorumlog_server.files.restored_note import read_base, read_recovery
 from tests.cli.backups import snapshot_file
@@ -33,6 +35,15 @@ def test_status_and_restore() -> None:
         assert (outcome.status, outcome.stderr) == (0, "") and b"revision 45" in outcome.stdout
     assert read_base("a") == read_base("b")
     assert read_recovery("a") is None, "etcd had no ack policy to remind anybody of"
+
+
+def test_mark_compacted_goes_with_a_bump() -> None:
+    Path("etcd.db").write_bytes(sample())
+    restore = ("snapshot", "restore", "etcd.db", "--data-dir", "new", "--mark-compacted")
+    assert_one_line(quorumlog(*restore), 2, "needs --bump-revision")
+    assert quorumlog(*restore, "--bump-revision", "5").status == 0
+    with closing(Store("new/state", base=read_base("new"))) as store:
+        assert (store.is_lost, store.revision, store.compact_revision) == (False, 45, 45)
 
 
 @pytest.mark.parametrize("command", [("status",), ("restore", "--data-dir", "new")])

@@ -199,6 +199,26 @@ async def test_the_revision_can_be_raised(store: Store, tmp_path: Path) -> None:
         restored(data, tmp_path / "m", REVISION_MAX)
 
 
+async def test_the_history_can_be_marked_as_compacted(store: Store, tmp_path: Path) -> None:
+    """The result is that of a compaction at the raised revision."""
+    fill(store)
+    data, everything = await taken(store), RangeRequest(key=b"\0", range_end=b"\0")
+    bases = {name: restored(data, tmp_path / name, 1000, mark_compacted=name == "a") for name in "ab"}
+    assert bases["a"] != bases["b"], "members with and without the mark must not form a cluster"
+    marked, compacted = (open_or_rebuild(str(tmp_path / name), base=base) for name, base in bases.items())
+    do(compacted, rpc_pb2.CompactionRequest(revision=store.revision + 1000))
+    with pytest.raises(ApiError, match="compacted"):
+        await marked.range(RangeRequest(key=b"k", revision=store.revision))
+    assert (await marked.range(everything)).items == (await store.range(everything)).items
+    hashes = []
+    for each in (marked, compacted):
+        each.start()
+        await each.wait_swept(each.revision)
+        hashes.append(await each.hash_revisions(0))
+        each.close()
+    assert hashes[0] == hashes[1]
+
+
 async def test_a_cut_or_flipped_backup_is_not_restored(store: Store, tmp_path: Path) -> None:
     do(store, PutRequest(key=b"k", value=b"v"))
     data = await taken(store)
