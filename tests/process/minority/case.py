@@ -24,10 +24,13 @@ class Phase:
 
 
 class Case:
-    def __init__(self, cluster, nodes, name, folder, processes) -> None:
-        self.cluster = cluster
-        self.nodes = nodes
-        """The faulty one first."""
+    def __init__(self, nodes, name, folder, processes) -> None:
+        # Only the faulty node is reached through its proxy. The proxies share this process with all rows, so
+        # on a busy machine they take longer than a client waits for a handshake.
+        faulty, *healthy = nodes
+        reached = [faulty, *(node.direct for node in healthy)]
+        self.endpoints = [node.endpoint for node in reached]
+        self.coordinator_urls = [node.coordinator_url for node in reached]
         self.name = name
         """Unique for the row and the fault."""
         self.folder = folder
@@ -51,8 +54,8 @@ class Case:
     async def command(self, *words: str, stdin: str = "") -> str:
         """Run `quorumlog`, which must succeed, and return its output."""
         environment = os.environ | {
-            "QUORUMLOG_ENDPOINTS": ",".join(self.cluster.endpoints(*self.nodes)),
-            "QUORUMLOG_COORDINATOR": ",".join(self.cluster.coordinator_urls(*self.nodes)),
+            "QUORUMLOG_ENDPOINTS": ",".join(self.endpoints),
+            "QUORUMLOG_COORDINATOR": ",".join(self.coordinator_urls),
         }
         async with self._processes:
             process = await asyncio.create_subprocess_exec(

@@ -37,10 +37,6 @@ PATIENT = {"timeout_to_fail_s": 600, "request_timeout_s": TIMEOUT_S}
 QUICK_RETRIES = {"retry_interval_s": 1}
 
 
-def urls(case: Case) -> list[str]:
-    return case.cluster.coordinator_urls(*case.nodes)
-
-
 async def fault(case: Case) -> None:
     routing._health_of.cache_clear()  # or the process would avoid the node because of an earlier fault
     await case.fault()
@@ -56,7 +52,9 @@ class Shop:
         app.router.add_post("/{what}", self._handle)
         server = await case.stack.enter_async_context(TestServer(app, port=free_port()))
         self.url = f"http://127.0.0.1:{server.port}"
-        self.client = await case.stack.enter_async_context(Coordinator(urls(case), timeout_s=TIMEOUT_S))
+        self.client = await case.stack.enter_async_context(
+            Coordinator(case.coordinator_urls, timeout_s=TIMEOUT_S)
+        )
         return self
 
     async def _handle(self, request: web.Request) -> web.Response:
@@ -67,7 +65,7 @@ class Shop:
         if what == "branch" and query["op"] == "action":  # as `xa_branch` does, which would need a database
             await fault(self.case)
             ids = {name: query[name] for name in ("gid", "trans_type", "branch_id")}
-            async with Coordinator(urls(self.case), timeout_s=TIMEOUT_S) as new:
+            async with Coordinator(self.case.coordinator_urls, timeout_s=TIMEOUT_S) as new:
                 await new.register(ids | {"url": query["phase2_url"]})
         self.calls.add(f"{query['branch_id']} {query['op']}")
         return web.json_response({}, status=409 if what == "refuse" else 200)
@@ -112,7 +110,7 @@ async def refused_saga(case: Case) -> None:
 async def blocking_submit(case: Case) -> None:
     shop = await Shop().open(case)
     await fault(case)
-    with SyncCoordinator(urls(case), timeout_s=TIMEOUT_S) as client:
+    with SyncCoordinator(case.coordinator_urls, timeout_s=TIMEOUT_S) as client:
         await asyncio.to_thread(client.submit, shop.saga("take"))
     await shop.expect("succeed", "01 action")
 
@@ -176,11 +174,11 @@ async def approve(run) -> str:
 
 async def service(case: Case) -> WorkflowClient:
     """Start a worker, and return a client of its service."""
-    flows = Workflows(case.name, urls(case))
+    flows = Workflows(case.name, case.coordinator_urls)
     flows.workflow(collect)
     flows.workflow(approve)
     await case.stack.enter_async_context(flows)
-    return await case.stack.enter_async_context(WorkflowClient(case.name, urls(case)))
+    return await case.stack.enter_async_context(WorkflowClient(case.name, case.coordinator_urls))
 
 
 async def workflow_message(case: Case) -> None:
@@ -196,7 +194,7 @@ async def awaited_workflow(case: Case) -> None:
     """The caller has other URLs than the rest of the process, so it must notice the fault by itself."""
     client = await service(case)
     await client.start(approve, case.name)
-    async with WorkflowClient(case.name, urls(case)[:2]) as caller:
+    async with WorkflowClient(case.name, case.coordinator_urls[:2]) as caller:
         waiting = asyncio.create_task(caller.result(case.name))
         while await caller.progress(case.name) != "waiting":  # noqa: ASYNC110
             await asyncio.sleep(0.1)
@@ -241,8 +239,8 @@ async def running_step(case: Case) -> None:
         await run.lock("printer")
         await run.step(work)
 
-    owner = Workflows(case.name, urls(case), patience_s=TIMEOUT_S)
-    rival = Workflows(case.name, urls(case)[1:], patience_s=TIMEOUT_S)
+    owner = Workflows(case.name, case.coordinator_urls, patience_s=TIMEOUT_S)
+    rival = Workflows(case.name, case.coordinator_urls[1:], patience_s=TIMEOUT_S)
     workflow, _ = owner.workflow(job), rival.workflow(job)
     async with owner, rival:
         await workflow.start(case.name)
@@ -258,14 +256,14 @@ async def running_step(case: Case) -> None:
 
 
 async def blocking_worker_and_client(case: Case) -> None:
-    flows, steps = SyncWorkflows(case.name, urls(case), patience_s=TIMEOUT_S), []
+    flows, steps = SyncWorkflows(case.name, case.coordinator_urls, patience_s=TIMEOUT_S), []
 
     @flows.workflow
     def job(run) -> None:
         run.step(steps.append, "once")
 
     def main() -> None:
-        with flows, SyncWorkflowClient(case.name, urls(case)) as client:
+        with flows, SyncWorkflowClient(case.name, case.coordinator_urls) as client:
             client.run(job, case.name)
 
     await fault(case)
@@ -280,7 +278,7 @@ async def outbox_relay(case: Case) -> None:
         for note in "once", "end":
             client.send_message_in_transaction(database, case.name, "note", note)
     await fault(case)
-    async with producer.relay(coordinator=",".join(urls(case)), poll_s=0.2):
+    async with producer.relay(coordinator=",".join(case.coordinator_urls), poll_s=0.2):
         assert await client.result(case.name) == ["once"]
 
 

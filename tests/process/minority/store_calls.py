@@ -17,7 +17,7 @@ TTL_S = 30
 
 async def connected(case: Case, endpoints=None, **options) -> Client:
     """Return a client that uses the faulty node."""
-    client = Client(endpoints or case.cluster.endpoints(*case.nodes), timeout_s=TIMEOUT_S, **options)
+    client = Client(endpoints or case.endpoints, timeout_s=TIMEOUT_S, **options)
     await case.stack.enter_async_context(client)
     await client.put(case.name, "old")
     return client
@@ -25,8 +25,7 @@ async def connected(case: Case, endpoints=None, **options) -> Client:
 
 async def healthy(case: Case) -> Client:
     """Return a client of the other nodes. It connects while all rows compete for the CPU."""
-    endpoints = case.cluster.endpoints(*case.nodes[1:])
-    client = Client(endpoints, timeout_s=TIMEOUT_S, connect_timeout_s=TIMEOUT_S)
+    client = Client(case.endpoints[1:], timeout_s=TIMEOUT_S, connect_timeout_s=TIMEOUT_S)
     return await case.stack.enter_async_context(client)
 
 
@@ -82,8 +81,7 @@ async def large_put(case: Case) -> None:
 
 async def first_call_of_a_blocking_client(case: Case) -> None:
     def main() -> None:
-        endpoints = case.cluster.endpoints(*case.nodes)
-        with SyncClient(endpoints, timeout_s=TIMEOUT_S, user="app", password="unused") as client:
+        with SyncClient(case.endpoints, timeout_s=TIMEOUT_S, user="app", password="unused") as client:
             client.put(case.name, "new")
 
     await connected(case)
@@ -201,7 +199,7 @@ async def registration(case: Case) -> None:
 async def one_name_for_all_nodes(case: Case) -> None:
     async def resolve(endpoint):
         is_shared = endpoint.host == "members.test"
-        return [*map(parse_target, case.cluster.endpoints(*case.nodes))] if is_shared else [endpoint]
+        return [*map(parse_target, case.endpoints)] if is_shared else [endpoint]
 
     case.stack.enter_context(mock.patch.object(channels, "resolve_endpoint", resolve))
     client = await connected(case, "members.test:1", connect_timeout_s=TTL_S / 3)

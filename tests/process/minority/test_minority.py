@@ -70,7 +70,7 @@ async def test_every_call_survives(quorumlog_cluster, fault, tmp_path, monkeypat
         for row in (row for table in TABLES for row in table.ROWS):
             folder = tmp_path / row.__name__
             folder.mkdir()
-            cases.append(Case(cluster, nodes, f"{row.__name__}-{fault}", folder, processes))
+            cases.append(Case(nodes, f"{row.__name__}-{fault}", folder, processes))
             rows.create_task(cases[-1].run(row))
         await between({case.name: case.fault for case in cases}, partial(FAULTS[fault], cluster, nodes[0]))
         recover = cluster.heal if fault == "catching-up" else cluster.recover
