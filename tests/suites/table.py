@@ -95,6 +95,7 @@ SUITES: Final = {
         tests="compatibility/",
         sources="proto/ raft/storage/ raft/transport/ kvstore/storage/ coordinator/storage/",
         needs="fault-tools",
+        workers=4,  # a member that starts on a copied directory waits for 15 s
         has_fixed_ports=True,
     ),
     "docs": Suite(
@@ -116,6 +117,7 @@ SUITES: Final = {
         tests="compatibility/",
         keywords=" ".join(release.version for release in RELEASES[:-1]),
         needs="fault-tools",
+        workers=4,
         has_fixed_ports=True,
     ),
 }
