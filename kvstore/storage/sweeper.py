@@ -29,7 +29,7 @@ import logging
 import math
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from shutil import disk_usage
 from time import perf_counter
@@ -38,6 +38,7 @@ from typing import Any
 from kvstore.errors import ApiError, applied_fault
 from kvstore.mvcc.compaction import SweptSlice, swept_end
 from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END, LATEST, LATEST_END, pack_revision
+from kvstore.mvcc.range_tombstones import RangeTombstone
 from kvstore.storage.collector import Collector
 from kvstore.storage.damage import Damage
 from kvstore.storage.deletion_backlog import DeletionBacklog, RemovedRange, touch
@@ -103,6 +104,7 @@ class Sweeper:
         damage: Damage,
         *,
         state: Callable[[], tuple[bytes, int]],
+        range_tombstones: Callable[[], Sequence[RangeTombstone]],
         is_done: Callable[[], bool],
         sweep_slice: Callable[[], SweptSlice],
         sync: Callable[[], None],
@@ -112,6 +114,7 @@ class Sweeper:
         do. `sync` makes all writes durable, from any thread. `failed` is called with any error."""
         self._db = db
         self._state = state
+        self._range_tombstones = range_tombstones
         self._is_done = is_done
         self._sweep_slice = sweep_slice
         self._sync = sync
@@ -247,8 +250,15 @@ class Sweeper:
     def _compacted_bytes(self) -> int:
         """Return how much the compacted history takes in the tables, beyond the one version of each key that
         stays. That version is also the key's latest record, unless it has changed since."""
-        history_bytes = self._approximate_size(EVENT, EVENT + swept_end(self._state()[1]))
-        return max(history_bytes - EVENT_BYTES_PER_LATEST * self._approximate_size(LATEST, LATEST_END), 0)
+        _, compact_revision = self._state()
+        history_bytes = self._approximate_size(EVENT, EVENT + swept_end(compact_revision))
+        deleted_bytes = sum(
+            self._approximate_size(each.start, each.stop)
+            for each in self._range_tombstones()
+            if each.revision <= compact_revision and not each.lease_id
+        )
+        latest_bytes = self._approximate_size(LATEST, LATEST_END) - deleted_bytes
+        return max(history_bytes - EVENT_BYTES_PER_LATEST * latest_bytes, 0)
 
     def _unswept_share(self) -> float:
         """Return the share of the history that the sweep has yet to pass. It removes about as much."""

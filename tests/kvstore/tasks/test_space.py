@@ -494,9 +494,9 @@ async def test_live_data_can_use_most_of_the_quota_under_updates(member: Member,
         await watch.look()
 
 
-@pytest.mark.parametrize(("keys", "is_freed"), [(10, True), (1000, False)], ids=["overwritten", "live"])
-async def test_compacting_superseded_history_ends_a_shortage_before_the_sweep(member, keys, is_freed) -> None:
-    store, random = member.store, Random(1)
+@pytest.mark.parametrize("history", ["overwritten", "deleted", "live", "deleted after the compaction"])
+async def test_compacting_superseded_history_ends_a_shortage_before_the_sweep(member, history: str) -> None:
+    store, random, keys = member.store, Random(1), 10 if history == "overwritten" else 1000
     for first in range(0, 1000, 10):
         names = (b"%d" % (number % keys) for number in range(first, first + 10))
         fill(store, *(PutRequest(key=name, value=random.randbytes(100)) for name in names))
@@ -506,9 +506,12 @@ async def test_compacting_superseded_history_ends_a_shortage_before_the_sweep(me
     watch = SpaceWatch(member.context, SpaceLimits(0, store.usage().in_use_bytes), lambda: Space(1 << 40))
     await watch.look()
     assert not await member.takes_writes()
-    await member.ask("KV/Compact", CompactionRequest(revision=store.revision))
+    revision = store.revision + (history == "deleted")
+    if "deleted" in history:
+        fill(store, DeleteRangeRequest(key=b"0", range_end=b"a"))
+    fill(store, CompactionRequest(revision=revision))
     await watch.look()
-    assert await member.takes_writes() == is_freed
+    assert await member.takes_writes() == (history in ("overwritten", "deleted"))
 
 
 async def test_a_write_is_admitted_as_soon_as_the_end_of_a_shortage_is_published(trio: Trio) -> None:
