@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import base64
+import itertools
 import json
+import os
 
 import pytest
 
-from tests.support.cluster.cluster import LocalCluster, run
+from kvstore.client import Client, ClientError, Put, Txn
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import HANG_S, LocalCluster, run, wait_until
 from tests.support.etcd import ETCDCTL
 
 
@@ -120,3 +124,27 @@ async def test_errors_reach_the_user(shared: LocalCluster) -> None:
     status, _, err = await run(ETCDCTL, endpoint, "put", "", "value")
     assert status == 1
     assert "etcdserver: key is not provided" in err
+
+
+@pytest.mark.ours
+@pytest.mark.slow
+async def test_the_recipe_for_a_full_store(make_cluster: MakeCluster) -> None:
+    """As in etcd's maintenance guide, with small values, and with every step but the put at one member."""
+    cluster = make_cluster(extra_args=["--quota-backend-bytes=1000000"])
+    cluster.start()
+    await cluster.wait_healthy()
+    async with Client(cluster.endpoints, timeout_s=HANG_S) as client:
+        with pytest.raises(ClientError, match="database space exceeded"):
+            for first in itertools.count(0, 100):
+                puts = (Put(f"k/{number}", os.urandom(100)) for number in range(first, first + 100))
+                await client.txn(Txn().then(*puts))
+
+    async def are_all_full() -> bool:
+        return (await ctl(cluster, 0, "alarm", "list")).count("NOSPACE") == 3
+
+    await wait_until(are_all_full, "all members are full")
+    revision = json.loads(await ctl(cluster, 0, "del", "k/", "--prefix", "-w", "json"))["header"]["revision"]
+    for words in (("compact", str(revision)), ("defrag",), ("alarm", "disarm")):
+        await ctl(cluster, 0, "--command-timeout=60s", *words)
+    for member in range(3):
+        assert await ctl(cluster, member, "put", "newkey", "123") == "OK\n"
