@@ -163,7 +163,7 @@ def servers() -> Iterator[Callable[[type[Process]], Process]]:
 
     def get(kind: type[Process]) -> Process:
         if kind.program is None:
-            pytest.skip(f"{kind.__name__} is not installed")
+            pytest.skip(f"{kind.__name__} is not installed: see tests/install-servers")
         if kind not in running:
             running[kind] = kind()
         return running[kind]

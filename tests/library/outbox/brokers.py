@@ -1,4 +1,4 @@
-"""The fixture `broker`: an empty topic in the mock of Kafka, or an empty queue in a real RabbitMQ."""
+"""The fixture `broker`: an empty topic in a real Kafka, or an empty queue in a real RabbitMQ."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from uuid import uuid4
 import pytest
 
 from tests.support.servers import Rabbitmq
-from tests.support.servers.kafka import MockKafka
+from tests.support.servers.kafka import Kafka
 
 aio_pika = pytest.importorskip("aio_pika")
 
@@ -27,9 +27,11 @@ async def declare(server: Rabbitmq, name: str, kind: str = "classic") -> None:
 
 
 @pytest.fixture
-async def broker(request: pytest.FixtureRequest, servers: Any, mock: MockKafka) -> Broker:
+async def broker(request: pytest.FixtureRequest, servers: Any) -> Broker:
     """Kafka, or a kind of RabbitMQ's queues."""
+    name = f"orders-{uuid4()}"
     if request.param == "kafka":
-        return Broker("kafka://orders", {"kafka": mock.settings})
-    await declare(servers(Rabbitmq), name := f"orders-{uuid4()}", request.param)
+        servers(Kafka).create_topic(name)
+        return Broker(f"kafka://{name}", {"kafka": servers(Kafka).settings | {"group.id": name}})
+    await declare(servers(Rabbitmq), name, request.param)
     return Broker(f"rabbitmq://{name}", {"rabbitmq": servers(Rabbitmq).url})

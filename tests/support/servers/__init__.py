@@ -1,8 +1,8 @@
 """Real databases and brokers for tests, which get them from the fixture `servers`.
 
 `tests/run` installs PostgreSQL and MariaDB. Only the slow suites install the others, so tests that
-need those must be marked `slow`. RabbitMQ and replicating MySQL and MariaDB servers listen on loopback, and
-the others on socket files.
+need those must be marked `slow`. Kafka, RabbitMQ and replicating MySQL and MariaDB servers listen on
+loopback, and the others on socket files.
 """
 
 from typing import Final

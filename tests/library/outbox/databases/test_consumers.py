@@ -127,8 +127,9 @@ async def test_offsets_follow_the_database_whatever_the_settings(
     account.execute("ALTER TABLE elsewhere RENAME TO dtm_barrier")
     async with account.consumer(broker.url, kafka=settings):
         await until_paid_in_order(account, 16)
-    with closing(kafka.Consumer(broker.settings["kafka"] | {"group.id": "account"})) as client:
-        offsets = client.committed([kafka.TopicPartition("orders", each) for each in range(4)], timeout=60)
+    with closing(kafka.Consumer(broker.settings["kafka"])) as client:
+        topic = broker.url.removeprefix("kafka://")
+        offsets = client.committed([kafka.TopicPartition(topic, each) for each in range(4)], timeout=60)
     assert sum(max(each.offset, 0) for each in offsets) == 16
     await send(producer, broker, range(16, 24))
     async with account.consumer(broker.url, kafka=settings | {"group.id": "new"}):

@@ -20,12 +20,11 @@ import pytest
 from quorumlog import create_table, outbox
 from tests.library.outbox.brokers import Broker, broker
 from tests.library.outbox.flow import KEYS, STEPS
-from tests.library.outbox.kafka_broker import mock
 from tests.library.outbox.processes import DEADLINE_S, Process, ending
 from tests.support.outbox_producer import Producer, connect_fast
 from tests.support.ports import free_ports
 
-__all__ = ["broker", "mock"]
+__all__ = ["broker"]
 
 
 def wait_until(condition: Callable[[], object], directory: Path) -> None:
