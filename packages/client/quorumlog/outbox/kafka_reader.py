@@ -22,6 +22,8 @@ _POLL_S: Final = 0.05
 """The pause after an empty poll. A poll that waits would block the event loop, or all greenlets of gevent."""
 _FAILURE_LOG_S: Final = 10.0
 """The shortest time between two log lines about failed connections."""
+_WARNING_S: Final = 60.0
+"""The shortest time between two warnings about records without an id."""
 
 _FIXED: Final = {
     "enable.auto.offset.store": False,
@@ -31,28 +33,43 @@ _FIXED: Final = {
 }
 
 
+class _Throttle:
+    """Limits how often something is logged."""
+
+    def __init__(self, interval_s: float) -> None:
+        self._interval_s = interval_s
+        self._quiet_until = 0.0
+
+    def allows(self) -> bool:
+        if time.monotonic() < self._quiet_until:
+            return False
+        self._quiet_until = time.monotonic() + self._interval_s
+        return True
+
+
 class _ThrottledLog:
     """Passes librdkafka's log on. While no broker is reachable, that has 20 failed connections a second."""
 
     def __init__(self) -> None:
-        self._quiet_until = 0.0
+        self._failures = _Throttle(_FAILURE_LOG_S)
 
     def log(self, level: int, text: str, facility: str, *values: object) -> None:
-        if facility == "FAIL":
-            if time.monotonic() < self._quiet_until:
-                return
-            self._quiet_until = time.monotonic() + _FAILURE_LOG_S
-        logger.log(level, text, facility, *values)
+        if facility != "FAIL" or self._failures.allows():
+            logger.log(level, text, facility, *values)
 
 
 class KafkaReader:
     """The reader for `kafka://`. It needs confluent-kafka."""
 
-    def __init__(self, settings: str | Mapping[str, Any] | None, source: str, group: str) -> None:
+    def __init__(
+        self, settings: str | Mapping[str, Any] | None, source: str, group: str, id_header: str = ""
+    ) -> None:
         from confluent_kafka import Consumer, KafkaException
 
         self._settings = client_settings(settings, {"group.id": group}, _FIXED)
         self._topic = source.removeprefix("kafka://")
+        self._id_header = id_header
+        self._missing_ids = _Throttle(_WARNING_S)
         self._client: Any = None
         self._last: dict[int, Any] = {}
         """The last record of each partition in the current batch."""
@@ -103,19 +120,26 @@ class KafkaReader:
                 break
             self._error = found.error()
             if self._error is None:
-                records.append(_record(found))
+                records.append(self._record(found))
                 size += len(records[-1].body)
                 self._last[found.partition()] = found
         return records
 
-
-def _record(found: Any) -> Record:
-    """Convert a record. Its default id is its position, with its timestamp in case the topic is recreated."""
-    try:
-        headers, problem = dict(found.headers() or ()), ""
-    except (SystemError, UnicodeDecodeError):  # confluent-kafka wraps the latter in the former
-        headers, problem = {}, "the name of a header is not UTF-8, so its id cannot be read"
-    position = f"{found.topic()}:{found.partition()}:{found.offset()}:{found.timestamp()[1]}"
-    texts = {name: value.decode(errors="replace") for name, value in headers.items() if value}
-    message_id = headers.get(KAFKA_ID_HEADER) or position.encode()
-    return Record(message_id, found.key() or b"", found.value() or b"", texts, problem)
+    def _record(self, found: Any) -> Record:
+        """Convert a record. Its default id is its position, and its timestamp, for a recreated topic."""
+        try:
+            headers, problem = dict(found.headers() or ()), ""
+        except (SystemError, UnicodeDecodeError):  # confluent-kafka wraps the latter in the former
+            headers, problem = {}, "the name of a header is not UTF-8, so its id cannot be read"
+        if not (message_id := headers.pop(self._id_header or KAFKA_ID_HEADER, None)):
+            message_id = (
+                f"{found.topic()}:{found.partition()}:{found.offset()}:{found.timestamp()[1]}".encode()
+            )
+            if self._id_header and not problem and self._missing_ids.allows():
+                logger.warning(
+                    "the record %s has no header %r, so its position is its id, and a copy that its producer"
+                    " sends again would be processed twice. Set id_header to the header that has the id",
+                    *(message_id.decode(), self._id_header),
+                )
+        texts = {name: (value or b"").decode(errors="surrogateescape") for name, value in headers.items()}
+        return Record(message_id, found.key() or b"", found.value() or b"", texts, problem)

@@ -16,8 +16,6 @@ from pamqp.commands import Basic
 from pamqp.constants import FRAME_END_CHAR, FRAME_HEADER, FRAME_HEADER_SIZE, FRAME_METHOD
 from pamqp.header import ContentHeader
 
-from .destinations import RABBITMQ_KEY_HEADER
-
 _DELIVER: Final = Basic.Deliver.index.to_bytes(4)
 
 
@@ -61,8 +59,8 @@ def _decodable(frame_type: int, payload: bytes) -> bytes:
         try:
             header.unmarshal(payload)
         except Exception:  # the properties before the invalid one have been decoded
-            key = (header.properties.headers or {}).get(RABBITMQ_KEY_HEADER)
-            headers: dict[str, Any] = {RABBITMQ_KEY_HEADER: key} if isinstance(key, str | int) else {}
+            found = (header.properties.headers or {}).items()
+            headers: dict[str, Any] = {name: value for name, value in found if isinstance(value, str | int)}
             header.properties = Basic.Properties(message_id=header.properties.message_id, headers=headers)
             return header.marshal()
     return payload

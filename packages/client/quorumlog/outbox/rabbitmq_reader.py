@@ -27,11 +27,12 @@ _CHECK_S: Final = 1.0
 class RabbitMqReader:
     """The reader for `rabbitmq://`. It needs aio-pika, and uses the client below that, aiormq."""
 
-    def __init__(self, url: str | None, source: str, timeout_s: float) -> None:
+    def __init__(self, url: str | None, source: str, timeout_s: float, id_header: str = "") -> None:
         import aio_pika  # noqa: F401 - so that a missing package is reported at the start
 
         self._url = broker_url(url)
         self._timeout_s = timeout_s
+        self._id_header = id_header
         exchange, self._queue = exchange_and_key(source)
         if exchange:
             raise ValueError("a consumer reads a queue, not an exchange. Write a slash in its name as %2F")
@@ -71,7 +72,7 @@ class RabbitMqReader:
             batch.append(self._arrived.get_nowait())
             size += len(batch[-1].body)
         self._last_tag = batch[-1].delivery.delivery_tag
-        return list(map(_record, batch))
+        return list(map(self._record, batch))
 
     async def acknowledge(self) -> None:
         async with asyncio.timeout(self._timeout_s):
@@ -96,13 +97,22 @@ class RabbitMqReader:
                 return None
         return channel
 
-
-def _record(message: Any) -> Record:
-    properties = message.header.properties
-    headers = properties.headers or {}
-    return Record(
-        _as_bytes(properties.message_id), _as_bytes(headers.get(RABBITMQ_KEY_HEADER)), message.body, headers
-    )
+    def _record(self, message: Any) -> Record:
+        properties = message.header.properties
+        headers = dict(properties.headers or {})
+        key = _as_bytes(headers.get(RABBITMQ_KEY_HEADER))
+        message_id = _as_bytes(
+            headers.pop(self._id_header, None) if self._id_header else properties.message_id
+        )
+        headers.pop(RABBITMQ_KEY_HEADER, None)
+        problem = ""
+        if not message_id:
+            place = f"header {self._id_header!r}" if self._id_header else "message_id"
+            problem = (
+                f"it has no readable {place}, so its duplicates cannot be recognized."
+                " Make its producer set one, or set id_header to the header that has the id"
+            )
+        return Record(message_id, key, message.body, headers, problem)
 
 
 def _as_bytes(value: object) -> bytes:
