@@ -28,21 +28,27 @@ class Account(Producer):
     def paid(self) -> list[int]:
         return [number for (number,) in self.select("SELECT number FROM paid ORDER BY place")]
 
-    def consumer(self, source: str, *, reverses: bool = True, **options: Any) -> outbox.Consumer:
-        urls = {"reverse": f"{self.url}/cancel", "check_back": f"{self.url}/was_paid"} if reverses else {}
+    def pay(self, cursor: Any, order: list[Any]) -> None:
+        self.payloads.append(order)
+        cursor.execute(f"INSERT INTO paid VALUES ({len(self.payloads)}, {order[0]:d})")  # noqa: S608
+        if order[1] == "refuse":
+            raise Refused("余额不足")
+        if order[1] == "fail":
+            raise web.HTTPServiceUnavailable(text="outage")
+
+    def consumer(
+        self, source: str, *, function: Any = None, reverses: bool = True, **options: Any
+    ) -> outbox.Consumer:
+        """Return a consumer with this function, or else with the URL of `pay`."""
+        urls = {"reverse": f"{self.url}/cancel"} if reverses else {}
+        if reverses and not function:
+            urls["check_back"] = f"{self.url}/was_paid"
         defaults = {"name": "account", "poll_s": 0.02, "timeout_s": 20.0, "failures_max": 3}
-        return outbox.Consumer(self.connect, source, f"{self.url}/pay", **(defaults | urls | options))
+        options = {"connect": self.connect} | defaults | urls | options
+        return outbox.Consumer(source=source, url=function or f"{self.url}/pay", **options)
 
     @asynccontextmanager
     async def serve(self) -> AsyncIterator[Account]:
-        def pay(cursor: Any, order: list[Any]) -> None:
-            self.payloads.append(order)
-            cursor.execute(f"INSERT INTO paid VALUES ({len(self.payloads)}, {order[0]:d})")  # noqa: S608
-            if order[1] == "refuse":
-                raise Refused("余额不足")
-            if order[1] == "fail":
-                raise web.HTTPServiceUnavailable(text="outage")
-
         async def cancel(request: web.Request) -> web.Response:
             self.reversals[(await request.json())[0]] = outbox.Reversal.from_request(
                 request.query, request.headers
@@ -52,7 +58,9 @@ class Account(Producer):
         app = web.Application(client_max_size=4 << 20)
         app.add_routes(
             [
-                web.post("/pay", aiohttp_participant(self.connect)(pay)),
+                web.post(
+                    "/pay", aiohttp_participant(self.connect)(lambda cursor, order: self.pay(cursor, order))
+                ),
                 web.get("/was_paid", aiohttp_check_back(self.connect)),
                 web.post("/cancel", cancel),
             ]

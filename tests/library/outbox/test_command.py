@@ -10,13 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog import outbox
+from quorumlog import create_table, outbox
 from quorumlog.outbox import leases
 from quorumlog.outbox.command import main
 from tests.library.outbox.consumer import Consumer
+from tests.library.outbox.kafka_broker import broker, mock
 from tests.support import ROOT
 from tests.support.outbox_producer import Producer, until
 from tests.support.stalled_pipe import stalled_pipe
+
+__all__ = ["broker", "mock"]
 
 SERVICE = "import sqlite3\n\ndef connect():\n    return sqlite3.connect('producer.db')\n"
 
@@ -138,3 +141,28 @@ def test_what_became_of_messages(producer: Producer, capsys: pytest.CaptureFixtu
 def test_a_consumer_with_bad_arguments(producer: Producer, capsys: pytest.CaptureFixture[str]) -> None:
     assert run("consume", "a_service:connect", "orders", "http://a.example", "--name", "n") == 2
     assert "kafka://TOPIC or rabbitmq://QUEUE" in capsys.readouterr().err
+    assert run("consume", "a_service:connect", "kafka://orders", "a_service:pay", "--name", "n") == 2
+    assert "a_service:pay: module 'a_service' has no attribute" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+async def test_a_function_consumes_as_a_process(producer: Producer, tmp_path: Path, broker: str) -> None:
+    function = "def pay(cursor, number):\n    cursor.execute('INSERT INTO paid VALUES (?)', [number])\n"
+    (tmp_path / "a_service.py").write_text(f"{SERVICE}\n{function}")
+    create_table(producer.connect)
+    producer.execute("CREATE TABLE paid (number)")
+    producer.add("kafka://orders", [7])
+    arguments = ["outbox", "consume", "a_service:connect", "kafka://orders", "a_service:pay", "--name", "n"]
+    process = await asyncio.create_subprocess_exec(
+        sys.executable,
+        "-m",
+        "quorumlog",
+        *arguments,
+        cwd=tmp_path,
+        env=os.environ | {"QUORUMLOG_KAFKA": broker},
+    )
+    try:
+        await until(lambda: producer.select("SELECT * FROM paid") == [(7,)])
+    finally:
+        process.terminate()
+    assert await process.wait() == 0

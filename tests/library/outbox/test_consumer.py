@@ -3,69 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from base64 import b64decode
-from collections.abc import AsyncIterator
 from contextlib import nullcontext
-from functools import partial
-from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from quorumlog import outbox, outcomes
-from quorumlog.outbox import consumer, leases
+from quorumlog.outbox import consumer, scanner
 from quorumlog.outbox.inbox import Record
 from tests.library.outbox.account import Account
-from tests.support.outbox_producer import connect_fast, until
+from tests.library.outbox.scripted_broker import Reader, account, consume, consuming, record
+from tests.support.outbox_producer import until
+
+__all__ = ["account"]
 
 TRACEPARENT = f"00-{1:032}-{1:016}-01"
 
 
-class Reader:
-    """Delivers all records that are not acknowledged."""
-
-    def __init__(self, *records: Record) -> None:
-        self.pending = list(records)
-
-    def subscribe(self) -> Any:
-        return nullcontext()
-
-    async def read(self) -> list[Record]:
-        await until(lambda: self.pending)
-        return self.pending[:]
-
-    async def acknowledge(self) -> None:
-        self.pending.clear()
+@pytest.fixture(params=["url", "function"])
+def form(request: pytest.FixtureRequest, account: Account) -> dict[str, Any]:
+    return {"function": account.pay} if request.param == "function" else {}
 
 
-def record(number: int, what: str = "pay", key: bytes = b"ann", **fields: Any) -> Record:
-    return Record(b"m%d" % number, key, json.dumps([number, what]).encode(), {})._replace(**fields)
-
-
-def consuming(account: Account, reader: Reader, **options: Any) -> outbox.Consumer:
-    with pytest.MonkeyPatch.context() as patches:
-        patches.setattr(consumer, "KafkaReader", lambda *_: reader)
-        return account.consumer("kafka://orders", **options)
-
-
-async def consume(account: Account, *records: Record, left: int = 0, **options: Any) -> None:
-    reader = Reader(*records)
-    async with consuming(account, reader, **options):
-        await until(lambda: not reader.pending and account.status().waiting == left)
-
-
-@pytest.fixture
-async def account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Account]:
-    monkeypatch.setattr(leases, "BACKOFF_S_MAX", 0.0)
-    monkeypatch.setattr(consumer, "RETRY_S_MAX", 0.005)
-    async with Account(partial(connect_fast, tmp_path / "account.db")).serve() as serving:
-        yield serving
-
-
-async def test_each_message_is_processed_or_reversed_once(account: Account) -> None:
+async def test_each_message_is_processed_or_reversed_once(account: Account, form: dict) -> None:
     records = [record(1), record(2, "refuse"), record(1), record(3, "fail"), record(4)]
-    await consume(account, *records)
+    await consume(account, *records, **form)
     found = outbox.find(account.connect, key="ann", consumer="account")
     assert [(each.id, each.key, each.state, each.attempts) for each in found] == [
         ("m1@account", "ann", "processed", 1),
@@ -78,20 +42,96 @@ async def test_each_message_is_processed_or_reversed_once(account: Account) -> N
         3: ("m3", "failed", "gave up after attempt 3"),
     }
     account.execute("DELETE FROM quorumlog_outbox")  # a week later, a new group reads them again
-    await consume(account, *records)
+    await consume(account, *records, **form)
     assert (account.paid(), account.states()) == ([1, 4], [])
 
 
 async def test_nothing_is_acknowledged_while_the_database_fails(
     account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
-    account.execute("ALTER TABLE quorumlog_outbox RENAME TO elsewhere")
-    reader = Reader(record(1))
+    reader = Reader(record(0))
     async with consuming(account, reader):
+        await until(lambda: account.paid() and account.is_done())
+        account.execute("ALTER TABLE quorumlog_outbox RENAME TO elsewhere")
+        reader.pending.append(record(1))
         await until(lambda: "the consumer account cannot store" in caplog.text)
         assert reader.pending
         account.execute("ALTER TABLE elsewhere RENAME TO quorumlog_outbox")
-        await until(lambda: account.paid() == [1] and not reader.pending)
+        await until(lambda: account.paid() == [0, 1] and not reader.pending)
+
+
+@pytest.mark.parametrize("table", ["quorumlog_outbox", "dtm_barrier"])
+async def test_it_takes_no_messages_before_its_database_works(account: Account, table: str, caplog) -> None:
+    account.execute(f"DROP TABLE {table}")
+    reader = Reader(record(1))
+    reader.subscribe = Mock()
+    async with consuming(account, reader):
+        await until(lambda: "the consumer account cannot store" in caplog.text)
+    assert not reader.subscribe.called
+
+
+async def test_a_stored_message_does_not_wait_for_a_poll(account: Account, form: dict, monkeypatch) -> None:
+    monkeypatch.setattr(scanner, "PAUSE_S_MIN", 3600.0)
+    reader = Reader()
+    async with consuming(account, reader, poll_s=3600, **form):
+        for number in range(3):
+            reader.pending.append(record(number))
+            await until(lambda number=number: number in account.paid() and account.is_done())
+
+
+async def test_stored_messages_follow_the_present_settings(account: Account, form: dict) -> None:
+    account.url, right = f"{account.url}/mistyped", account.url
+    async with consuming(account, Reader(record(1), record(2, "refuse")), failures_max=10_000):
+        await until(lambda: account.status().stuck)
+    account.url = right
+    await consume(account, **form)
+    assert (account.paid(), list(account.reversals)) == ([1], [2])
+
+
+@pytest.mark.parametrize("reverses", [False, True])
+async def test_a_change_of_reverse_or_of_the_form_repeats_nothing(
+    account: Account, form: dict, reverses
+) -> None:
+    await consume(account, record(1), record(2), record(3), reverses=reverses, function=account.pay)
+    account.execute("UPDATE quorumlog_outbox SET state = 'waiting', is_open = 1, due_unix_ms = 0")  # a crash
+    await consume(account, reverses=not reverses, **form)
+    assert (account.paid(), account.states()) == ([1, 2, 3], ["sent"] * 3)
+
+
+async def test_a_reversal_waits_until_the_consumer_has_reverse_again(account: Account, form: dict) -> None:
+    await consume(account, record(1, "refuse"), **form)
+    account.execute("UPDATE quorumlog_outbox SET state = 'reversing', is_open = 1, due_unix_ms = 0")
+    async with consuming(account, Reader(), reverses=False, **form):
+        await until(lambda: "it needs `reverse`" in str(account.status().stuck))
+
+
+async def test_other_relays_and_consumers_leave_its_messages_alone(account: Account, caplog) -> None:
+    await consume(account, record(1))
+    account.execute("UPDATE quorumlog_outbox SET state = 'waiting', is_open = 1, due_unix_ms = 0")
+    async with account.relay(), consuming(account, Reader(), name="other"):
+        await until(lambda: caplog.text.count("messages of the consumer account wait") == 2)
+    assert account.select("SELECT state, due_unix_ms FROM quorumlog_outbox") == [("waiting", 0)]
+
+
+async def test_failures_are_logged_once_and_refusals_are_not(account: Account, form: dict, caplog) -> None:
+    await consume(account, record(1, "refuse"), **form)
+    assert not caplog.text
+    await consume(account, *(record(number, "fail", key=b"") for number in range(2, 7)), **form)
+    assert (caplog.text.count("will be retried"), caplog.text.count("has failed too often")) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("has_function", "tombstones", "is_delivered"),
+    [(False, None, True), (False, False, False), (True, None, False), (True, True, True)],
+)
+async def test_a_tombstone_blocks_nothing(
+    account: Account, has_function, tombstones, is_delivered, caplog
+) -> None:
+    """Neither the participant nor the compensation can read None."""
+    options = {"function": has_function and account.pay, "tombstones": tombstones}
+    await consume(account, record(1, body=b""), record(2), **options)
+    assert (account.paid(), None in account.payloads) == ([2], is_delivered)
+    assert ("m1@account is dropped" in caplog.text) == is_delivered
 
 
 async def test_a_stored_message_is_not_done_and_blocks_only_its_own_consumer_and_key(
@@ -114,7 +154,7 @@ async def test_it_takes_over_from_a_consumer_that_was_written_by_hand(account: A
     assert account.paid() == [2]
 
 
-async def test_unreadable_messages_are_kept_and_block_only_their_keys(account: Account) -> None:
+async def test_unreadable_messages_are_kept_and_block_only_their_keys(account: Account, caplog) -> None:
     bodies = [b"\xff\x00", b"{", b"[" * 100_000, b'"' + b"x" * (1 << 20) + b'"']
     bad = [record(number, key=b"k%d" % number, body=body) for number, body in enumerate(bodies)]
     await consume(account, *bad, record(4, id=b"", key=b""), record(5, key=b"k0"), record(6), left=7)
@@ -123,10 +163,11 @@ async def test_unreadable_messages_are_kept_and_block_only_their_keys(account: A
     assert reasons[:4] == ["its payload is not JSON in UTF-8"] * 3 + [
         "its payload has 1048578 bytes, over 1048576"
     ]
-    assert "no readable message_id" in reasons[4]
+    assert "no readable message_id" in reasons[4] and "id_header" in caplog.text
+    assert caplog.text.count("is not JSON") == 1
     parts = account.select("SELECT payload FROM quorumlog_outbox WHERE id = 'm3@account' ORDER BY number")
     assert b"".join(b64decode(part) for (part,) in parts) == bodies[3]
-    async with account.relay():
+    async with consuming(account, Reader()):
         outbox.retry(account.connect, "m0@account")
         await until(lambda: account.status().stuck[0].failures)
         assert "not JSON" in account.status().stuck[0].reason
@@ -174,6 +215,8 @@ async def test_a_stop_does_not_wait_for_a_broker_that_hangs(
         ("kafka://^a.*", "http://a", {}, "the name of a Kafka topic"),
         ("kafka://a", "kafka://b", {}, "must be a URL like http"),
         ("kafka://a", "http://a", {"reverse": "http://b"}, "need each other"),
+        ("kafka://a", lambda cursor, order: None, {"check_back": "http://b"}, "needs no check_back"),
+        ("kafka://a", lambda cursor, order: None, {"reverse": "kafka://b"}, "must be a URL like http"),
         ("kafka://a", "http://a", {"name": "a@b"}, "the name of a consumer"),
         ("kafka://a", "http://a", {}, "set QUORUMLOG_KAFKA"),
         ("kafka://a", "http://a", {"kafka": {"bootstrap.server": "a"}}, "No such configuration property"),

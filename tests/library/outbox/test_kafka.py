@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -55,6 +55,22 @@ async def test_the_effects_of_a_topic(producer: Producer, tmp_path: Path, broker
             )
         await until(inbox.is_done)
     assert consumer.effects() == [1, 2, 3]
+
+
+@pytest.mark.parametrize("error", [None, "MSG_SIZE_TOO_LARGE"])
+async def test_many_messages_of_a_key_share_a_request_and_stay_in_order(
+    producer: Producer, mock: MockKafka, monkeypatch: pytest.MonkeyPatch, error: str | None
+) -> None:
+    deliver = AsyncMock(wraps=Kafka.deliver_in_order)
+    monkeypatch.setattr(Kafka, "deliver_in_order", lambda *arguments: deliver(*arguments))
+    producer.add("kafka://orders", range(300), key="k")
+    if error:
+        mock.fail(PRODUCE, getattr(kafka.KafkaError, error))
+    async with producer.relay(kafka={"bootstrap.servers": mock.address, "batch.num.messages": 50} | QUIET):
+        await until(producer.is_done)
+    records = await asyncio.to_thread(read, mock.address, 300)
+    assert [int(record.value()) for record in records] == list(range(300))
+    assert deliver.call_count == 2 + bool(error)
 
 
 async def test_a_broker_that_is_gone(producer: Producer, monkeypatch: pytest.MonkeyPatch) -> None:

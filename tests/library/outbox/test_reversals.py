@@ -40,7 +40,8 @@ async def test_a_refusal_outlasts_failures_of_the_compensation(
     text = "余额不足 #1 for *** at https://***@bank/?k=***"
     assert reversals(endpoints) == [Reversal(message_id, "refused", text)] * 2
     assert producer.select("SELECT reason FROM quorumlog_outbox") == [(f"refused: {text}",)]
-    assert caplog.messages == [f"message {message_id} was reversed: refused: {text}"]
+    assert caplog.messages[1:] == [f"message {message_id} was reversed: refused: {text}"]
+    assert "is not reversed yet" in caplog.messages[0]
     assert outbox.find(producer.connect, message_id)[0][5:9] == ("reversed", 1, "refused", text)
 
 

@@ -13,6 +13,7 @@ from quorumlog.databases import transact, use
 from quorumlog.outbox import leases, poller, scanner
 from quorumlog.outbox.leases import next_state
 from quorumlog.outbox.table import AttemptResult, Message
+from quorumlog.testing.relay import outbox_clock
 from tests.support.outbox_producer import Producer
 
 URL = "http://127.0.0.1:8081/do"
@@ -149,6 +150,34 @@ def test_a_key_may_be_a_number(producer: Producer, key: int) -> None:
     """Such as that of a row. Its messages are delivered one after the other, too."""
     producer.add(URL, range(3), key=key)
     assert [message.payload for message in claim_some(producer)] == ["0"]
+
+
+@pytest.mark.parametrize("key", ["", "k"])
+@pytest.mark.parametrize(("size", "least", "most"), [(10, 250, 512), (100_000, 30, 80), (1_000_000, 1, 9)])
+def test_what_is_claimed_for_kafka_has_a_limit_in_bytes(producer: Producer, key, size, least, most) -> None:
+    producer.add("kafka://orders", ["x" * size] * (most + 1), key=key)
+    assert least <= sum(1 + len(message.successors) for message in claim_some(producer)) <= most
+
+
+@pytest.mark.parametrize(
+    "change", ["url = 'kafka://other'", "reason = 'it failed'", "payload = hex(zeroblob(9000))"]
+)
+def test_successors_end_before_a_message_that_must_go_alone(producer: Producer, change: str) -> None:
+    producer.add("kafka://orders", range(5), key="k")
+    producer.execute(f"UPDATE quorumlog_outbox SET {change} WHERE number = 4")  # noqa: S608
+    [first] = claim_some(producer)
+    assert [message.payload for message in (first, *first.successors)] == [*"012"]
+
+
+def test_a_relay_polls_often_only_after_a_new_message(producer: Producer) -> None:
+    now_s = 0.0
+    with outbox_clock(lambda: now_s):
+        polls, pauses = poller.Poller(10, 1, 60), []
+        for now_s in (0.0, 1.0, 1.1, 6.0):
+            producer.add(URL, [1] * (now_s == 1.0))
+            use(producer.connect, lambda database: polls.poll(database, claims=True))
+            pauses.append(polls.pause_s())
+    assert pauses == [1, scanner.PAUSE_S_MIN, scanner.PAUSE_S_MIN, 1]
 
 
 def test_many_messages_behind_a_poisoned_one_do_not_hide_others(producer: Producer, monkeypatch) -> None:

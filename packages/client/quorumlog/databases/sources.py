@@ -86,13 +86,18 @@ def load_source(name: str) -> Source:
 
     Raises ImportError, AttributeError, TypeError or ValueError.
     """
+    source = import_object(name)
+    check_source(source)
+    return source
+
+
+def import_object(name: str) -> Any:
+    """Import what MODULE:NAME names. Raises ImportError, AttributeError or ValueError."""
     module, _, path = name.partition(":")
     if not module or not path:
         raise ValueError("not like MODULE:NAME")
     sys.path.insert(0, "")  # the current directory, where the service is
-    source = reduce(getattr, path.split("."), import_module(module))
-    check_source(source)
-    return source
+    return reduce(getattr, path.split("."), import_module(module))
 
 
 def use(source: Source, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:

@@ -3,11 +3,12 @@
     outbox.create_table(connect)                              # when the service starts
     outbox.add(connection, url, payload, key="apples")        # in the transaction that changes your data
     with outbox.Relay(connect): ...                           # delivers while the block runs
-    with outbox.Consumer(connect, "kafka://orders", url, name="billing"): ...   # the other end of a broker
+    with outbox.Consumer(connect, "kafka://orders", pay, name="billing"): ...   # the other end of a broker
 
 Delivery is at least once, and needs no coordinator. `find` says what became of a message, and `status`,
 `retry` and `drop` are for operators. `WorkflowClient.start_in_transaction` stores the start of a workflow as
-such a message. A `Consumer` stores what it receives as messages to its own service (`inbox.py`).
+such a message. A `Consumer` stores what it receives as messages to its own service (`inbox.py`), and
+passes them to a function in batches (`handlers.py`, `batches.py`).
 
 The service and its relays share the table `quorumlog_outbox`, which has a row for each message:
 
@@ -23,7 +24,7 @@ The service and its relays share the table `quorumlog_outbox`, which has a row f
     sent       a relay                     Nothing. A relay deletes the row later.
     reversed   a relay, or the handler of  The same.
                a consumer's reversal
-    dropped    an operator                 The same.
+    dropped    an operator                 The same. A relay also drops a tombstone whose reversal fails.
 
 Only the oldest pending message of each key is delivered. So the messages of a key stay in order, and one that
 fails blocks only its own key. A relay claims a message with a lease: a random token, and a time after which
@@ -46,6 +47,7 @@ Leases expire by the relays' clocks. Clock skew can only cause an early retry, w
 from .admin import Status, Stuck, drop, retry, status
 from .consumer import Consumer
 from .consuming import process_once
+from .inbox import ReceivedMessage
 from .queries import MessageInfo, find
 from .relay import Relay
 from .reversals import Reversal
@@ -54,6 +56,7 @@ from .table import add, create_table
 __all__ = [
     "Consumer",
     "MessageInfo",
+    "ReceivedMessage",
     "Relay",
     "Reversal",
     "Status",

@@ -36,6 +36,11 @@ class Calls:
 
     async def deliver(self, message: Message) -> AttemptResult:
         method, url, branch_id, op = _call(message)
+        if not url:
+            missing = "check_back" if message.state == ASKING else "reverse"
+            return AttemptResult(
+                "", f"it needs `{missing}`, which its consumer no longer has", was_sent=False
+            )
         params = {"gid": message.id, "trans_type": "msg", "branch_id": branch_id, "op": op}
         body = "" if method == "GET" else message.payload
         signature = signature_headers(self._credentials.signing_keys, method, url, params, body.encode())
@@ -63,15 +68,9 @@ class Calls:
 
 
 def _call(message: Message) -> tuple[str, str, str, str]:
-    """Return the method, URL, branch id and operation of the next call for a message.
-
-    The last two select the barrier's row, and whether the barrier records a refusal as final. It does only if
-    the message has a compensation.
-    """
+    """Return the method, URL, branch id and operation of the next call for a message."""
     if message.state == ASKING:
-        return "GET", message.check_back_url, "00", "msg"
+        return "GET", message.check_back_url, *message.branch
     if message.state == REVERSING:
         return "POST", message.reverse_url, "02", "action"
-    if message.reverse_url:
-        return "POST", message.url, "00", "msg"
-    return "POST", message.url, "01", "action"
+    return "POST", message.url, *message.branch

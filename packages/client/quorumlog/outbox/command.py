@@ -11,15 +11,14 @@ import asyncio
 import inspect
 import json
 import logging
-import signal
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
 from .._standard_error import queue_standard_error
 from ..databases import Source, load_source
+from ..databases.sources import import_object
 from .admin import drop, retry, status
 from .consumer import Consumer
 from .queries import MessageInfo, find
@@ -39,7 +38,7 @@ examples:
   PROGRAM list shop:connect       how many wait, and which keys are stuck, and why
   PROGRAM show shop:connect ID    what became of a message
   PROGRAM drop shop:connect ID    abandon a message, which unblocks the next one of its key
-  PROGRAM consume account:connect kafka://orders http://127.0.0.1:8091/pay --name account
+  PROGRAM consume account:connect kafka://orders account:pay --name account
 
 Relays and consumers take their settings from the environment: QUORUMLOG_COORDINATOR, QUORUMLOG_KAFKA and
 QUORUMLOG_RABBITMQ name the brokers, and QUORUMLOG_OUTBOX_HEADERS has headers: {"URL": {"NAME": "VALUE"}}.
@@ -106,12 +105,25 @@ def build_parser(program: str) -> argparse.ArgumentParser:
 def _add_consume_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("broker", metavar="FROM", help="kafka://TOPIC or rabbitmq://QUEUE")
-    add("url", metavar="URL", help="the participant that processes a message")
+    add("url", metavar="HANDLER", help="what processes a message: a function as MODULE:NAME, or a URL")
     add("--name", required=True, help="the consumer's permanent name, and by default its group in Kafka")
     add("--reverse", default="", metavar="URL", help="the producer's compensation (default: retry forever)")
-    add("--check-back", default="", metavar="URL", help="the participant's check-back, needed with --reverse")
+    add(
+        "--check-back",
+        default="",
+        metavar="URL",
+        help="the participant's check-back, for --reverse with a URL",
+    )
     text = f"failed attempts before a message is reversed (default: {FAILURES_MAX})"
     add("--failures-max", type=int, default=FAILURES_MAX, metavar="N", help=text)
+    add(
+        "--id-header",
+        default="",
+        metavar="NAME",
+        help="the header with a message's id, such as Debezium's id",
+    )
+    text = "deliver records without a value (default: to a URL, but not to a function)"
+    add("--tombstones", action=argparse.BooleanOptionalAction, help=text)
 
 
 def _add_show_arguments(parser: argparse.ArgumentParser) -> None:
@@ -138,25 +150,21 @@ def _relay(args: argparse.Namespace, source: Source) -> None:
 
 
 def _consume(args: argparse.Namespace, source: Source) -> None:
-    options = {name: getattr(args, name) for name in ("name", "reverse", "check_back", "failures_max")}
-    _serve(partial(Consumer, source, args.broker, args.url, **options))
+    names = ("name", "reverse", "check_back", "failures_max", "id_header", "tombstones")
+    try:
+        handler = args.url if "://" in args.url else import_object(args.url)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise _BadSetting(f"{args.url}: {error}") from None
+    _serve(partial(Consumer, source, args.broker, handler, **{name: getattr(args, name) for name in names}))
 
 
 def _serve(new_relay: Callable[[], Relay]) -> None:
     try:
         relay = new_relay()
-    except (ImportError, ValueError) as error:
+    except (ImportError, TypeError, ValueError) as error:
         raise _BadSetting(error) from None
     logging.basicConfig(format=_LOG_FORMAT, level=logging.INFO)
-
-    async def serve() -> None:
-        stopped = asyncio.Event()
-        with suppress(RuntimeError):  # on Windows, where an interrupt ends the process at once
-            for number in (signal.SIGINT, signal.SIGTERM):
-                asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-        await relay.run(stopped)
-
-    asyncio.run(serve())
+    relay.serve()
 
 
 def _list(args: argparse.Namespace, source: Source) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from itertools import count
@@ -12,16 +13,20 @@ from typing import Any, Final, Protocol
 
 from .._protocol.backoff import backoff_s
 from .._protocol.redaction import redact
-from ..databases import Source, transact
+from ..databases import Database, Source, transact
 from ..http import split_url
 from ..io import DaemonThread
+from .connections import use_database
+from .delivery import Delivery
 from .destinations import check_url
-from .inbox import Inbox, Record
+from .handlers import Handler
+from .inbox import UNREADABLE_URL, Inbox, Record
 from .kafka_reader import KafkaReader
-from .names import check_consumer
+from .names import check_consumer, consumer_of
 from .rabbitmq_reader import RabbitMqReader
 from .relay import Relay
-from .table import FAILURES_MAX, check_options, printable
+from .scanner import PAGE_ROWS, Receiver
+from .table import FAILURES_MAX, REVERSING, AttemptResult, Message, check_options, printable
 
 RETRY_S_MAX: Final = 10.0
 """The longest backoff after a failure of the broker or the database."""
@@ -48,71 +53,95 @@ class Reader(Protocol):
 
 
 class Consumer(Relay):
-    """Consumes a Kafka topic or a RabbitMQ queue, and delivers each message to a participant of the service.
+    """Consumes a Kafka topic or a RabbitMQ queue, and passes each message to a function or a participant.
+
+        def pay(cursor, order: Order) -> None: ...
+
+        Consumer(connect, "kafka://orders", pay, name="account").serve()
 
     It stores the messages in the service's outbox table before it acknowledges them, and skips duplicates.
     It is also a `Relay` for that table, so it retries failures, keeps the order of each key, and calls
-    `reverse`. Use it like one: with `with`, with `async with`, or with `run`. Any number of processes may run
-    the same consumer.
+    `reverse`. Use it like one: with `serve`, `with`, `async with` or `run`. Any number of processes may run
+    the same consumer, and only they deliver its messages.
     """
 
     def __init__(
         self,
         connect: Source,
         source: str,
-        url: str,
+        url: str | Callable[..., Any],
         *,
         name: str,
         reverse: str = "",
         check_back: str = "",
         failures_max: int = FAILURES_MAX,
+        id_header: str = "",
+        tombstones: bool | None = None,
         **relay_settings: Any,
     ) -> None:
-        """Configure a consumer. It starts when its block is entered, or with `run`.
+        """Configure a consumer. It starts when its block is entered, or with `serve` or `run`.
 
         Args:
             connect: The service's database, as for `Relay`. It needs the tables of `outbox.create_table` and
                 `quorumlog.create_table`.
             source: `kafka://TOPIC` or `rabbitmq://QUEUE`.
-            url: The HTTP URL of the participant that processes a message.
+            url: What processes a message: the HTTP URL of a participant, or a function. That is called as
+                `function(handle, payload)` in a transaction, which it may share with other messages. If it
+                requires a third argument, that is a `ReceivedMessage`. It raises `Refused` to refuse, and
+                must neither commit nor roll back. Define it with `async def` if the database is asynchronous.
             name: A permanent name for this use of the messages: up to 63 ASCII letters, digits and `._:/-`.
                 Each name processes a message once. It is also the default of Kafka's `group.id`.
-            reverse: The URL of the producer's compensation. It gets the payload if the participant refuses,
-                or after `failures_max` failures if the message was not processed. By default there is none,
-                and a message is retried forever.
+            reverse: The URL of the producer's compensation. It gets the payload after a refusal, or after
+                `failures_max` failures if the message was not processed. By default there is none, and a
+                message is retried forever.
             check_back: The URL of the participant's check-back, which says whether it processed a message.
-                Required with `reverse`, and not allowed without it.
+                Required with a participant and `reverse`, and not allowed otherwise.
             failures_max: Failed attempts before a message is given up, if there is a `reverse`. Defaults to
                 10, which take about ten minutes.
+            id_header: The header that has the id of a message, such as Debezium's "id". Defaults to the
+                header `message-id` in Kafka, and to the property `message_id` in RabbitMQ.
+            tombstones: Whether a record without a value is delivered, with the payload None, or skipped. By
+                default a participant gets it, and a function does not.
             relay_settings: The arguments of `Relay`, such as `kafka` or `rabbitmq` for the broker.
 
         Raises:
-            TypeError: `connect` is not a database, or is a single open connection.
+            TypeError: `connect` is not a database, or is a single open connection. Or the function has the
+                wrong parameters.
             ValueError: An argument is invalid, or the broker's settings are missing or invalid.
             ImportError: The broker's client, confluent-kafka or aio-pika, is not installed.
         """
         super().__init__(connect, **relay_settings)
-        split_url(url)
-        check_options(url, reverse, check_back, failures_max)
-        self._inbox = Inbox(check_consumer(name), url, reverse, check_back, failures_max)
-        self._reader = self._new_reader(source)
+        self._handler: Handler | None = None
+        if isinstance(url, str):
+            split_url(url)
+            check_options(url, reverse, check_back, failures_max)
+            self._receiver = Receiver(check_consumer(name))
+        else:
+            _check_options_of_function(reverse, check_back, failures_max)
+            self._handler, url = Handler(connect, url, self._timeout_s), ""
+            self._receiver = Receiver(check_consumer(name), self._handler.cost)
+        self._inbox = Inbox(name, url, reverse, check_back, failures_max)
+        self._takes_tombstones = bool(url) if tombstones is None else tombstones
+        self._reader = self._new_reader(source, id_header)
+        self._new_ids: deque[str] = deque(maxlen=PAGE_ROWS)
+        """One id for each key of which messages were stored since the last poll. A scan finds any others."""
         self._last_problem = ""
         """The last failure of the broker or the database, so that it is logged only once."""
 
-    def _new_reader(self, source: str) -> Reader:
+    def _new_reader(self, source: str, id_header: str) -> Reader:
         if not source.startswith(("kafka://", "rabbitmq://")):
             raise ValueError("a consumer reads from kafka://TOPIC or rabbitmq://QUEUE")
         check_url(source)
         if source.startswith("kafka://"):
-            return KafkaReader(self._brokers.kafka, source, self._inbox.name)
-        return RabbitMqReader(self._brokers.rabbitmq, source, self._timeout_s)
+            return KafkaReader(self._brokers.kafka, source, self._inbox.name, id_header)
+        return RabbitMqReader(self._brokers.rabbitmq, source, self._timeout_s, id_header)
 
     async def run(self, stopped: asyncio.Event) -> None:
         """Consume and deliver messages until the event `stopped` is set, and finish the deliveries in flight.
 
         Errors of the broker and the database are logged and retried, not raised.
         """
-        thread = DaemonThread("inbox database")
+        thread, self._has_stored = DaemonThread("inbox database"), asyncio.Event()
         receiving = asyncio.create_task(self._receive(thread))
         stopping = asyncio.create_task(stopped.wait())
         stopping.add_done_callback(lambda _: receiving.cancel())
@@ -120,21 +149,50 @@ class Consumer(Relay):
             await super().run(stopped)
         finally:
             stopping.cancel()
+            if self._handler:
+                await self._handler.close()
             await asyncio.wait([receiving], timeout=CLOSE_S_MAX)
             receiving.cancel()
             thread.shutdown()
 
+    # --- delivering -----------------------------------------------------------------------------------------
+
+    def _take_new_ids(self) -> Sequence[str]:
+        ids = list(self._new_ids)
+        self._new_ids.clear()
+        self._has_stored.clear()
+        return ids
+
+    def _is_received(self, message: Message) -> bool:
+        return bool(consumer_of(message.id)) and message.url != UNREADABLE_URL
+
+    def _with_settings(self, message: Message) -> Message:
+        return self._inbox.with_settings(message) if self._is_received(message) else message
+
+    async def _deliver(self, delivery: Delivery, message: Message) -> list[AttemptResult]:
+        if self._handler and self._is_received(message) and message.state != REVERSING:
+            return await self._handler.deliver_in_order(message)
+        return await delivery.deliver(message)
+
     async def _pause(
         self, pause_s: float, stopping: asyncio.Task[Any], running: Collection[asyncio.Task[Any]]
     ) -> None:
-        await super()._pause(pause_s, stopping, running)
+        has_stored = asyncio.create_task(self._has_stored.wait())
+        try:
+            await super()._pause(pause_s, stopping, [has_stored, *running])
+        finally:
+            has_stored.cancel()
         if len(running) >= LINGER_DELIVERIES_MIN:
             await asyncio.wait(running, timeout=LINGER_S)
+
+    # --- receiving ------------------------------------------------------------------------------------------
 
     async def _receive(self, thread: DaemonThread) -> None:
         """Store and acknowledge batches until this task is cancelled, which is safe at any point."""
         failures = 0
         while True:
+            # A quorum queue drops a message that too many subscriptions have taken and not acknowledged.
+            await self._until_stored(self._inbox.check_tables, thread)
             try:
                 async with self._reader.subscribe():
                     while True:
@@ -146,12 +204,23 @@ class Consumer(Relay):
                 failures += 1
 
     async def _store(self, records: Sequence[Record], thread: DaemonThread) -> None:
-        """Retry until the records are stored. Requeuing would count against RabbitMQ's delivery limit."""
-        entries = [self._inbox.entry(record) for record in records]
-        store = partial(self._inbox.store, entries)
+        entries = [self._inbox.entry(record) for record in records if record.body or self._takes_tombstones]
+        if not entries:
+            return
+        await self._until_stored(partial(self._inbox.store, entries), thread)
+        rows = [entry.rows[0] for entry in entries]
+        self._new_ids += {row["message_key"]: str(row["id"]) for row in rows}.values()
+        self._has_stored.set()
+        for entry in entries:
+            if entry.problem:
+                text = "message %s blocks its key until `quorumlog outbox drop` removes it: %s"
+                self._log.warn(entry.problem[:60], text, str(entry.rows[0]["id"]), entry.problem)
+
+    async def _until_stored(self, body: Callable[[Database], Awaitable[None]], thread: DaemonThread) -> None:
+        """Retry a transaction until it commits. Requeuing would count against RabbitMQ's delivery limit."""
         for failures in count():
             try:
-                return await self._use_database(partial(transact, body=store), thread)
+                return await use_database(self._connect, partial(transact, body=body), thread)
             except Exception as error:
                 await self._back_off("cannot store messages in its database", error, failures)
 
@@ -162,3 +231,14 @@ class Consumer(Relay):
             self._last_problem = problem
             logger.warning("the consumer %s %s", self._inbox.name, problem)
         await asyncio.sleep(backoff_s(failures, first_s=0.2, max_s=RETRY_S_MAX))
+
+
+def _check_options_of_function(reverse: str, check_back: str, failures_max: int) -> None:
+    """Raise ValueError unless these arguments are valid for a consumer with a function."""
+    if check_back:
+        raise ValueError("a function needs no check_back: leave it out")
+    if reverse:
+        split_url(reverse)
+        check_url(reverse)
+    if failures_max < 1:
+        raise ValueError("failures_max must be at least 1")

@@ -6,6 +6,8 @@ workflow      workflows.py  to the coordinator, which starts a workflow or sends
 kafka         kafka.py
 rabbitmq      rabbitmq.py
 unreadable    inbox.py      nowhere: a consumer has received it, and it waits for an operator
+
+A `Consumer` delivers its own messages, to its function (`handlers.py`) or to its URL.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from ..tls import TlsFiles
 from ..tracing import resume_trace
 from .calls import Calls
 from .credentials import Credentials
-from .inbox import UNREADABLE, Unreadable
+from .inbox import UNREADABLE_URL, Unreadable
 from .kafka import Kafka
 from .rabbitmq import RabbitMq
 from .table import AttemptResult, Message, Result
@@ -65,19 +67,19 @@ class Delivery:
         closing = (_isolated(each.close(), GRACE_S) for each in self._transports.values())
         await asyncio.gather(*closing, return_exceptions=True)
 
-    async def deliver(self, message: Message) -> AttemptResult:
-        """Make one attempt, and return its result. An exception fails only this message."""
+    async def deliver(self, message: Message) -> list[AttemptResult]:
+        """Attempt a message and its successors, and return the results up to the first that is no success.
+
+        An exception fails only this message.
+        """
         try:
             scheme = message.url.partition("://")[0]
             if scheme not in self._transports:
                 self._transports[scheme] = self._new_transport(scheme)
-            return await _isolated(
-                _in_its_trace(self._transports[scheme], message), self._timeout_s + GRACE_S
-            )
+            return await _isolated(_attempt(self._transports[scheme], message), self._timeout_s + GRACE_S)
         except Exception as error:
-            return AttemptResult(
-                "", f"{redact_url(message.url)}: {type(error).__name__}: {redact(str(error))}"
-            )
+            reason = f"{redact_url(message.url)}: {type(error).__name__}: {redact(str(error))}"
+            return [AttemptResult("", reason)]
 
     def _new_transport(self, scheme: str) -> Transport:
         if scheme in ("topic", "workflow"):
@@ -89,14 +91,16 @@ class Delivery:
             return Kafka(self._brokers.kafka, self._timeout_s)
         if scheme == "rabbitmq":
             return RabbitMq(self._brokers.rabbitmq, self._timeout_s)
-        if scheme == UNREADABLE:
+        if f"{scheme}://" == UNREADABLE_URL:
             return Unreadable()
         return Calls(self._timeout_s, self._credentials)
 
 
-async def _in_its_trace(transport: Transport, message: Message) -> AttemptResult:
+async def _attempt(transport: Transport, message: Message) -> list[AttemptResult]:
+    if message.successors and isinstance(transport, Kafka):
+        return await transport.deliver_in_order(message)
     resume_trace(message.trace)
-    return await transport.deliver(message)
+    return [await transport.deliver(message)]
 
 
 async def _isolated(step: Coroutine[Any, Any, Result], timeout_s: float) -> Result:

@@ -7,19 +7,26 @@ messages do not hold up new ones. Each level is served round robin.
 A branch may grow only while it holds less than its parent has left (a dynamic threshold, as in the shared
 buffers of network switches). So one that hangs takes at most half of what it finds, and leaves the rest to
 its siblings. This rule limits both the deliveries in flight and the messages that wait in memory.
+
+A call takes a whole slot. A record for Kafka, or a message for a consumer's function, takes only a share of
+one, which depends on its size.
 """
 
 from __future__ import annotations
 
 import re
 from collections import OrderedDict, deque
+from itertools import accumulate, pairwise
 from typing import Final, NamedTuple, TypeAlias
 
-from .destinations import BROKERS
+from .destinations import BROKERS, PAYLOAD_BYTES_MAX
 
 DELIVERIES_MAX: Final = (256, 64, 32, 8)
 """Concurrent deliveries of one relay: in all, and per host, endpoint and URL. Each may hold a file
 descriptor, and a process often has only 1,024."""
+SLOT: Final = 64
+"""The shares of a slot. Each stands for SHARE_BYTES of payload, so a slot holds the largest message."""
+SHARE_BYTES: Final = PAYLOAD_BYTES_MAX // SLOT
 WAITING_PER_DELIVERY: Final = 128
 """How many times as many messages may wait in memory. The others wait in the table."""
 ENDPOINTS_MAX: Final = 16
@@ -38,6 +45,8 @@ class Candidate(NamedTuple):
     due_unix_ms: int
     url: str
     is_retry: bool
+    cost: int = SLOT
+    """The shares of a slot that its delivery takes."""
 
 
 class _Branch:
@@ -48,16 +57,19 @@ class _Branch:
     def __init__(self) -> None:
         self.children: OrderedDict[str, _Branch] = OrderedDict()
         self.candidates: deque[Candidate] | None = None
-        self.waiting = self.running = 0
+        self.waiting = 0
+        self.running = 0
+        """The shares of slots that its deliveries hold."""
         self.has_overflowed = False
 
 
 class FairQueue:
-    """Candidates, from `put` until `release`. Between `take` and `release`, each holds a delivery slot."""
+    """Candidates, from `put` until `release`. Between `take` and `release`, each holds its cost."""
 
     def __init__(self) -> None:
         self._root = _Branch()
         self._routes: dict[int, Route] = {}
+        self._held: dict[int, int] = {}
         self.starved: set[Route] = set()
         """Branches that turned candidates away, and have run empty since. The table has more for them."""
 
@@ -72,7 +84,7 @@ class FairQueue:
         parent = self._root
         for depth, name in enumerate(route, 1):
             branch = parent.children.get(name)
-            if not _has_room(depth, branch.waiting if branch else 0, parent.waiting, WAITING_PER_DELIVERY):
+            if _room(depth, branch.waiting if branch else 0, parent.waiting, WAITING_PER_DELIVERY) <= 0:
                 full, depth = (branch, depth) if branch and branch.waiting else (parent, depth - 1)
                 full.has_overflowed = True
                 self.starved.discard(route[:depth])
@@ -93,23 +105,40 @@ class FairQueue:
 
     def take(self) -> list[Candidate]:
         """Return the candidates for which there are slots."""
-        return list(iter(lambda: self._take(self._root, ()), None))
+        taken = list(iter(lambda: self._take(self._root, ()), None))
+        self._held |= {each.number: each.cost for each in taken}
+        return taken
+
+    def room(self, number: int) -> int:
+        """Return how many more shares the destination of a candidate that was taken may hold."""
+        levels = enumerate(pairwise(self._branches(number)), 1)
+        return min(_room(depth, branch.running, parent.running, SLOT) for depth, (parent, branch) in levels)
+
+    def charge(self, number: int, cost: int) -> None:
+        """Let a candidate that was taken hold more shares, for its successors."""
+        self._held[number] += cost
+        for branch in self._branches(number):
+            branch.running += cost
 
     def release(self, number: int) -> None:
-        """Free the slot of a candidate that was taken."""
-        branch = self._root
-        branch.running -= 1
+        """Free what a candidate that was taken holds."""
+        branch, held = self._root, self._held.pop(number)
+        branch.running -= held
         for name in self._routes.pop(number):
             parent, branch = branch, branch.children[name]
-            branch.running -= 1
+            branch.running -= held
             if not branch.running and not branch.waiting:
                 del parent.children[name]
+
+    def _branches(self, number: int) -> list[_Branch]:
+        """Return the branches from the root to the URL of a candidate."""
+        return list(accumulate(self._routes[number], lambda up, name: up.children[name], initial=self._root))
 
     def _take(self, branch: _Branch, route: Route) -> Candidate | None:
         found = branch.candidates.popleft() if branch.candidates else self._take_from_child(branch, route)
         if found is not None:
             branch.waiting -= 1
-            branch.running += 1
+            branch.running += found.cost
             if branch.has_overflowed and not branch.waiting:
                 branch.has_overflowed = False
                 self.starved.add(route)
@@ -117,10 +146,10 @@ class FairQueue:
 
     def _take_from_child(self, parent: _Branch, route: Route) -> Candidate | None:
         depth = len(route) + 1
-        if not _has_room(depth, 0, parent.running):
+        if _room(depth, 0, parent.running, SLOT) <= 0:
             return None
         for name, branch in parent.children.items():
-            may_run = branch.waiting and _has_room(depth, branch.running, parent.running)
+            may_run = branch.waiting and _room(depth, branch.running, parent.running, SLOT) > 0
             if may_run and (found := self._take(branch, (*route, name))):
                 parent.children.move_to_end(name)
                 return found
@@ -139,5 +168,5 @@ class FairQueue:
         return host, endpoint, candidate.url
 
 
-def _has_room(depth: int, held: int, held_by_parent: int, scale: int = 1) -> bool:
-    return held < min(DELIVERIES_MAX[depth] * scale, DELIVERIES_MAX[depth - 1] * scale - held_by_parent)
+def _room(depth: int, held: int, held_by_parent: int, scale: int) -> int:
+    return min(DELIVERIES_MAX[depth] * scale, DELIVERIES_MAX[depth - 1] * scale - held_by_parent) - held

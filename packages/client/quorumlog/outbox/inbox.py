@@ -1,7 +1,10 @@
 """Stores what a `Consumer` receives in its own outbox table, as messages to its own service.
 
-The rows are like any others, so every relay delivers, retries and reverses them, also one of an older
-release. Each is inserted together with the barrier row of `process_once`, which discards duplicates. A reader
+A row has the URL `consumer://NAME`, and none of the consumer's settings: the process that delivers it uses
+those that it has then. A relay of release 0.10.0 or earlier can therefore neither deliver nor reverse it. The
+rows that such a release has stored have URLs, and are delivered in the same way.
+
+Each row is inserted together with the barrier row of `process_once`, which discards duplicates. A reader
 always continues with the oldest record that is not acknowledged. So the rows of a key are inserted in the
 broker's order, even if two readers hold the same records after a rebalance: one waits for the other's commit.
 
@@ -9,7 +12,7 @@ broker's order, even if two readers hold the same records after a rebalance: one
     ---------------------------------------  ------------------------------------------------------
     before it has committed a batch          the records, which the broker delivers again
     before it has acknowledged the batch     the rows, and records that are discarded as duplicates
-    later                                    the rows, which wait for any relay
+    later                                    the rows, which wait for any process of that name
 
 A record that cannot be delivered is stored too, in base64, and is never due. Like any stuck message, it is
 listed with its reason, and blocks only its key.
@@ -31,11 +34,12 @@ from ..outcomes import STORED
 from ..tables.definitions import BARRIER
 from ..transactions import new_gid
 from .destinations import PAYLOAD_BYTES_MAX
-from .names import as_name, with_consumer
+from .leases import check_table
+from .names import CONSUMER_SCHEME, as_name, with_consumer, without_consumer
 from .table import AttemptResult, Message, insert, insert_rows, markers, now_ms, with_metadata
 
-UNREADABLE: Final = "unreadable"
-"""The URL scheme of a record that cannot be delivered."""
+UNREADABLE_URL: Final = "unreadable://"
+"""The URL of a record that cannot be delivered."""
 
 BATCH_RECORDS_MAX: Final = 100
 BATCH_BYTES_MAX: Final = 4 << 20
@@ -43,6 +47,8 @@ BATCH_BYTES_MAX: Final = 4 << 20
 
 _SMALL_PAYLOAD_BYTES: Final = 8 << 10
 """Such rows share a statement. Larger ones could exceed MySQL's `max_allowed_packet` together."""
+_METADATA_BYTES_MAX: Final = 60_000
+"""MySQL's column holds 65,535, and a reversal adds its reason."""
 _NEVER_UNIX_MS: Final = 1 << 52
 _NON_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 
@@ -60,18 +66,37 @@ class Record(NamedTuple):
     """Why the reader could not decode all of it, so that it must not be delivered."""
 
 
+class ReceivedMessage(NamedTuple):
+    """What a consumer's function gets as its third argument, if it has one.
+
+    Text that is not UTF-8 has surrogate escapes, so `.encode(errors="surrogateescape")` restores its bytes.
+
+    Attributes:
+        id: The id by which duplicates are recognized, such as the one that `outbox.add` returned.
+        key: Its ordering key, or "".
+        headers: Its headers, except for those that carry its id and its key.
+    """
+
+    id: str
+    key: str
+    headers: Mapping[str, str]
+
+
 class Entry(NamedTuple):
     """A record that is ready to be stored."""
 
     message_id: str
     rows: list[Columns]
+    problem: str = ""
+    """Why it cannot be delivered."""
 
 
 class Inbox(NamedTuple):
-    """The settings with which one consumer stores its records. No URL comes from a record."""
+    """The settings of one consumer. No URL comes from a record."""
 
     name: str
     url: str
+    """That of the participant; "" if the consumer has a function."""
     reverse: str
     check_back: str
     failures_max: int
@@ -83,16 +108,49 @@ class Inbox(NamedTuple):
         row: Columns = {
             "id": with_consumer(message_id, self.name),
             "message_key": with_consumer(record.key or message_id, self.name),
-            "url": self.url,
-            "reverse_url": self.reverse,
-            "check_back": with_metadata(self.check_back, metadata),
+            "url": CONSUMER_SCHEME + self.name,
+            "reverse_url": "",
             "failures_max": self.failures_max,
+            "may_have_arrived": int(not self.url),  # asking a function's barrier costs nothing
         }
         try:
-            rows = [row | {"payload": _payload(record)}]
+            check_back = with_metadata("", metadata | self._details(record, row))
+            if len(check_back) > _METADATA_BYTES_MAX:
+                raise ValueError(f"its headers need over {_METADATA_BYTES_MAX} bytes")
+            return Entry(as_name(message_id), [row | {"check_back": check_back, "payload": _payload(record)}])
         except ValueError as problem:
-            rows = _unreadable(row, record.body, f"the message cannot be delivered: {problem}")
-        return Entry(as_name(message_id), rows)
+            text = f"the message cannot be delivered: {problem}"
+            row["check_back"] = with_metadata("", metadata)
+            return Entry(as_name(message_id), _unreadable(row, record.body, text), text)
+
+    def _details(self, record: Record, row: Columns) -> dict[str, str]:
+        """Return the metadata that only some messages have. Headers are kept only for a function."""
+        details = {"reversible": "1" * bool(self.reverse), "tombstone": "1" * (not record.body)}
+        if not self.url:
+            fields: dict[str, object] = {
+                "headers": {name: _text(each) for name, each in record.headers.items()}
+            }
+            for name, column, value in (("id", "id", record.id), ("key", "message_key", record.key)):
+                if value and without_consumer(str(row[column])).encode() != value:  # it is long, or binary
+                    fields[name] = _text(value)
+            details["received"] = json.dumps(fields) * (len(fields) > 1 or bool(record.headers))
+        return {name: value for name, value in details.items() if value}
+
+    def with_settings(self, message: Message) -> Message:
+        """Return a message of this consumer with its present settings. Those that it lacks stay as stored."""
+        _, mark, metadata = message.check_back.partition("#")
+        return message._replace(
+            url=self.url or message.url,
+            reverse_url=(self.reverse or message.reverse_url) if message.is_reversible else "",
+            check_back=(self.check_back.partition("#")[0] or message.check_back_url) + mark + metadata,
+            failures_max=self.failures_max,
+            successors=tuple(map(self.with_settings, message.successors)),
+        )
+
+    async def check_tables(self, database: Database) -> None:
+        """Raise the driver's error unless the database could store a message."""
+        await check_table(database)
+        await database.select("SELECT op FROM dtm_barrier WHERE gid = ?", self.name)
 
     async def store(self, entries: Sequence[Entry], database: Database) -> None:
         """Insert the entries that are not duplicates, in the caller's transaction."""
@@ -117,6 +175,17 @@ class Inbox(NamedTuple):
                 await insert(database, statement)
 
 
+def received(message: Message) -> ReceivedMessage:
+    """Return what the broker has delivered beside the payload."""
+    key = "" if message.message_key == message.id else without_consumer(message.message_key)
+    fields = {"id": without_consumer(message.id), "key": key, "headers": {}}
+    return ReceivedMessage(**fields | json.loads(message.metadata.get("received", "{}")))
+
+
+def _text(value: object) -> str:
+    return value.decode(errors="surrogateescape") if isinstance(value, bytes | bytearray) else str(value)
+
+
 class Unreadable:
     """The transport for `unreadable://`. It runs only after an operator's `retry`, and repeats the reason."""
 
@@ -132,7 +201,10 @@ def _payload(record: Record) -> str:
     if record.problem:
         raise ValueError(record.problem)
     if not record.id:
-        raise ValueError("it has no readable message_id, so its duplicates cannot be recognized")
+        raise ValueError(
+            "it has no readable message_id, so its duplicates cannot be recognized. Let its producer"
+            " set one, or name the header that has it with id_header"
+        )
     if len(record.body) > PAYLOAD_BYTES_MAX:
         raise ValueError(f"its payload has {len(record.body)} bytes, over {PAYLOAD_BYTES_MAX}")
     try:
@@ -146,8 +218,7 @@ def _payload(record: Record) -> str:
 def _unreadable(row: Columns, body: bytes, problem: str) -> list[Columns]:
     """Return rows that keep the body for an operator. They share an id, so `drop` abandons them together."""
     row = row | {
-        "url": f"{UNREADABLE}://",
-        "reverse_url": "",
+        "url": UNREADABLE_URL,
         "check_back": with_metadata(str(row["check_back"]), {"problem": problem}),
         "due_unix_ms": _NEVER_UNIX_MS,
     }

@@ -2,6 +2,10 @@
 
 The key of a message becomes the key of its record, so Kafka preserves the order too. A record may be
 duplicated if an acknowledgement is lost or a relay crashes. Consumers deduplicate by the header `message-id`.
+
+Several messages of a key are in flight only if none can arrive without those before it. For that, each topic
+has a second producer, which sends one request at a time, never lets a record expire, and stops at its first
+failure. The messages that it then gives up are retried one by one, by the ordinary producer.
 """
 
 from __future__ import annotations
@@ -11,7 +15,8 @@ import json
 import logging
 import os
 import weakref
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from .._protocol.redaction import redact
@@ -25,6 +30,9 @@ _POLL_S_MAX: Final = 0.1
 """How late a delivery report may be noticed after a long silence, such as an outage."""
 _TRACE_BYTES_MAX: Final = 600
 """What the headers of a trace context can add to a record."""
+_GAPLESS: Final = {"enable.gapless.guarantee": True, "max.in.flight": 1, "message.timeout.ms": 0}
+_GAPLESS_TOPICS_MAX: Final = 16
+"""Each producer has threads and connections. Further topics get one message of a key at a time."""
 
 logger = logging.getLogger("quorumlog.outbox.kafka")
 
@@ -42,29 +50,48 @@ class Kafka:
         }
         fixed = {"acks": "all", "message.timeout.ms": int(timeout_s * 1000)}
         self._settings = client_settings(settings, defaults, fixed)
-        self._producer: _Producer | None = None
+        self._timeout_s = timeout_s
+        self._producers: dict[str, _Producer] = {}
+        """The ordinary producer under "", and the gapless ones by their URLs."""
 
     async def close(self) -> None:
-        self._producer = None
+        self._producers.clear()
 
     async def deliver(self, message: Message) -> AttemptResult:
-        from confluent_kafka import KafkaError, KafkaException
+        from confluent_kafka import KafkaError
 
-        if self._producer is None:
-            self._producer = _Producer(self._settings)
-        producer = self._producer
+        producer = self._producer("", self._settings)
+        [error] = await producer.send([message])
+        if error is not None and (error.fatal() or error.code() == KafkaError._FATAL):
+            self._discard("", producer)  # it would refuse every further record
+        return producer.result(message, error)
+
+    async def deliver_in_order(self, first: Message) -> list[AttemptResult]:
+        """Send a message and its successors, and return the results up to the first failure."""
+        from confluent_kafka import KafkaError
+
+        is_idempotent = str(self._settings["enable.idempotence"]).lower() in ("true", "t", "1")
+        if not is_idempotent or len({"", first.url, *self._producers}) > 1 + _GAPLESS_TOPICS_MAX:
+            return [await self.deliver(first)]
+        producer = self._producer(first.url, client_settings(self._settings, {}, _GAPLESS))
         try:
-            error = await producer.send(message)
-        except KafkaException as raised:
-            error = raised.args[0]
-        if error is None:
-            producer.last_error = ""
-            return AttemptResult("SUCCESS")
-        if (error.fatal() or error.code() == KafkaError._FATAL) and producer is self._producer:
-            self._producer = None  # it would refuse every further record
-        is_vague = error.code() == KafkaError._MSG_TIMED_OUT and producer.last_error
-        detail = f". Last error: {redact(producer.last_error)}" if is_vague else ""
-        return AttemptResult("", f"{message.url}: {error.str()}{detail}")
+            async with asyncio.timeout(self._timeout_s):
+                errors = await producer.send([first, *first.successors])
+        except TimeoutError:
+            errors = [KafkaError(KafkaError._MSG_TIMED_OUT)]
+        if errors[-1] is not None:
+            self._discard(first.url, producer)
+        return [producer.result(first, error) for error in errors]
+
+    def _producer(self, name: str, settings: Mapping[str, Any]) -> _Producer:
+        if name not in self._producers:
+            self._producers[name] = _Producer(settings)
+        return self._producers[name]
+
+    def _discard(self, name: str, producer: _Producer) -> None:
+        if self._producers.get(name) is producer:
+            del self._producers[name]
+            producer.abandon()
 
 
 class _Producer:
@@ -95,30 +122,65 @@ class _Producer:
         self._timer: asyncio.TimerHandle | None = None
         self._pause_s = _POLL_S_MIN
 
-    async def send(self, message: Message) -> Any:
-        """Send a record, and return the error of its delivery report: None if the broker has it."""
-        report: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    async def send(self, messages: Sequence[Message]) -> list[Any]:
+        """Send records, and return the errors of their delivery reports up to the first that is not None."""
+        from confluent_kafka import KafkaException
 
-        def on_delivery(error: Any, record: Any) -> None:
-            if not report.done():  # the attempt may have been cancelled
-                report.set_result(error)
-
-        self._producer.produce(
-            message.url.removeprefix("kafka://"),
-            value=message.payload,
-            key=message.message_key,
-            headers=[(name, value.encode()) for name, value in _headers(message).items()],
-            on_delivery=on_delivery,
-        )
-        self._waiting.add(report)
-        if self._timer is None or self._pause_s > _POLL_S_MIN:
-            self._poll_after(_POLL_S_MIN)
+        errors: list[Any] = []
         try:
-            return await report  # the producer also reports a timeout, so this ends
-        finally:
-            self._waiting.remove(report)
-            if not self._waiting:
-                self._stop_polling()
+            reports = self._produce(messages)
+            self._waiting.update(reports)
+            if self._timer is None or self._pause_s > _POLL_S_MIN:
+                self._poll_after(_POLL_S_MIN)
+            try:
+                for report in reports:
+                    errors.append(await report)
+                    if errors[-1] is not None:
+                        break
+            finally:
+                self._waiting.difference_update(reports)
+                if not self._waiting:
+                    self._stop_polling()
+        except KafkaException as raised:
+            errors.append(raised.args[0])
+        return errors
+
+    def result(self, message: Message, error: Any) -> AttemptResult:
+        """Return the result for a delivery report."""
+        from confluent_kafka import KafkaError
+
+        if error is None:
+            self.last_error = ""
+            return AttemptResult("SUCCESS")
+        is_vague = error.code() == KafkaError._MSG_TIMED_OUT and self.last_error
+        detail = f". Last error: {redact(self.last_error)}" if is_vague else ""
+        return AttemptResult("", f"{message.url}: {error.str()}{detail}")
+
+    def abandon(self) -> None:
+        """Send nothing more. The records that wait get an error."""
+        self._producer.purge(blocking=False)
+
+    def _produce(self, messages: Sequence[Message]) -> list[asyncio.Future[Any]]:
+        """Queue records until librdkafka refuses one, and return their reports. Raises for the first."""
+        from confluent_kafka import KafkaException
+
+        reports: list[asyncio.Future[Any]] = []
+        for message in messages:
+            report: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+            try:
+                self._producer.produce(
+                    message.url.removeprefix("kafka://"),
+                    value=message.payload,
+                    key=message.message_key,
+                    headers=[(name, value.encode()) for name, value in _headers(message).items()],
+                    on_delivery=partial(_resolve, report),
+                )
+            except (KafkaException, BufferError):
+                if not reports:
+                    raise
+                break
+            reports.append(report)
+        return reports
 
     def _poll(self) -> None:
         self._poll_after(min(self._pause_s * 1.25, _POLL_S_MAX))
@@ -128,6 +190,7 @@ class _Producer:
             for report in self._waiting:
                 if not report.done():
                     report.set_exception(error)
+                    report.exception()  # only the first failure of a key is awaited
         if any(report.done() for report in self._waiting):
             self._poll_after(_POLL_S_MIN)
 
@@ -140,6 +203,11 @@ class _Producer:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+
+def _resolve(report: asyncio.Future[Any], error: Any, record: Any) -> None:
+    if not report.done():  # the attempt may have been cancelled
+        report.set_result(error)
 
 
 def _headers(message: Message) -> dict[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from .._protocol.backoff import backoff_s
@@ -13,12 +14,15 @@ from .reversals import FAILED, REFUSED, reversal_metadata
 from .table import (
     ASKING,
     FINAL_STATES,
+    MESSAGE_COLUMNS,
     REVERSING,
     WAITING,
     AttemptResult,
     Message,
-    markers,
+    after_in_key,
+    listed,
     now_ms,
+    payload_bytes,
     printable,
     with_metadata,
 )
@@ -40,15 +44,37 @@ async def claim(database: Database, candidates: Sequence[Candidate], lease_s: fl
     lease, until = secrets.token_hex(8), now_ms() + int(lease_s * 1000)
     await _update_candidates(database, candidates, lease=lease, due_unix_ms=until)
     rows = await database.select(
-        f"SELECT {', '.join(Message._fields)} FROM quorumlog_outbox"  # noqa: S608 - names and markers
-        f" WHERE number IN ({markers(candidates)}) AND lease = ?",
-        *(candidate.number for candidate in candidates),
+        f"SELECT {MESSAGE_COLUMNS} FROM quorumlog_outbox"  # noqa: S608 - names and numbers
+        f" WHERE number IN ({listed(each.number for each in candidates)}) AND lease = ?",
         lease,
     )
     claimed = sorted(Message(*row) for row in rows)
-    if reversible := [message.number for message in claimed if message.reverse_url]:
+    if reversible := [each.number for each in claimed if each.is_reversible and not each.may_have_arrived]:
         await _update(database, reversible, {"may_have_arrived": 1})  # in case this relay crashes
     return claimed
+
+
+async def with_successors(
+    database: Database, firsts: Sequence[Message], count: int, bytes_max: int
+) -> list[Message]:
+    """Give each claimed message up to `count` successors: new messages to the same URL, without a gap."""
+    is_new = f"reason = '' AND lease = '' AND {payload_bytes(database)} <= {int(bytes_max)}"
+    columns = MESSAGE_COLUMNS.replace("payload", f"CASE WHEN {is_new} THEN payload END AS payload")
+    queries, values = [], []
+    for index, first in enumerate(firsts):
+        hint, condition, own = after_in_key(database, first.message_key, first.number)
+        query = f"SELECT {columns} FROM quorumlog_outbox {hint} WHERE is_open = 1 AND {condition}"  # noqa: S608
+        queries.append(f"SELECT * FROM ({query} LIMIT {int(count)}) AS key_{index}")  # noqa: S608
+        values += own
+    later: dict[str, list[Message]] = {first.message_key: [] for first in firsts}
+    for row in sorted(await database.select(" UNION ALL ".join(queries), *values)):
+        message = Message(*row)
+        later[message.message_key].append(message)
+
+    def successors(first: Message) -> Iterable[Message]:
+        return takewhile(lambda each: each.payload and each.url == first.url, later[first.message_key])
+
+    return [first._replace(successors=tuple(successors(first))) for first in firsts]
 
 
 async def postpone(database: Database, candidate: Candidate, reason: str, delay_s: float) -> None:
@@ -63,7 +89,9 @@ def next_state(message: Message, result: AttemptResult) -> str:
         return {"SUCCESS": "sent", "FAILURE": REVERSING}.get(result.verdict, ASKING)
     if result.verdict == "SUCCESS":
         return "reversed" if message.state == REVERSING else "sent"
-    if message.state == REVERSING or not message.reverse_url or result.verdict == "ONGOING":
+    if message.state == REVERSING and message.failures + 1 >= message.failures_max:
+        return "dropped" if "tombstone" in message.metadata else REVERSING  # it has no payload to reverse
+    if message.state == REVERSING or not message.is_reversible or result.verdict == "ONGOING":
         return message.state
     if result.verdict == "FAILURE":
         return REVERSING
@@ -77,13 +105,13 @@ async def record_results(
 ) -> None:
     """Write the results of attempts and schedule the next ones, except where the lease has been lost."""
     now = now_ms()
-    alike: dict[_Record, list[Message]] = {}  # all successes take one statement
+    alike: dict[tuple[_Record, str], list[int]] = {}  # the successes of a claim take one statement
     for message, result in results:
-        alike.setdefault(_record(message, result, now, keep_s), []).append(message)
-    for record, messages in alike.items():
-        numbers, leases = [each.number for each in messages], {each.lease for each in messages}
+        alike.setdefault((_record(message, result, now, keep_s), message.lease), []).append(message.number)
+    for (record, lease), numbers in alike.items():
         columns = {name: value for name, value in record._asdict().items() if value is not None}
-        await _update(database, numbers, columns, f"AND lease IN ({markers(leases)})", *leases)
+        # A successor has no lease of its own.
+        await _update(database, numbers, columns, "AND lease = ? AND is_open <> 0", lease)
 
 
 class _Record(NamedTuple):
@@ -125,8 +153,10 @@ async def remove_expired(database: Database) -> int:
         now_ms(),
         REMOVE_ROWS,
     )
-    for (number,) in rows:
-        await database.execute("DELETE FROM quorumlog_outbox WHERE number = ?", number)
+    numbers = [number for (number,) in rows]
+    # MySQL might scan the table for a list, and lock every row.
+    for some in [[number] for number in numbers] if database.is_mysql else filter(None, [numbers]):
+        await database.execute(f"DELETE FROM quorumlog_outbox WHERE number IN ({listed(some)})")  # noqa: S608
     return len(rows)
 
 
@@ -152,6 +182,6 @@ async def _update(
     hint = "FORCE INDEX (PRIMARY)" if database.is_mysql else ""
     await database.execute(
         f"UPDATE quorumlog_outbox {hint} SET {', '.join(f'{name} = ?' for name in columns)}"  # noqa: S608
-        f" WHERE number IN ({markers(numbers)}) {condition}",
-        *(*columns.values(), *numbers, *values),
+        f" WHERE number IN ({listed(numbers)}) {condition}",
+        *(*columns.values(), *values),
     )

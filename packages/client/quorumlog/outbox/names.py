@@ -12,6 +12,9 @@ from hashlib import sha256
 from typing import Final
 from urllib.parse import quote, unquote
 
+CONSUMER_SCHEME: Final = "consumer://"
+"""With the consumer's name, this is the URL of a received message."""
+
 _CHARACTERS_MAX: Final = 128
 """The size of the columns."""
 _CONSUMER: Final = re.compile(r"[a-zA-Z0-9._:/-]{1,63}")
@@ -41,3 +44,9 @@ def without_consumer(name: str) -> str:
     """Return the id or the key that the producer gave a received message, or its digest if that is long."""
     value, found, _ = name.rpartition("@")
     return unquote(value) if found else name
+
+
+def consumer_of(message_id: str) -> str:
+    """Return the name of the consumer that has received a message; "" if the service has added it."""
+    _, found, consumer = message_id.rpartition("@")
+    return consumer if found else ""

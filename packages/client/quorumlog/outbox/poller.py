@@ -13,6 +13,9 @@ A pending message passes through these states in a relay:
 A candidate is only a hint. The claim succeeds if the row still has the due time that was read, and every
 claim and result changes that time. So any number of relays can hold the same candidate, and one gets it.
 
+A message that takes less than a slot may bring its successors along: the next messages of its key. They need
+no lease, since no other relay looks behind a pending message.
+
 A poll is one transaction. If that fails although the database works, the poll is repeated with a transaction
 for each row, so that a row that cannot be read or written affects only itself.
 """
@@ -21,7 +24,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -29,12 +32,14 @@ from typing import Final
 from ..databases import Database, transact
 from ..databases.errors import RowExists
 from . import leases
-from .fairness import Candidate, FairQueue
-from .scanner import Scanner
+from .fairness import SHARE_BYTES, SLOT, Candidate, FairQueue
+from .scanner import Receiver, Scanner
 from .table import AttemptResult, Message, Result, in_ascii
 
 LEASE_MARGIN_S: Final = 20.0
 """How much longer than an attempt a lease lasts: the time to write the result, even to a busy database."""
+SUCCESSORS_MIN: Final = 3
+"""With room for fewer behind each message, there are keys enough to keep the destination busy."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -42,16 +47,19 @@ logger = logging.getLogger("quorumlog.outbox")
 class Poller:
     """The state that one relay keeps between its polls. Only one call may run at a time."""
 
-    def __init__(self, timeout_s: float, poll_s: float, keep_s: float) -> None:
+    def __init__(
+        self, timeout_s: float, poll_s: float, keep_s: float, receiver: Receiver | None = None
+    ) -> None:
         self._lease_s = timeout_s + LEASE_MARGIN_S
         self._poll_s = poll_s
         self._keep_s = keep_s
         self._queue = FairQueue()
-        self._scanner = Scanner(self._queue, poll_s)
+        self._scanner = Scanner(self._queue, poll_s, receiver or Receiver())
         self._results: list[tuple[Message, AttemptResult]] = []
-        """Not recorded yet. Nothing is claimed until they are, so there is at most one for each slot."""
+        """Not recorded yet. Nothing is claimed until they are, so the slots limit their number."""
         self._taken: list[Candidate] = []
         """Candidates that hold a slot, and are not claimed yet."""
+        self._new_ids: Sequence[str] = ()
         self._has_lost_claims = False
         self._escapes_reasons = False
         """Whether the database has refused the characters of an error text."""
@@ -62,13 +70,17 @@ class Poller:
         """Return the time until the next poll, unless a delivery ends first."""
         return 0.0 if self._has_lost_claims else self._scanner.pause_s()
 
-    def finish(self, message: Message, result: AttemptResult) -> None:
-        """Free the slot of a message, and keep the result of its attempt for the next poll."""
+    def finish(self, message: Message, *results: AttemptResult) -> None:
+        """Free the slot of a message, and keep the results for it and its successors for the next poll."""
         self._queue.release(message.number)
-        self._results.append((message, result))
+        self._results += zip((message, *message.successors), results, strict=False)
 
-    async def poll(self, database: Database, *, claims: bool) -> list[Message]:
-        """Record the results, and return newly claimed messages. Raises if the database does not work."""
+    async def poll(self, database: Database, *, claims: bool, new_ids: Sequence[str] = ()) -> list[Message]:
+        """Record the results, and return newly claimed messages. Raises if the database does not work.
+
+        `new_ids` are those of messages that were stored since the last poll, if any are known.
+        """
+        self._new_ids = new_ids
         if claims:
             await self._remove_expired(database)
         try:
@@ -76,8 +88,11 @@ class Poller:
         except Exception:
             await _transact(database, leases.check_table)
             claimed = await self._poll_row_by_row(database, claims=claims)
-        numbers = {message.number for message in claimed}
-        lost = [each for each in self._taken if each.number not in numbers]
+        successors = {message.number: len(message.successors) for message in claimed}
+        lost = [each for each in self._taken if each.number not in successors]
+        for candidate in self._taken:
+            if count := successors.get(candidate.number):
+                self._queue.charge(candidate.number, count * candidate.cost)
         for candidate in lost:
             self._queue.release(candidate.number)
             self._scanner.ignore(candidate, self._lease_s)
@@ -89,7 +104,23 @@ class Poller:
         if not claims:
             return []
         await self._find(database)
-        return await leases.claim(database, self._taken, self._lease_s)
+        return await self._add_successors(database, await leases.claim(database, self._taken, self._lease_s))
+
+    async def _add_successors(self, database: Database, claimed: list[Message]) -> list[Message]:
+        """Divide half of the room that each destination has left among its keys."""
+        costs = {each.number: each.cost for each in self._taken}
+        groups: dict[tuple[str, int], list[Message]] = {}
+        for message in claimed:
+            if costs[message.number] < SLOT and message.message_key != message.id:
+                groups.setdefault((message.url, costs[message.number]), []).append(message)
+        extended: dict[int, Message] = {}
+        for (url, cost), firsts in groups.items():
+            shares = sum(each * len(group) for (other, each), group in groups.items() if other == url)
+            count = self._queue.room(firsts[0].number) // 2 // shares
+            if count >= SUCCESSORS_MIN:
+                found = await leases.with_successors(database, firsts, count, cost * SHARE_BYTES)
+                extended |= {message.number: message for message in found}
+        return [extended.get(message.number, message) for message in claimed]
 
     async def _poll_row_by_row(self, database: Database, *, claims: bool) -> list[Message]:
         for message, result in self._results:
@@ -101,12 +132,13 @@ class Poller:
 
     async def _find(self, database: Database) -> None:
         """Fill the queue, and take the candidates for which there are slots."""
-        unfinished_keys = [
-            message.number
+        unfinished_keys = {
+            message.message_key: message.number
             for message, result in self._results
             if message.message_key != message.id or result.verdict != "SUCCESS"
-        ]
-        await self._scanner.find_oldest(database, unfinished_keys)
+        }
+        await self._scanner.find_oldest(database, "number", list(unfinished_keys.values()))
+        await self._scanner.find_oldest(database, "id", self._new_ids)
         await self._scanner.scan(database)
         self._taken += self._queue.take()
 

@@ -9,11 +9,11 @@ from .._protocol.redaction import redact, redact_url
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, transact, use
 from ..outcomes import PAGE_MAX
-from .names import check_consumer, with_consumer, without_consumer
+from .names import CONSUMER_SCHEME, check_consumer, with_consumer, without_consumer
 from .reversals import UNKNOWN
-from .table import ASKING, REVERSING, metadata_in
+from .table import ASKING, REVERSING, after_in_key, metadata_in
 
-_PROCESSING_URLS: Final = ("http://", "https://", "topic://")
+_PROCESSING_URLS: Final = ("http://", "https://", "topic://", CONSUMER_SCHEME)
 """Destinations that respond when the work is done. The others respond when they have stored the message."""
 
 
@@ -25,7 +25,7 @@ class MessageInfo(NamedTuple):
         id: Its id, for `retry` and `drop`. That is `ID@CONSUMER` for a message that a `Consumer` received.
         key: Its ordering key, or "".
         consumer: The name of the `Consumer` that received it, or "" for a message that this service added.
-        url: Its destination, with the values of its query masked.
+        url: Its destination, with the values of its query masked. `consumer://NAME` for a received message.
         state: "waiting"; "delivered" to a broker or to the cluster, which does not mean that it was
             processed; "processed"; "asking" whether it was processed; "reversing"; "reversed"; or "dropped".
         attempts: The attempts to deliver it whose result was recorded.
@@ -146,13 +146,7 @@ async def _with_key(database: Database, key: str, after: int, limit: int) -> lis
     The index begins with `is_open`, so this takes two queries. Pending rows are read first, so that a message
     that finishes in between is not missed.
     """
-    # PostgreSQL and MySQL may otherwise scan the primary key, which is in the right order too.
-    hint = "IGNORE INDEX (PRIMARY)" if database.is_mysql else ""
-    values: list[str | int] = [key, after]
-    condition = "message_key = ? AND number > ? ORDER BY number"
-    if database.is_postgres:
-        condition = "(message_key, number) > (?, ?) AND message_key <= ? ORDER BY message_key, number"
-        values.append(key)
+    hint, condition, values = after_in_key(database, key, after)
     rows: dict[int, _Row] = {}
     for is_open in (1, 0):
         found = await _select(

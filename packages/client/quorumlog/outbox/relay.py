@@ -4,25 +4,37 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
-from collections.abc import Callable, Collection, Coroutine, Mapping
-from contextlib import ExitStack
+import signal
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final, Self
 
 from .._protocol.redaction import redact
 from .._protocol.signing import Secrets
-from ..databases import Database, Source, check_source, use
-from ..io import DaemonThread, LoopIo
+from ..databases import Source, check_source
+from ..io import DaemonThread
 from ..loops import start_loop
 from ..tls import ClientTls, File, TlsFiles
+from .connections import use_database
 from .credentials import Credentials, Headers
 from .delivery import Brokers, Delivery
+from .leases import next_state
 from .poller import Poller
-from .table import KEEP_S, AttemptResult, Message, Result
+from .scanner import Receiver
+from .table import ASKING, KEEP_S, REVERSING, WAITING, AttemptResult, Message
+from .throttled_log import ThrottledLog
 
 STOP_MARGIN_S: Final = 5.0
 """How much longer than an attempt a stopping relay waits, so that it can record the last results."""
+_AFTER_FAILURE: Final = {
+    WAITING: "will be retried, and blocks its key meanwhile",
+    ASKING: "has failed too often, and will be reversed unless it was processed",
+    REVERSING: "is not reversed yet, and blocks its key meanwhile",
+    "dropped": "is dropped, as it has no value and cannot be reversed. To skip such records, pass"
+    " tombstones=False",
+}
+"""What the log says about a message, by its next state."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -32,7 +44,8 @@ class Relay:
 
     Use `async with Relay(connect):` on an event loop, or `with Relay(connect):` elsewhere, which starts a
     thread. Leaving the block waits for the deliveries in flight, for at most a few seconds more than
-    `timeout_s`. Any number of relays may share a table, inside the service or in processes of their own.
+    `timeout_s`. A program that has nothing else to do calls `serve`. Any number of relays may share a table,
+    inside the service or in processes of their own.
 
     A failed delivery is retried with exponential backoff, from one or two seconds up to five minutes.
     """
@@ -75,7 +88,7 @@ class Relay:
             signing_secret: One or more secrets that sign all HTTP calls. Defaults to the environment variable
                 QUORUMLOG_SIGNING_SECRET, if it is set.
             timeout_s: The timeout of one attempt in seconds. Defaults to 10.
-            poll_s: Seconds between polls for new messages. Defaults to 1.
+            poll_s: Seconds between polls while there are no new messages. Defaults to 1.
             keep_s: Seconds for which finished messages stay in the table. Defaults to a week.
 
         Raises:
@@ -94,6 +107,8 @@ class Relay:
         self._timeout_s = timeout_s
         self._poll_s = poll_s
         self._keep_s = keep_s
+        self._receiver = Receiver()
+        self._log = ThrottledLog()
         self._last_error = ""
         """The last database error, so that it is logged only once."""
 
@@ -118,6 +133,18 @@ class Relay:
     def __exit__(self, *_: object) -> None:
         self._exit.close()
 
+    def serve(self) -> None:
+        """Run on a new event loop until SIGINT or SIGTERM, and then finish the deliveries in flight."""
+
+        async def serve() -> None:
+            stopped = asyncio.Event()
+            with suppress(RuntimeError):  # on Windows, where an interrupt ends the process at once
+                for number in (signal.SIGINT, signal.SIGTERM):
+                    asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+            await self.run(stopped)
+
+        asyncio.run(serve())
+
     async def run(self, stopped: asyncio.Event) -> None:
         """Deliver messages until the event `stopped` is set, and then finish the deliveries in flight.
 
@@ -141,18 +168,19 @@ class Relay:
             await delivery.close()
 
     async def _work(self, delivery: Delivery, thread: DaemonThread, stopping: asyncio.Task[Any]) -> None:
-        poller = Poller(self._timeout_s, self._poll_s, self._keep_s)
-        running: dict[asyncio.Task[AttemptResult], Message] = {}
+        poller = Poller(self._timeout_s, self._poll_s, self._keep_s, self._receiver)
+        running: dict[asyncio.Task[list[AttemptResult]], Message] = {}
         try:
             while True:
                 try:
-                    poll = partial(poller.poll, claims=not stopping.done())
-                    claimed = await self._use_database(poll, thread)
+                    poll = partial(poller.poll, claims=not stopping.done(), new_ids=self._take_new_ids())
+                    claimed = await use_database(self._connect, poll, thread)
                     pause_s, self._last_error = poller.pause_s(), ""
                 except Exception as error:  # the results are written later, or their leases expire
                     claimed, pause_s = [], self._poll_s
                     self._log_error(error)
-                running |= {asyncio.create_task(delivery.deliver(each)): each for each in claimed}
+                for message in map(self._with_settings, claimed):
+                    running[asyncio.create_task(self._deliver(delivery, message))] = message
                 if not stopping.done():
                     await self._pause(pause_s, stopping, running)
                 elif running:
@@ -160,10 +188,25 @@ class Relay:
                 else:
                     return
                 for task in [task for task in running if task.done()]:
-                    poller.finish(running.pop(task), task.result())
+                    message, results = running.pop(task), task.result()
+                    poller.finish(message, *results)
+                    self._log_failure((message, *message.successors)[len(results) - 1], results[-1])
         finally:
             for task in running:
                 task.cancel()
+
+    # A consumer overrides these four.
+
+    def _take_new_ids(self) -> Sequence[str]:
+        """Return the ids of messages that this process has stored since the last poll."""
+        return ()
+
+    def _with_settings(self, message: Message) -> Message:
+        """Return a claimed message with the URLs to which it goes now."""
+        return message
+
+    async def _deliver(self, delivery: Delivery, message: Message) -> list[AttemptResult]:
+        return await delivery.deliver(message)
 
     async def _pause(
         self, pause_s: float, stopping: asyncio.Task[Any], running: Collection[asyncio.Task[Any]]
@@ -171,20 +214,15 @@ class Relay:
         """Wait until it is time for the next poll."""
         await asyncio.wait([stopping, *running], timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
 
-    async def _use_database(
-        self, body: Callable[[Database], Coroutine[Any, Any, Result]], thread: DaemonThread
-    ) -> Result:
-        """Run `body` on a connection: in the thread, or on this loop if the database is asynchronous."""
-
-        def call() -> Any:
-            try:
-                return use(self._connect, body)
-            finally:
-                if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
-                    sys.modules["django.db"].close_old_connections()  # this thread's, as after each request
-
-        result: Result = await LoopIo().call(call, thread)
-        return result
+    def _log_failure(self, message: Message, result: AttemptResult) -> None:
+        """Warn of a failed attempt. An answer that leads to a reversal is no failure."""
+        state = next_state(message, result)
+        if result.verdict == "SUCCESS" or (
+            result.verdict == "FAILURE" and message.state != state == REVERSING
+        ):
+            return
+        subject = tuple(message.url.split("/")[:3]), message.state, state, result.verdict
+        self._log.warn(subject, f"message %s {_AFTER_FAILURE[state]}: %s", message.id, result.reason)
 
     def _log_error(self, error: Exception) -> None:
         problem = f"{type(error).__name__}: {redact(str(error).partition(chr(10))[0])}"

@@ -4,26 +4,36 @@ The table has no index on the URL, so no query can skip the backlog of a destina
 pages of rows into its `FairQueue`, which keeps a share for each destination. It finds a message in three
 ways:
 
-    successor  When a message has finished, the next one of its key is looked up.
+    successor  When a message has finished, or a consumer has stored one, the oldest of its key is looked up.
     sweep      A cursor cycles through all pending rows in key order, so it skips the backlog of a key in one
                step. It misses nothing, whatever the order of commits. Usually one page holds all rows.
     newest     If it does not, the rows that became due last are read too, once per poll interval.
 
 The sweep runs without pauses only at the start, after a burst, and while a destination has run out of
 candidates. Otherwise it takes a small share of the time, however many rows wait for a dead destination.
+
+A message that a consumer has received is left to the processes that run that consumer.
 """
 
 from __future__ import annotations
 
 import time
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from math import inf
 from typing import Final, NamedTuple
 
 from ..databases import Database
-from .fairness import Candidate, FairQueue, Route
-from .table import markers, now_ms
+from .fairness import SHARE_BYTES, SLOT, Candidate, FairQueue, Route
+from .inbox import UNREADABLE_URL
+from .names import CONSUMER_SCHEME, consumer_of
+from .table import listed, markers, now_ms, payload_bytes
+from .throttled_log import ThrottledLog
 
+PAUSE_S_MIN: Final = 0.04
+"""The pause after a new message. It grows with the time since then, up to the poll interval."""
+UNATTENDED_MS: Final = 300_000
+"""When the messages of another consumer have been due for this long, the relay warns."""
 PAGE_ROWS: Final = 1_000
 PAUSE_FACTOR: Final = 20
 """After each page, the sweep pauses this many times as long as the page took, up to the poll interval."""
@@ -40,16 +50,34 @@ class _Row(NamedTuple):
     number: int
     due_unix_ms: int
     url: str
+    id: str
     key: str
-    has_key: bool
     is_retry: bool
+    size: int
+    """That of the payload, unless it goes over HTTP."""
+
+    @property
+    def has_key(self) -> bool:
+        return self.key != self.id
+
+
+class Receiver(NamedTuple):
+    """The consumer that runs in a relay."""
+
+    name: str = ""
+    cost: Callable[[], int] = lambda: SLOT
+    """Returns the share of a slot that one of its messages takes at least."""
 
 
 class Scanner:
     """Fills a queue from the table."""
 
-    def __init__(self, queue: FairQueue, poll_s: float) -> None:
+    def __init__(self, queue: FairQueue, poll_s: float, receiver: Receiver) -> None:
         self._queue = queue
+        self._receiver = receiver
+        self._log = ThrottledLog()
+        self._found_at = -inf
+        """When a message was last due for its first attempt."""
         self._poll_s = poll_s
         self._cursor: int | None = None
         """The last row that the sweep has read; None between two rounds."""
@@ -66,7 +94,10 @@ class Scanner:
         """Return the time until the next scan should run."""
         if self._urgent or self._queue.starved:
             return 0.0
-        return self._poll_s if self._cursor is None else max(0.0, self._sweep_at - time.monotonic())
+        now = time.monotonic()
+        if self._cursor is not None:
+            return max(0.0, self._sweep_at - now)
+        return min(max((now - self._found_at) / 4, PAUSE_S_MIN), self._poll_s)
 
     def ignore(self, candidate: Candidate, seconds: float) -> None:
         """Do not queue a row that could not be claimed for this long, unless its due time changes."""
@@ -88,9 +119,9 @@ class Scanner:
             await self._read_newest(database)
             self._newest_at = began + self._poll_s
 
-    async def find_oldest(self, database: Database, numbers: Sequence[int]) -> None:
-        """Queue the oldest pending message of the key of each of these rows."""
-        if not numbers:
+    async def find_oldest(self, database: Database, column: str, values: Sequence[int | str]) -> None:
+        """Queue the oldest pending message of the key of each row with one of these numbers, or ids."""
+        if not values:
             return
         # With `=`, PostgreSQL may walk the primary key instead, and with `>=` MySQL scans. `>=` finds the
         # oldest message of the next key if this one has none, which does no harm.
@@ -99,8 +130,8 @@ class Scanner:
         )
         found = await database.select(
             f"SELECT (SELECT number FROM quorumlog_outbox WHERE is_open = 1 AND {same_key} {_IN_KEY_ORDER}"  # noqa: S608
-            f" LIMIT 1) FROM quorumlog_outbox given WHERE given.number IN ({markers(numbers)})",
-            *numbers,
+            f" LIMIT 1) FROM quorumlog_outbox given WHERE given.{column} IN ({markers(values)})",
+            *values,
         )
         self._offer(await self._read_unless_queued(database, [number for (number,) in found if number]))
 
@@ -134,32 +165,53 @@ class Scanner:
         )
         rows = await self._read_unless_queued(database, [row[0] for row in newest if row not in self._newest])
         self._offer(row for row in rows if not row.has_key)
-        await self.find_oldest(database, [row.number for row in _first_of_each_key(rows) if row.has_key])
+        with_keys = [row.number for row in _first_of_each_key(rows) if row.has_key]
+        await self.find_oldest(database, "number", with_keys)
         if len(rows) > PAGE_ROWS // 2 and None not in self._urgent:  # a burst: there may be more
             self._hurry(None)
         self._newest = set(newest)
 
     async def _read_unless_queued(self, database: Database, numbers: Iterable[int]) -> list[_Row]:
         wanted = [number for number in numbers if number not in self._queue]
-        return await _read(database, f"number IN ({markers(wanted)})", *wanted) if wanted else []
+        return await _read(database, f"number IN ({listed(wanted)})") if wanted else []
 
     def _offer(self, rows: Iterable[_Row]) -> None:
-        now = now_ms()
+        now_unix_ms, now = now_ms(), time.monotonic()
         for row in sorted(rows):
-            if row.due_unix_ms <= now and self._ignored_until.get(row[:2], 0.0) < time.monotonic():
-                url = bytes.fromhex(row.url).decode(errors="replace")
-                self._queue.put(Candidate(row.number, row.due_unix_ms, url, row.is_retry))
+            if row.due_unix_ms > now_unix_ms or self._ignored_until.get(row[:2], 0.0) >= now:
+                continue
+            url, consumer = _from_hex(row.url), consumer_of(_from_hex(row.id))
+            if consumer in ("", self._receiver.name) or url == UNREADABLE_URL:
+                self._queue.put(
+                    Candidate(row.number, row.due_unix_ms, url, row.is_retry, self._cost(row, url))
+                )
+                self._found_at = self._found_at if row.is_retry else now
+            elif now_unix_ms - row.due_unix_ms > UNATTENDED_MS:
+                text = "messages of the consumer %s wait. Only a process that runs it can deliver them"
+                self._log.warn(consumer, text, consumer)
+
+    def _cost(self, row: _Row, url: str) -> int:
+        """Return the share of a slot that a message takes. A retry goes alone, and may be a call."""
+        if row.is_retry or not url.startswith(("kafka://", CONSUMER_SCHEME)):
+            return SLOT
+        least = self._receiver.cost() if url.startswith(CONSUMER_SCHEME) else 1
+        return min(max(row.size // SHARE_BYTES + 1, least), SLOT)
 
 
 async def _read(database: Database, condition: str, *values: int) -> list[_Row]:
     in_hex = "encode(convert_to({}, getdatabaseencoding()), 'hex')" if database.is_postgres else "HEX({})"
+    texts = ", ".join(f"{in_hex.format(name)} AS hex_{name}" for name in ("url", "id", "message_key"))
     rows = await database.select(
-        f"SELECT number, due_unix_ms + 0 AS due, {in_hex.format('url')} AS hex_url,"  # noqa: S608 - no values
-        f" {in_hex.format('message_key')} AS hex_key, message_key <> id AS has_key, reason <> '' AS is_retry"
+        f"SELECT number, due_unix_ms + 0 AS due, {texts}, reason <> '' AS is_retry,"  # noqa: S608 - no values
+        f" CASE WHEN SUBSTR(url, 1, 4) = 'http' THEN 0 ELSE {payload_bytes(database)} END AS size"
         f" FROM quorumlog_outbox WHERE {condition}",
         *values,
     )
     return list(map(_Row._make, rows))
+
+
+def _from_hex(text: str) -> str:
+    return bytes.fromhex(text).decode(errors="replace")
 
 
 def _first_of_each_key(rows: Iterable[_Row]) -> Iterable[_Row]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar, overload
 from urllib.parse import parse_qsl, urlencode
 
@@ -39,7 +41,7 @@ never write that column, and ignore the fields that they do not know."""
 
 
 class Message(NamedTuple):
-    """A message that a relay has claimed. The fields are columns of the table."""
+    """A message that a relay has claimed. The fields are columns of the table, except for `successors`."""
 
     number: int
     """Orders the messages. Databases assign it before the commit, so a lower one may become visible later."""
@@ -57,19 +59,34 @@ class Message(NamedTuple):
     may_have_arrived: int
     """Whether an attempt before this one may have reached the consumer."""
     lease: str
+    successors: tuple[Message, ...] = ()
+    """The next messages of its key, if its transport can deliver them in one go. Its lease covers them."""
+
+    @property
+    def is_reversible(self) -> bool:
+        """Whether it may be given up. That is fixed when it is stored, since it selects the barrier's row."""
+        return bool(self.reverse_url) or "reversible" in self.metadata
+
+    @property
+    def branch(self) -> tuple[str, str]:
+        """The branch id and the operation of its delivery. Only for "msg" is a refusal final."""
+        return ("00", "msg") if self.is_reversible else ("01", "action")
 
     @property
     def check_back_url(self) -> str:
         return self.check_back.partition("#")[0]
 
     @property
-    def metadata(self) -> dict[str, str]:
+    def metadata(self) -> Mapping[str, str]:
         return metadata_in(self.check_back)
 
     @property
     def trace(self) -> TraceContext | None:
         """The trace context in which it was added."""
         return read_trace(self.metadata)
+
+
+MESSAGE_COLUMNS: Final = ", ".join(Message._fields[:-1])
 
 
 class AttemptResult(NamedTuple):
@@ -211,14 +228,35 @@ async def insert(database: Database, messages: Sequence[Mapping[str, str | int]]
 
 
 async def insert_rows(database: Database, table: str, rows: Sequence[Mapping[str, str | int]]) -> None:
-    """Insert rows that have the same columns, with one statement."""
-    if rows:
-        names = list(rows[0])
-        values = ", ".join([f"({markers(names)})"] * len(rows))
+    """Insert rows that have the same columns, in this order and with one statement."""
+    if not rows:
+        return
+    names = list(rows[0])
+    into = f"INSERT INTO {table} ({', '.join(names)})"
+    if database.is_postgres and len(rows) > 1:  # psycopg would parse thousands of markers in Python
         await database.execute(
-            f"INSERT INTO {table} ({', '.join(names)}) VALUES {values}",  # noqa: S608 - names and markers
-            *(row[name] for row in rows for name in names),
+            f"{into} SELECT {', '.join(names)} FROM json_populate_recordset(CAST(NULL AS {table}),"  # noqa: S608
+            " CAST(CAST(? AS text) AS json)) WITH ORDINALITY ORDER BY ordinality",
+            json.dumps(rows),
         )
+    else:
+        values = ", ".join([f"({markers(names)})"] * len(rows))
+        await database.execute(f"{into} VALUES {values}", *(row[name] for row in rows for name in names))
+
+
+def after_in_key(database: Database, key: str, number: int) -> tuple[str, str, list[str | int]]:
+    """Return how to select the rows of a key after a number, in order: a hint, a condition and its values."""
+    # PostgreSQL and MySQL may otherwise scan the primary key, which is in the right order too.
+    if database.is_postgres:
+        condition = "(message_key, number) > (?, ?) AND message_key <= ? ORDER BY message_key, number"
+        return "", condition, [key, number, key]
+    hint = "IGNORE INDEX (PRIMARY)" if database.is_mysql else ""
+    return hint, "message_key = ? AND number > ? ORDER BY number", [key, number]
+
+
+def payload_bytes(database: Database) -> str:
+    """Return the SQL expression for the size of a row's payload."""
+    return "LENGTH(CAST(payload AS BLOB))" if database.is_sqlite else "OCTET_LENGTH(payload)"
 
 
 def check_options(url: str, reverse: str, check_back: str, failures_max: int) -> None:
@@ -242,17 +280,22 @@ def check_options(url: str, reverse: str, check_back: str, failures_max: int) ->
         raise ValueError("failures_max must be at least 1")
 
 
-def metadata_in(check_back: str) -> dict[str, str]:
+def metadata_in(check_back: str) -> Mapping[str, str]:
     """Return the metadata in a value of the column `check_back`."""
     _, found, fields = check_back.rpartition(_METADATA)
-    return dict(parse_qsl(fields)) if found else {}
+    return _parse_metadata(fields) if found else {}
+
+
+@lru_cache(maxsize=64)  # most messages have the same
+def _parse_metadata(fields: str) -> Mapping[str, str]:
+    return dict(parse_qsl(fields))
 
 
 def with_metadata(check_back: str, fields: Mapping[str, str]) -> str:
     """Return a value of the column `check_back`, with these fields added to its metadata."""
     if not fields:
         return check_back
-    return check_back.partition(_METADATA)[0] + _METADATA + urlencode(metadata_in(check_back) | dict(fields))
+    return check_back.partition(_METADATA)[0] + _METADATA + urlencode({**metadata_in(check_back), **fields})
 
 
 def printable(reason: str) -> str:
@@ -281,3 +324,8 @@ def run_transaction(
 def markers(values: Any) -> str:
     """Return a `?` for each value, separated by commas."""
     return ", ".join("?" * len(values))
+
+
+def listed(numbers: Iterable[int]) -> str:
+    """Return numbers as SQL, separated by commas. Drivers take longer for as many markers."""
+    return ", ".join(str(int(number)) for number in numbers)

@@ -1,0 +1,31 @@
+"""Warnings about problems that may affect thousands of messages."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Hashable
+from typing import Final
+
+from .table import printable
+
+INTERVAL_S: Final = 60.0
+_SUBJECTS_MAX: Final = 100
+"""Beyond this many in an interval, the log has enough to go by."""
+
+logger = logging.getLogger("quorumlog.outbox")
+
+
+class ThrottledLog:
+    """Logs at most one warning a minute about each subject."""
+
+    def __init__(self) -> None:
+        self._subjects: set[Hashable] = set()
+        self._until = 0.0
+
+    def warn(self, subject: Hashable, text: str, *values: str) -> None:
+        if (now := time.monotonic()) >= self._until:
+            self._subjects, self._until = set(), now + INTERVAL_S
+        if subject not in self._subjects and len(self._subjects) < _SUBJECTS_MAX:
+            self._subjects.add(subject)
+            logger.warning(text, *map(printable, values))
