@@ -56,7 +56,7 @@ SUITES: Final = {
     "members": Suite(
         tests="server/ process/",
         sources="quorumlog_server/ kvstore/ raft/ ngrpc/",
-        needs="fault-tools",
+        needs="fault-tools nginx",
     ),
     "faults": Suite(
         tests="""soak/ lab/ process/minority/ process/test_sick_members process/test_bad_disks
