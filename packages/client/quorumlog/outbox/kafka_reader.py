@@ -8,7 +8,6 @@ background, before a rebalance, and at the end.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
@@ -17,45 +16,29 @@ from ..io import DaemonThread
 from .destinations import KAFKA_ID_HEADER
 from .inbox import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Record
 from .kafka import client_settings, logger
+from .kafka_log import ConsumerLog
+from .throttled_log import ThrottledLog
 
 _POLL_S: Final = 0.05
 """The pause after an empty poll. A poll that waits would block the event loop, or all greenlets of gevent."""
-_FAILURE_LOG_S: Final = 10.0
-"""The shortest time between two log lines about failed connections."""
-_WARNING_S: Final = 60.0
-"""The shortest time between two warnings about records without an id."""
 
+_PREFETCH: Final = {
+    # By default, librdkafka holds 100,000 records or 64 MiB, and then stops fetching for a second.
+    "queued.min.messages": 10_000,
+    "queued.max.messages.kbytes": 2_048,  # it also limits a fetch, though not the size of a record
+    "fetch.queue.backoff.ms": 20,
+}
+_SHORT_SESSION: Final = {"session.timeout.ms": 10_000}
+"""How long a group waits for a process that has ended without leaving it. librdkafka's default is 45 s.
+Its own thread sends a heartbeat every 3 s, however busy Python is."""
+_SESSION_SETTINGS: Final = ("session.timeout.ms", "heartbeat.interval.ms", "group.instance.id")
+"""A service that has one of these relies on its own timeout, or on librdkafka's."""
 _FIXED: Final = {
     "enable.auto.offset.store": False,
     "enable.auto.commit": True,
     "auto.offset.reset": "earliest",  # a new group, or one whose offsets have expired, must skip nothing
     "enable.partition.eof": False,
 }
-
-
-class _Throttle:
-    """Limits how often something is logged."""
-
-    def __init__(self, interval_s: float) -> None:
-        self._interval_s = interval_s
-        self._quiet_until = 0.0
-
-    def allows(self) -> bool:
-        if time.monotonic() < self._quiet_until:
-            return False
-        self._quiet_until = time.monotonic() + self._interval_s
-        return True
-
-
-class _ThrottledLog:
-    """Passes librdkafka's log on. While no broker is reachable, that has 20 failed connections a second."""
-
-    def __init__(self) -> None:
-        self._failures = _Throttle(_FAILURE_LOG_S)
-
-    def log(self, level: int, text: str, facility: str, *values: object) -> None:
-        if facility != "FAIL" or self._failures.allows():
-            logger.log(level, text, facility, *values)
 
 
 class KafkaReader:
@@ -66,10 +49,14 @@ class KafkaReader:
     ) -> None:
         from confluent_kafka import Consumer, KafkaException
 
-        self._settings = client_settings(settings, {"group.id": group}, _FIXED)
+        self._settings = client_settings(settings, {"group.id": group, **_PREFETCH}, _FIXED)
+        is_classic = self._settings.get("group.protocol", "classic") == "classic"  # else the broker decides
+        has_session = any(name in self._settings for name in _SESSION_SETTINGS)
+        self._session = _SHORT_SESSION if is_classic and not has_session else {}
+        self._log = ConsumerLog({})
         self._topic = source.removeprefix("kafka://")
         self._id_header = id_header
-        self._missing_ids = _Throttle(_WARNING_S)
+        self._warnings = ThrottledLog()
         self._client: Any = None
         self._last: dict[int, Any] = {}
         """The last record of each partition in the current batch."""
@@ -83,7 +70,8 @@ class KafkaReader:
     async def subscribe(self) -> AsyncIterator[None]:
         from confluent_kafka import Consumer, KafkaException
 
-        self._client, self._error = Consumer(self._settings, logger=_ThrottledLog()), None
+        self._log = ConsumerLog(self._settings)
+        self._client, self._error = Consumer(self._settings | self._session | self._log.settings), None
         try:
             self._client.subscribe([self._topic])
             yield
@@ -95,8 +83,12 @@ class KafkaReader:
                 await closing
 
     async def read(self) -> list[Record]:
+        from confluent_kafka import KafkaError
+
         while not (records := self._poll()):
             if self._error is not None:  # going on could skip records that librdkafka cannot decode
+                if self._error.code() == KafkaError.INVALID_SESSION_TIMEOUT:
+                    self._session = {}  # the broker has a higher minimum
                 raise ConnectionError(self._error.str())
             await asyncio.sleep(_POLL_S)
         return records
@@ -116,7 +108,11 @@ class KafkaReader:
         records: list[Record] = []
         size, self._last = 0, {}
         while self._error is None and len(records) < BATCH_RECORDS_MAX and size < BATCH_BYTES_MAX:
-            if (found := self._client.poll(0)) is None:
+            found = self._client.poll(0)
+            if self._log.is_topic_recreated:
+                self._rewind()
+                break
+            if found is None:
                 break
             self._error = found.error()
             if self._error is None:
@@ -124,6 +120,27 @@ class KafkaReader:
                 size += len(records[-1].body)
                 self._last[found.partition()] = found
         return records
+
+    def _rewind(self) -> None:
+        """Go to the start of a topic that was recreated. librdkafka would keep the old topic's offsets."""
+        from confluent_kafka import KafkaException, TopicPartition
+
+        self._last = {}
+        starts = [TopicPartition(self._topic, each.partition, 0) for each in self._client.assignment()]
+        if not starts:
+            return
+        try:
+            for start in starts:
+                self._client.seek(start)
+        except KafkaException:  # a rebalance is under way, so the next poll tries again
+            return
+        self._client.commit(offsets=starts)
+        self._log.is_topic_recreated = False
+        logger.warning(
+            "the topic %s was deleted and created again, so the consumer reads it from its start. Records of"
+            " the old topic that it had not read are lost: have their producer send them again",
+            self._topic,
+        )
 
     def _record(self, found: Any) -> Record:
         """Convert a record. Its default id is its position, and its timestamp, for a recreated topic."""
@@ -135,8 +152,9 @@ class KafkaReader:
             message_id = (
                 f"{found.topic()}:{found.partition()}:{found.offset()}:{found.timestamp()[1]}".encode()
             )
-            if self._id_header and not problem and self._missing_ids.allows():
-                logger.warning(
+            if self._id_header and not problem:
+                self._warnings.warn(
+                    "id",
                     "the record %s has no header %r, so its position is its id, and a copy that its producer"
                     " sends again would be processed twice. Set id_header to the header that has the id",
                     *(message_id.decode(), self._id_header),

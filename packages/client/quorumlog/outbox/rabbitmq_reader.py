@@ -9,6 +9,7 @@ quorum queues ignore that flag, and queues with a single active consumer refuse 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
@@ -22,6 +23,10 @@ STANDBY_S: Final = 5.0
 """How often a process that stands by tries to take the lock. The broker logs each failure."""
 _CHECK_S: Final = 1.0
 """How often an idle reader checks that it still has its subscription."""
+_STREAM_HEADER: Final = "x-stream-offset"
+"""RabbitMQ adds it to what it delivers from a stream. AMQP has no request for the type of a queue."""
+
+logger = logging.getLogger("quorumlog.outbox")
 
 
 class RabbitMqReader:
@@ -40,6 +45,7 @@ class RabbitMqReader:
         self._arrived: asyncio.Queue[Any] = asyncio.Queue()
         """Messages, at most as many as the prefetch count."""
         self._last_tag = 0
+        self._has_warned_of_stream = False
 
     @asynccontextmanager
     async def subscribe(self) -> AsyncIterator[None]:
@@ -72,7 +78,15 @@ class RabbitMqReader:
             batch.append(self._arrived.get_nowait())
             size += len(batch[-1].body)
         self._last_tag = batch[-1].delivery.delivery_tag
-        return list(map(self._record, batch))
+        records = list(map(self._record, batch))
+        if _STREAM_HEADER in records[0].headers and not self._has_warned_of_stream:
+            self._has_warned_of_stream = True
+            logger.warning(
+                "the queue %s delivers messages of a stream. From a stream, a consumer gets only what arrives"
+                " while it is connected, and misses the rest. Use a quorum queue or a classic one",
+                self._queue,
+            )
+        return records
 
     async def acknowledge(self) -> None:
         async with asyncio.timeout(self._timeout_s):
@@ -106,11 +120,10 @@ class RabbitMqReader:
         )
         headers.pop(RABBITMQ_KEY_HEADER, None)
         problem = ""
-        if not message_id:
-            place = f"header {self._id_header!r}" if self._id_header else "message_id"
+        if self._id_header and not message_id:
             problem = (
-                f"it has no readable {place}, so its duplicates cannot be recognized."
-                " Make its producer set one, or set id_header to the header that has the id"
+                f"it has no readable header {self._id_header!r}, so its duplicates cannot be recognized."
+                " Let its producer set one, or correct id_header"
             )
         return Record(message_id, key, message.body, headers, problem)
 

@@ -1,0 +1,171 @@
+"""What the readers of a `Consumer` get from a real Kafka and a real RabbitMQ, and what they warn of."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from quorumlog.outbox import kafka_reader
+from quorumlog.outbox.inbox import Record
+from quorumlog.outbox.kafka_reader import KafkaReader
+from quorumlog.outbox.rabbitmq_reader import RabbitMqReader
+from tests.library.outbox.brokers import Broker, aio_pika, broker
+from tests.library.outbox.kafka_broker import kafka
+from tests.support.servers.kafka import Kafka
+
+__all__ = ["broker"]
+
+pytestmark = pytest.mark.slow
+
+
+class Topic:
+    """A topic with one partition, and a group of the same name."""
+
+    def __init__(self, server: Kafka, name: str) -> None:
+        self.server, self.name = server, name
+        server.create_topic(name, partitions=1)
+
+    def producer(self, settings: dict[str, Any] | None = None) -> Any:
+        return kafka.Producer({"bootstrap.servers": self.server.address, "log_level": 0, **(settings or {})})
+
+    def write(self, numbers: Iterable[int], producer: Any = None, **fields: Any) -> None:
+        producer = self.producer() if producer is None else producer
+        for number in numbers:
+            producer.produce(self.name, b"%d" % number, **fields)
+        assert not producer.flush(60)
+
+    def reader(self, settings: dict[str, Any] | None = None, id_header: str = "") -> KafkaReader:
+        settings = {"bootstrap.servers": self.server.address, "log_level": 0, **(settings or {})}
+        return KafkaReader(settings, f"kafka://{self.name}", self.name, id_header)
+
+
+@pytest.fixture
+def topic(servers: Any) -> Topic:
+    return Topic(servers(Kafka), f"orders-{uuid4()}")
+
+
+async def take(reader: Any, count: int) -> list[Record]:
+    records: list[Record] = []
+    async with asyncio.timeout(60):
+        while len(records) < count:
+            records += await reader.read()
+            await reader.acknowledge()
+    return records
+
+
+async def numbers_up_to(last: int, reader: Any) -> list[int]:
+    numbers: list[int] = []
+    while last not in numbers:
+        numbers += [int(record.body) for record in await take(reader, 1)]
+    return numbers
+
+
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+async def test_a_recreated_topic_is_read_from_its_start(
+    topic: Topic, protocol: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    reader = topic.reader({"group.protocol": protocol})
+    topic.write(range(3))
+    async with reader.subscribe():
+        assert await numbers_up_to(2, reader) == [0, 1, 2]
+        assert not caplog.text
+        topic.server.delete_topic(topic.name)
+        topic.server.create_topic(topic.name, partitions=1)
+        topic.write(range(10, 16))
+        assert await numbers_up_to(15, reader) == list(range(10, 16))
+    assert "was deleted and created again" in caplog.text
+    topic.write([16])
+    async with reader.subscribe():
+        assert await numbers_up_to(16, reader) == [16]
+
+
+async def test_records_that_retention_has_deleted(topic: Topic, caplog: pytest.LogCaptureFixture) -> None:
+    reader = topic.reader()
+    topic.write(range(3))
+    async with reader.subscribe():
+        await numbers_up_to(2, reader)
+    topic.write(range(3, 9))
+    [deleted] = topic.server.admin.delete_records([kafka.TopicPartition(topic.name, 0, 6)]).values()
+    deleted.result()
+    assert not caplog.text
+    async with reader.subscribe():
+        assert await numbers_up_to(8, reader) == [6, 7, 8]
+    assert "retention.ms" in caplog.text and f"{topic.name} [0]" in caplog.text
+
+
+async def test_only_committed_transactions_arrive(topic: Topic) -> None:
+    producer, reader = topic.producer({"transactional.id": topic.name}), topic.reader()
+    producer.init_transactions(60)
+    for number, end in enumerate([producer.abort_transaction, producer.commit_transaction]):
+        producer.begin_transaction()
+        topic.write([number], producer)
+        end(60)
+    producer.begin_transaction()
+    topic.write([2], producer)
+    topic.write([3])
+    async with reader.subscribe():
+        assert await numbers_up_to(1, reader) == [1]
+        producer.abort_transaction(60)
+        assert await numbers_up_to(3, reader) == [3]
+
+
+async def test_each_compression(topic: Topic) -> None:
+    reader = topic.reader()
+    for number, codec in enumerate(["gzip", "snappy", "lz4", "zstd"]):
+        topic.write([number], topic.producer({"compression.type": codec}), key=b"compressible" * 100)
+    async with reader.subscribe():
+        assert await numbers_up_to(3, reader) == [0, 1, 2, 3]
+
+
+async def test_kafkas_headers(topic: Topic, caplog: pytest.LogCaptureFixture) -> None:
+    reader = topic.reader(id_header="id")
+    topic.write([1], headers={"id": "a", "message-id": "b", "binary": b"\xff", "empty": b"", "null": None})
+    topic.write([2, 3])
+    async with reader.subscribe():
+        first, second, _ = await take(reader, 3)
+    assert first.id == b"a" and second.id.startswith(f"{topic.name}:0:1:".encode())
+    assert first.headers == {"message-id": "b", "binary": "\udcff", "empty": "", "null": ""}
+    assert caplog.text.count("has no header 'id'") == 1
+
+
+async def test_a_broker_that_refuses_the_short_session(topic: Topic, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kafka_reader, "_SHORT_SESSION", {"session.timeout.ms": 1_000})
+    reader = topic.reader()
+    topic.write([1])
+    with pytest.raises(ConnectionError, match="session timeout"):
+        async with reader.subscribe():
+            await take(reader, 1)
+    async with reader.subscribe():
+        assert await numbers_up_to(1, reader) == [1]
+
+
+async def publish(broker: Broker, *messages: Any) -> None:
+    async with await aio_pika.connect(broker.settings["rabbitmq"]) as connection:
+        channel = await connection.channel()
+        for message in messages:
+            await channel.default_exchange.publish(message, broker.url.removeprefix("rabbitmq://"))
+
+
+@pytest.mark.parametrize("broker", ["classic"], indirect=True)
+async def test_rabbitmqs_headers(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
+    reader = RabbitMqReader(broker.settings["rabbitmq"], broker.url, 60, "id")
+    named = aio_pika.Message(b"1", headers={"id": 7, "message-key": "ann", "type": "sold"})
+    await publish(broker, named, aio_pika.Message(b"2", message_id="b"))
+    async with reader.subscribe():
+        first, second = await take(reader, 2)
+    assert first == Record(b"7", b"ann", b"1", {"type": "sold"})
+    assert "no readable header 'id'" in second.problem and "stream" not in caplog.text
+
+
+@pytest.mark.parametrize("broker", ["stream"], indirect=True)
+async def test_a_rabbitmq_stream(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
+    reader = RabbitMqReader(broker.settings["rabbitmq"], broker.url, 60)
+    async with reader.subscribe():
+        for _ in range(2):
+            await publish(broker, aio_pika.Message(b"1"))
+            await take(reader, 1)
+    assert caplog.text.count("Use a quorum queue") == 1
