@@ -20,6 +20,13 @@ OPERATORS = Recipient(0, "https://chat.example/")
 ENGINEERS = Recipient(3_600_000, "/bin/page")
 
 
+@pytest.fixture(autouse=True)
+def early_attention(monkeypatch):
+    """Calls then need attention within 100 s. Each virtual second costs a few heartbeats."""
+    monkeypatch.setattr("coordinator.transaction.DEFAULT_BACKOFF_S", 1)
+    monkeypatch.setattr("coordinator.attention.FAILING_MS", 60_000)
+
+
 def alerts_of(world, sent, answers=(), engineers=ENGINEERS):
     node = world.nodes[0]
     answers = list(answers)
@@ -46,11 +53,12 @@ async def test_operators_are_notified_once_for_each_cause_and_engineers_later() 
             await world.client.submit(saga_at(f"pay-{number}", "pay.example"))
         await world.client.submit(saga_at("stock", "stock.example"))
         sent = []
-        engineers = Recipient(900_000, "/bin/page")
+        engineers = Recipient(600_000, "/bin/page")
         alerts = alerts_of(world, sent, engineers=engineers)
-        await scan_for(alerts, 200)
+        await asyncio.sleep(10)
+        await alerts.scan()
         assert sent == [], "nobody need act yet"
-        await scan_for(alerts, 900)
+        await scan_for(alerts, 300)
         causes = {notice.cause: notice for _, notice in sent}
         assert [recipient for recipient, _ in sent] == [OPERATORS] * 2
         assert sorted(causes) == ["http://pay.example:80/do", "http://stock.example:80/do"]
@@ -64,7 +72,7 @@ async def test_a_notice_that_did_not_arrive_is_retried_with_its_id_also_by_anoth
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga_at("pay", "pay.example"))
-        await asyncio.sleep(1000)
+        await asyncio.sleep(100)
         sent = []
         await alerts_of(world, sent, [Undelivered()]).scan()
         await alerts_of(world, sent).scan()
@@ -78,7 +86,7 @@ async def test_a_cause_that_comes_back_is_notified_again() -> None:
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga_at("pay", "pay.example"))
-        await asyncio.sleep(1000)
+        await asyncio.sleep(100)
         sent = []
         alerts = alerts_of(world, sent)
         await alerts.scan()
@@ -86,7 +94,7 @@ async def test_a_cause_that_comes_back_is_notified_again() -> None:
         await asyncio.sleep(RESOLVED_AFTER_MS / 1000)
         await alerts.scan()
         await world.client.submit(saga_at("again", "pay.example"))
-        await asyncio.sleep(1000)
+        await asyncio.sleep(100)
         await alerts.scan()
         assert [notice.examples for _, notice in sent] == [("pay",), ("again",)]
 
@@ -96,7 +104,7 @@ async def test_a_call_in_flight_is_not_a_cause_of_its_own() -> None:
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga_at("pay", "pay.example"))
-        await asyncio.sleep(1000)
+        await asyncio.sleep(100)
         sent = []
         alerts = alerts_of(world, sent)
         await alerts.scan()
@@ -113,7 +121,7 @@ async def test_a_notice_sent_before_a_crash_is_sent_again_with_the_same_id() -> 
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga_at("pay", "pay.example"))
-        await asyncio.sleep(1000)
+        await asyncio.sleep(100)
         sent = []
         node = world.nodes[0]
 
@@ -138,7 +146,7 @@ async def test_many_transactions_do_not_hide_an_older_cause(monkeypatch) -> None
         await asyncio.sleep(1)
         for number in range(5):
             await world.client.submit(saga_at(f"pay-{number}", "pay.example"))
-        await asyncio.sleep(1000)
+        await asyncio.sleep(100)
         sent = []
         await alerts_of(world, sent).scan()
         assert {notice.cause for _, notice in sent} == {
@@ -158,7 +166,7 @@ async def test_a_cause_among_many_transactions_is_found_and_notified_once(monkey
             address = "stock.example" if number == 4 else "pay.example"
             await world.client.submit(saga_at(f"order-{number}", address))
             await asyncio.sleep(1)
-        await asyncio.sleep(1000)
+        await asyncio.sleep(100)
         sent = []
         alerts = alerts_of(world, sent)
         await scan_for(alerts, 1200)
@@ -227,7 +235,7 @@ async def attempts(hosts, answers, seconds):
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         for host in hosts:
             await world.client.submit(saga_at(host, f"{host}.example"))
-        await asyncio.sleep(400)
+        await asyncio.sleep(100)
         sent, times = [], []
         alerts = alerts_of(world, sent, answers, engineers=Recipient(10**9, "/bin/page"))
         for second in range(0, seconds, 15):

@@ -275,20 +275,20 @@ class StopsAtCommands(ledger.Ledger):
     [
         (DrawsLots, "results_follow_the_log"),
         (ForgetsQuietly, "state_follows_the_log"),
-        (IndexApart, "state_follows_the_log"),
+        pytest.param(IndexApart, "state_follows_the_log", marks=pytest.mark.slow),
         (FlushesNothing, "flushed_state_survives"),
         (SendsMost, "state_follows_the_log"),
         (SendsWhatComesLater, "chunks_are_always_the_same"),
         (SendsAllAgain, "chunks_are_always_the_same"),
         (SaysNewer, "snapshot_is_of_the_state"),
-        (RestoresInMemory, "flushed_state_survives"),
+        pytest.param(RestoresInMemory, "flushed_state_survives", marks=pytest.mark.slow),
         (Raises, "no_exception.Refused"),
         (LosesAResult, "one_result_a_command"),
         (StopsAtCommands, "applied_index_is_told"),
     ],
     ids=lambda value: value.__name__ if isinstance(value, type) else "",
 )
-def test_a_broken_machine_is_found(
+def test_a_planted_bug_in_a_machine_is_found(
     machine: type[raft.StateMachine], name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ledger, "ACCOUNTS_PER_CHUNK", 2)
