@@ -15,7 +15,7 @@ import hypothesis
 import pytest
 from hypothesis import strategies
 
-from tests.scheduling import SHARDS, part_of, shard_of
+from tests.scheduling import COMPUTING_SHARDS, part_of, shard_of
 from tests.support.ports import releasing_blocks
 
 if TYPE_CHECKING:
@@ -49,18 +49,22 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", choices=("basic", "rest"), help="run only the basic tests, or only the others")
-    parser.addoption("--shard", type=int, choices=range(SHARDS), help="run only this shard of the test files")
+    parser.addoption("--shard", type=int, help="run only this shard of the test files")
     parser.addoption("--totals", type=Path, help="append the counts of passed, failed and skipped tests here")
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("shard") in COMPUTING_SHARDS:
+        os.nice(10)
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if not collection_path.match("test_*.py"):
-        return None
-    for option, classify in (("part", part_of), ("shard", shard_of)):
-        wanted = config.getoption(option)
-        if wanted is not None and classify(collection_path.relative_to(config.rootpath).as_posix()) != wanted:
-            return True
-    return None
+    """Also ignore a folder without a wanted file, since its conftest.py may take long to import."""
+    part, shard = config.getoption("part"), config.getoption("shard")
+    files = [collection_path] if collection_path.match("test_*.py") else [*collection_path.rglob("test_*.py")]
+    paths = [file.relative_to(config.rootpath).as_posix() for file in files]
+    is_wanted = any(part in (None, part_of(path)) and shard in (None, shard_of(path)) for path in paths)
+    return True if paths and not is_wanted else None
 
 
 class ModuleOfTests(pytest.Module):

@@ -7,7 +7,6 @@ divided in tests/suites/.
 from __future__ import annotations
 
 from typing import Final
-from zlib import crc32
 
 BASIC_TESTS: Final = {
     "ngrpc": ("test_calls.py", "test_client.py", "test_server.py"),
@@ -24,10 +23,24 @@ BASIC_TESTS: Final = {
 interface, a real cluster under kills and a partition, and the house rules. They may need no program outside
 .venv. `./tests/run --rest` runs all other files."""
 
-SHARDS: Final = 4
-"""More than there are processors, since tests of nodes spend half of their time waiting."""
+SHARDS: Final = (
+    "raft/testing/ sites/ cluster_simulator/ workflow_simulator/",
+    """explorer/ mixed_programs/ raft/core/ style/ library/workflows/test_sibling coordinator/execution/
+        coordinator/bank/ coordinator/conversion/""",
+    "cli/",
+    "raft/",
+    "kvstore/",
+    "coordinator/ library/workflows/",
+    "library/ ngrpc/",
+)
+"""The prefixes of each shard's paths in tests/. The first match counts, and one more shard has the rest.
 
-_SHARD_OF_GROUP: Final = {"databases": 0, "processes": 1, "releases": 2}
+There are more shards than processors, since tests of real nodes mostly wait. They take about equally long,
+and each imports only what its folders need. Keep the tests of databases together, since they share their
+servers. Also keep those of real processes together: many clusters at a time would cause elections."""
+
+COMPUTING_SHARDS: Final = (0, 1)
+"""Their tests never wait, and pass however little CPU time they get. They run at a low priority."""
 
 
 def part_of(path: str) -> str:
@@ -36,22 +49,7 @@ def part_of(path: str) -> str:
     return "basic" if name.startswith(BASIC_TESTS.get(folder, ())) else "rest"
 
 
-def serial_group(path: str) -> str | None:
-    """Return the group of a test file, if all files of that group must run in one process.
-
-    The tests of databases share their servers. More than two clusters of real processes at a time would cause
-    elections in each other on a small machine, and a failure would say nothing about the code.
-    """
-    directories = set(path.split("/"))
-    if "databases" in directories:
-        return "databases"
-    if {"compatibility", "release"} & directories:
-        return "releases"
-    return "processes" if {"process", "lab", "soak"} & directories else None
-
-
 def shard_of(path: str) -> int:
     """Return the shard of a test file, by its path from the top of the tree."""
-    if group := serial_group(path):
-        return _SHARD_OF_GROUP[group]
-    return crc32(path.encode()) % SHARDS
+    matches = [path.removeprefix("tests/").startswith(tuple(prefixes.split())) for prefixes in SHARDS]
+    return [*matches, True].index(True)
