@@ -8,7 +8,7 @@ They also end the process between two steps, or in the middle of a write.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple, cast
 
@@ -26,7 +26,7 @@ from raft.runtime.state_machine import (
     StateMachine,
     finish_write,
 )
-from raft.storage.log_store import LogStore
+from raft.storage.log_store import LogStore, StagedBatch
 from raft.testing.checkers.configurations import described
 from raft.testing.checkers.invariants import Violation
 from raft.testing.world.clock import TICK
@@ -145,16 +145,29 @@ class WatchedLog(LogStore):
     def write(self, appends: Sequence[StorageAppend]) -> None:
         node = self.node
         has_mark = any(append.snapshot is not None for append in appends)
-        node.world.counts["group_commits"] += 1
-        node.world.counts["group_commits_of_many"] += len(appends) > 1
         if has_mark:
             node.maybe_cut_power()
         with node.doing("mark" if has_mark else "write"):
             super().write(appends)
-        node.check(self._written_as_asked, appends)
-        node.check(node.world.cluster.append_durable, node.node_id, appends)
+        self._report_durable(appends)
         if has_mark:
             node.maybe_end("mark")
+
+    def stage(self, appends: Sequence[StorageAppend]) -> StagedBatch | None:
+        self._staged = appends
+        return super().stage(appends)
+
+    def finish(self, staged: StagedBatch, result: Callable[[], float]) -> None:
+        super().finish(staged, result)
+        self.node.world.counts["group_commits_staged"] += 1
+        self._report_durable(self._staged)
+
+    def _report_durable(self, appends: Sequence[StorageAppend]) -> None:
+        node = self.node
+        node.world.counts["group_commits"] += 1
+        node.world.counts["group_commits_of_many"] += len(appends) > 1
+        node.check(self._written_as_asked, appends)
+        node.check(node.world.cluster.append_durable, node.node_id, appends)
 
     def publish(self, append: StorageAppend) -> None:
         self.node.check(self._check_durable, append)

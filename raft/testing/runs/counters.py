@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 GROUPS: dict[str, tuple[str, ...]] = {
-    "the run": ("events", "ticks", "group_commits", "group_commits_of_many"),
+    "the run": ("events", "ticks", "group_commits", "group_commits_of_many", "group_commits_staged"),
     "elections": (
         "elections_started",
         "leaders_elected",

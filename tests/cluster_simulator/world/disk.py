@@ -73,7 +73,7 @@ class Disk:
 class DiskWorker:
     """Runs a node's disk jobs without a thread. Each takes effect at the end of the disk's `job_s`."""
 
-    def __init__(self, name):
+    def __init__(self):
         self._process, self._jobs = PROCESS.get(), deque()
 
     def submit(self, job, done):

@@ -12,6 +12,7 @@ from quorumlog_server.member.host import Host
 from quorumlog_server.member.member import Member
 from quorumlog_server.member.run import STOP_S_MAX
 from quorumlog_server.settings.flags import add_options, load
+from raft.testing.world.staging import VirtualStagingWorker
 from tests.cluster_simulator.world.disk import Disk, DiskWorker
 from tests.cluster_simulator.world.loop import Process, until
 from tests.cluster_simulator.world.network import RESET, Endpoint
@@ -148,7 +149,7 @@ class Machine(Host):
     # Host
 
     def node_options(self):
-        return {"make_worker": DiskWorker}
+        return {"make_worker": lambda _: VirtualStagingWorker(DiskWorker())}
 
     def on_started(self, node, monitor):
         self.node, self.coordinator = node, monitor.coordinator
