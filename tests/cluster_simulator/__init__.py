@@ -1,7 +1,8 @@
 """Whole clusters of the real server, with all features at once, on virtual time. A seed determines a run.
 
     simulation.py    the phases of a run. Begin here
-    settings.py      what a seed chooses
+    loads.py         the kinds of load, of which a seed has one
+    settings.py      what else a seed chooses
     cluster.py       founds that cluster, and tells its state
     faults.py        what goes wrong for a while
     replacements.py  machines that are replaced, and return

@@ -12,9 +12,10 @@ import math
 import sys
 import time
 from collections import Counter
-from contextlib import nullcontext
+from functools import partial
 
 import ngrpc
+from tests.cluster_simulator.loads import LOADS
 from tests.cluster_simulator.planted_bugs import PLANTED_BUGS
 from tests.cluster_simulator.simulation import run_seed
 
@@ -36,7 +37,9 @@ def parse_arguments():
     parser.add_argument("--minutes", type=float, default=math.inf, help="begin no seed after this real time")
     parser.add_argument("--trace", action="store_true", help="print the faults and the logs of all members")
     parser.add_argument("--counts", action="store_true", help="print how often each thing has happened")
-    parser.add_argument("--plant", choices=PLANTED_BUGS, metavar="NAME", help="plant one of planted_bugs.py")
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("--load", choices=LOADS, help="give all seeds this kind of load")
+    which.add_argument("--plant", choices=PLANTED_BUGS, metavar="NAME", help="plant one of planted_bugs.py")
     return parser.parse_args()
 
 
@@ -54,9 +57,9 @@ def main():
         print(f"skipped, since the simulator needs ngrpc: {ngrpc.WHY_GRPCIO}")
         return 0
     end_s = time.monotonic() + 60 * arguments.minutes
+    run = PLANTED_BUGS[arguments.plant].run if arguments.plant else partial(run_seed, load=arguments.load)
     for seed in arguments.seeds:
-        with PLANTED_BUGS[arguments.plant].planted() if arguments.plant else nullcontext():
-            result = run_seed(seed, print if arguments.trace else None)
+        result = run(seed, print if arguments.trace else None)
         gc.collect()  # it is disabled during a run
         counts.update(result.counts, seeds=1, violations=int(bool(result.violation)))
         if result.violation:

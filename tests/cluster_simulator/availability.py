@@ -1,4 +1,5 @@
-"""Judges whether a healthy majority serves every kind of call promptly, whatever ails the other members."""
+"""Judges whether a healthy majority serves every kind of call promptly, whatever ails the other members, and
+also if no other call follows."""
 
 from __future__ import annotations
 
@@ -6,13 +7,15 @@ import asyncio
 from contextlib import aclosing, asynccontextmanager
 
 import ngrpc
-from kvstore.client import ClientError, Compare, Put, Txn
+from kvstore.client import AckSettings, ClientError, Compare, Put, Txn
 from kvstore.client.connection import REQUIRE_LEADER, WATCH
 from kvstore.errors import NO_LEADER
 from kvstore.pb.rpc_pb2 import WatchRequest
 from quorumlog import Coordinator, TransactionError
 from tests.cluster_simulator.clients.plain_calls import log_in
 from tests.cluster_simulator.cluster import eventually
+from tests.cluster_simulator.faults import untroubled
+from tests.cluster_simulator.settings import draw_policy
 from tests.cluster_simulator.tolerance import meets
 from tests.cluster_simulator.world.loop import now_s
 
@@ -26,6 +29,7 @@ RELAPSES_MAX = 1
 """How often a cluster that has served a round may stop serving: a sick leader or a dead voter may go late."""
 WATCH_ENDS_S = 10
 """Enough to find that a connection is dead, and for three election timeouts after that."""
+ERRORS = (ClientError, TransactionError, ngrpc.AioRpcError, AssertionError)
 
 
 async def check_available(cluster, healthy, transactions):
@@ -44,18 +48,42 @@ async def check_available(cluster, healthy, transactions):
         return linked if may_write else []
 
     what = f"{', '.join(each.name for each in healthy)} serve every call"
-    errors, relapses = (ClientError, TransactionError, ngrpc.AioRpcError, AssertionError), []
+    relapses = []
     while len(relapses) <= RELAPSES_MAX:
-        await eventually(serve_round, what, errors)
+        await eventually(serve_round, what, ERRORS)
         try:
             for _ in range(ROUNDS - 1):
                 await asyncio.sleep(1)
                 writable = await serve_round()
             return writable
-        except errors as error:
+        except ERRORS as error:
             cluster.world.note(f"relapse: {error}")
             relapses.append(str(error))
     raise AssertionError(f"only now and then, {what}: {'; '.join(relapses)}")
+
+
+async def lone_client(cluster, transactions):
+    """Make one call at a time, with pauses. Under each ack policy, each member has the slowest disk once."""
+    random, zones = cluster.random, cluster.settings.zones[: cluster.settings.voters]
+    while True:
+        voters = [each for each in cluster.health.voters if each in untroubled(cluster)]
+        machine, policy, began_s = cluster.pick(voters), draw_policy(random, zones), now_s()
+        if random.random() < 0.2 or not meets(policy, [cluster.zones[each] for each in voters]):
+            policy = None
+        cluster.settings = cluster.settings._replace(policy=policy)
+        try:
+            async with cluster.client([machine.endpoint]) as client:
+                calls = TimedCalls(cluster, machine, client, pauses_s=(0, 0.02, 0.1, 0.4))
+                await client.ack_set(policy or AckSettings(replicas=0, rules=()))
+                await client.put(calls.key)  # opens a session
+                for slowest in voters:
+                    cluster.draw_disks(slowest)
+                    await calls.read()
+                    await calls.write()
+                if random.random() < 0.4:  # they leave work for the background, which heals lost wake-ups
+                    await calls.use_services(transactions)
+        except ERRORS as error:
+            cluster.health.judge(str(error), began_s, [machine])
 
 
 async def _linked_to_the_leader(cluster, voters):
@@ -94,44 +122,60 @@ async def check_watch_ends(cluster, machine, serving):
 
 
 async def _call_in_every_way(cluster, machine, transactions, may_write):
+    async with cluster.client([machine.endpoint]) as client:
+        calls = TimedCalls(cluster, machine, client)
+        await (client.put if may_write else client.get)(calls.key)  # connects, logs in and opens a session
+        await calls.read()
+        if may_write:
+            await calls.write()
+            await calls.use_services(transactions)
+
+
+class TimedCalls:
+    """Calls to one member, each with a limit in round trips."""
+
+    def __init__(self, cluster, machine, client, pauses_s=(0,)):
+        self._cluster, self._machine, self._client, self._pauses_s = cluster, machine, client, pauses_s
+        self.key = f"probe/{machine.name}"
+
+    async def read(self):
+        async with self._promptly("read"):
+            await self._cluster.random.choice((self._client.get, self._client.get_prefix))(self.key)
+
+    async def write(self):
+        client, key = self._client, self.key
+        async with self._promptly("write"):
+            revision = (await client.put(key)).header.revision
+        async with aclosing(client.watch(key, start_revision=revision)) as events:
+            async with self._promptly("watch"):
+                await anext(events)
+            async with self._promptly("write"):
+                await client.txn(Txn().when(Compare("MOD", key, "=", revision)).then(Put(key)))
+                await anext(events)
+        async with self._promptly("write"):
+            await client.delete(key)
+
+    async def use_services(self, transactions):
+        client = self._client
+        async with self._promptly("lease"):
+            await client.lease_keep_alive(lease := await client.lease_grant(5))
+            await client.lease_revoke(lease)
+        async with self._promptly("lock"), client.lock(self.key, ttl_s=5):
+            pass
+        async with Coordinator(self._machine.coordinator_url) as coordinator, self._promptly("saga"):
+            await coordinator.run(transactions.plain_saga())
+
     @asynccontextmanager
-    async def promptly(kind):
+    async def _promptly(self, kind):
+        cluster, store, what = self._cluster, self._machine.store, f"a {kind} at {self._machine.name}"
+        await asyncio.sleep(cluster.random.uniform(0, cluster.random.choice(self._pauses_s)))
         began_s, auth_revision = now_s(), store.auth.revision
         try:
             async with asyncio.timeout(10):
                 yield
         except TimeoutError:
-            raise AssertionError(f"a {kind} at {machine.name} got no answer") from None
+            raise AssertionError(f"{what} got no answer") from None
         took = (now_s() - began_s) / cluster.settings.round_trip_s
         limit = ROUND_TRIPS[kind] + SKIPPED_WRITE_ROUND_TRIPS * (store.auth.revision - auth_revision)
-        assert took <= limit, f"a {kind} at {machine.name} took {took:.1f} round trips, more than {limit}"
-
-    key = f"probe/{machine.name}"
-    async with (
-        cluster.client([machine.endpoint]) as client,
-        Coordinator(machine.coordinator_url) as coordinator,
-    ):
-        await (client.put(key) if may_write else client.get(key))  # connects, logs in and opens a session
-        store = machine.store
-        async with promptly("read"):
-            await client.get_prefix(key)
-        if may_write:
-            await _write_in_every_way(client, key, promptly)
-            async with promptly("saga"):
-                await coordinator.run(transactions.plain_saga())
-
-
-async def _write_in_every_way(client, key, promptly):
-    async with promptly("write"):
-        revision = (await client.put(key)).header.revision
-    async with promptly("watch"), aclosing(client.watch(key, start_revision=revision)) as events:
-        await anext(events)
-    async with promptly("write"):
-        await client.txn(Txn().when(Compare("MOD", key, "=", revision)).then(Put(key)))
-    async with promptly("write"):
-        await client.delete(key)
-    async with promptly("lease"):
-        await client.lease_keep_alive(lease := await client.lease_grant(5))
-        await client.lease_revoke(lease)
-    async with promptly("lock"), client.lock(key, ttl_s=5):
-        pass
+        assert took <= limit, f"{what} took {took:.1f} round trips, more than {limit}"
+        cluster.counts["timed calls"] += 1

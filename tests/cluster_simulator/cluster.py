@@ -62,17 +62,27 @@ class Cluster:
             endpoints or self.random.sample(self.endpoints, len(self.endpoints)), **login, **options
         )
 
-    def spawn_client(self, work):
-        """Run `work` in one of the zones."""
-        return self.world.spawn(work, self.random.choice([*self._client_hosts.values()]))
+    def spawn_client(self, work, near=None):
+        """Run `work` in the zone of the machine `near`, or in any zone."""
+        zone = self.zones[near] if near else self.random.choice([*self._client_hosts])
+        return self.world.spawn(work, self._client_hosts[zone])
+
+    def draw_disks(self, slowest):
+        """Give each disk a healthy speed, and the lowest only to the machine `slowest`."""
+        *others, last = self.settings.disks_s
+        for machine in self.machines:
+            job_s = self.random.choice(others) if others and machine is not slowest else last
+            machine.disk.job_s = machine.disk.healthy_job_s = job_s
 
     def add_machine(self, zone, priority=1):
         machine = self.world.machine(f"n{len(self.machines) + 1}")
         machine.expected_errors = (MemberRemoved,) * self.settings.has_target
         self.zones[machine], self.labels[machine] = zone, {"zone": zone, "leader-priority": str(priority)}
         for other, host in self._client_hosts.items():
-            if other != zone:
-                for link in self.links_between(machine, host):
+            for link in self.links_between(machine, host):
+                if self.settings.client_delays_s:
+                    link.delay_s = self.random.choice(self.settings.client_delays_s)
+                elif other != zone:
                     link.delay_s = self.settings.delays_s[zone] + self.settings.delays_s[other]
         for other in self.machines:
             if self.zones[other] != zone:
@@ -109,12 +119,11 @@ class Cluster:
                 await eventually(lambda: client.ack_set(settings.policy), "all labels are published")
             if settings.has_users:
                 await enable_authentication(client)
+        self.draw_disks(self.pick())
 
     async def _wait_until_ready(self):
         await until(lambda: all(machine.is_ready for machine in self.machines), "a new cluster is ready")
-        await asyncio.sleep(
-            12 * self.settings.round_trip_s
-        )  # a new cluster changes its configuration a few times
+        await asyncio.sleep(12 * self.settings.round_trip_s)  # it changes its configuration a few times
 
     async def members(self, endpoints=None):
         """Return each member by its machine. Raises ClientError."""

@@ -7,11 +7,13 @@ import math
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 
+from kvstore import StateError
 from kvstore.client import AckSettings, ClientError
 from raft import LogStalled
 from tests.cluster_simulator.cluster import eventually
-from tests.cluster_simulator.settings import THIN_BYTES_PER_S, draw_waiting
-from tests.cluster_simulator.world.disk import FREE_BYTES, JOB_S
+from tests.cluster_simulator.loads import ALL_FAULTS, CUTS, PROCESSES, THIN_BYTES_PER_S
+from tests.cluster_simulator.settings import draw_waiting
+from tests.cluster_simulator.world.disk import FREE_BYTES
 from tests.cluster_simulator.world.loop import now_s
 from tests.cluster_simulator.world.machine import Machine
 from tests.support.kvstore.files import flip
@@ -103,7 +105,7 @@ async def slow_disk(cluster, machine):
     machine.disk.job_s = cluster.random.choice((0.3, 2, math.inf))
     cluster.world.note(f"a write to the disk of {machine.name} takes {machine.disk.job_s} s")
     yield
-    machine.disk.job_s, machine.stalled_until_s = JOB_S, cluster.world.loop.now_s
+    machine.disk.job_s, machine.stalled_until_s = machine.disk.healthy_job_s, cluster.world.loop.now_s
 
 
 @asynccontextmanager
@@ -113,17 +115,21 @@ async def full_disk(cluster, machine):
     machine.disk.free_bytes = FREE_BYTES
 
 
-@asynccontextmanager
-async def damaged_value(cluster, machine):
+def damage_values(cluster, machine):
     """Flip bits in some of the last large values, of which other voters keep an intact copy."""
     copies_needed = 2 if cluster.settings.replaces or cluster.settings.has_target else 1
     others = [each for each in cluster.health.voters if each is not machine]
     stored = {path: path.read_bytes() for path in sorted(machine.data_dir.glob(VALUE_FILES))}
-    found = [(path, each) for each in cluster.large_values[-50:] for path in stored if each in stored[path]]
+    found = [(path, each) for each in cluster.large_values[-30:] for path in stored if each in stored[path]]
     for path, value in cluster.random.sample(found, min(len(found), 3)):
         if sum(each.holds(value, [VALUE_FILES]) for each in others) >= copies_needed:
             flip(str(path), stored[path].index(value) + cluster.random.randrange(len(value)))
             cluster.counts["flipped bits"] += 1
+
+
+@asynccontextmanager
+async def damaged_value(cluster, machine):
+    damage_values(cluster, machine)
     yield
 
 
@@ -171,15 +177,8 @@ async def resets(cluster, machine):
     resetting.cancel()
 
 
-FAMILIES = (
-    (kill, stop, reboot, pause),
-    (isolation, one_way_cuts, thin_links),
-    (slow_disk, slow_disk, full_disk, damaged_value),
-    (resets, leader_move, new_labels),
-)
-"""The faults of processes, networks and disks, and those that come from outside the cluster."""
-FAULTS = {fault.__name__: fault for family in FAMILIES for fault in family}
-DISABLING = [each.__name__ for each in (*FAMILIES[0], *FAMILIES[1], slow_disk, full_disk)]
+FAULTS = {name: globals()[name] for name in ALL_FAULTS}
+DISABLING = (*PROCESSES, *CUTS, "thin_links", "slow_disk", "full_disk")
 """The faults that keep a member from doing its share for as long as they last."""
 
 
@@ -235,6 +234,15 @@ def inject(cluster, kind, machine):
     return trouble
 
 
+async def keep_damaging(cluster):
+    """Damage other values on each member. Unlike a fault, this excuses nothing: a read waits for a repair."""
+    while True:
+        await asyncio.sleep(cluster.random.uniform(1, 3))
+        for machine in cluster.random.sample(cluster.machines, len(cluster.machines)):
+            machine.expected_errors += (StateError,) * bool(cluster.troubles)  # no copy may be in reach
+            damage_values(cluster, machine)
+
+
 async def keep_injecting(cluster):
     """Begin faults at random, until cancelled. They may hit a majority."""
     random, settings = cluster.random_for("faults"), cluster.settings
@@ -242,13 +250,11 @@ async def keep_injecting(cluster):
         followers = [each for each in cluster.machines if each is not cluster.leader]
         inject(cluster, random.choice(("kill", "reboot", "isolation")), random.choice(followers))
         await asyncio.sleep(random.uniform(0, 5))
-    while True:
+    while settings.faults:
         spared = cluster.leader if settings.is_degraded else None
         if machines := [each for each in untroubled(cluster) if each is not spared]:
             kind = random.choice(settings.faults)
             for machine in machines if random.random() < 0.05 else [cluster.pick(machines, random)]:
                 trouble = inject(cluster, kind, machine)
-                cluster.world.loop.call_later(
-                    random.uniform(0, random.choice((2, 8, 14))), trouble.should_end.set
-                )
+                cluster.world.loop.call_later(random.uniform(*settings.fault_s), trouble.should_end.set)
         await asyncio.sleep(random.expovariate(1 / settings.fault_interval_s))

@@ -24,17 +24,20 @@ from kvstore.watch.watcher import Watcher
 from raft.core import follower_commit
 from raft.core.follower_commit import FollowerCommit
 from raft.runtime.membership import join_rules
+from tests.cluster_simulator.simulation import run_seed
 
 
 class PlantedBug(NamedTuple):
     target: type
     name: str
     replacement: Any
-    found_by: str
-    """A pattern in what the judge says."""
+    load: str
+    conditions: dict[str, Any] = {}  # noqa: RUF012
+    """Settings under which it often shows, in the form of loads.py."""
 
-    def planted(self):
-        return mock.patch.object(self.target, self.name, self.replacement)
+    def run(self, seed, trace=None):
+        with mock.patch.object(self.target, self.name, self.replacement):
+            return run_seed(seed, trace, self.load, **self.conditions)
 
 
 def _add_too_early(hub: WatchHub, watcher: Watcher, add: Any = WatchHub.add) -> None:
@@ -68,74 +71,72 @@ def _wait_once(lock, found, previous=Lock._previous):
     return None if lock._has_seen_others else previous(lock, found)
 
 
+ONE_DOWN_ONE_SLOW = {"zones": "abc", "is_degraded": True, "faults": ("slow_disk",), "has_policy": False}
+BULK = {"zones": "abc", "clients": ("bulk", "leader reads"), "faults": (), "is_degraded": False}
+EVICTION = {"replaces": "machine", "auto_join": True, "has_target": True}
+
 PLANTED_BUGS: Final = {
     # The next six were faults of release 0.8.0.
     "commits are offered while a voter is missing": PlantedBug(
-        FollowerCommit, "_voters_keep_up", lambda *_: True, "a small read at the leader.*slow_disk"
+        FollowerCommit, "_voters_keep_up", lambda *_: True, "backlog", ONE_DOWN_ONE_SLOW
     ),
     "commits are offered behind a backlog": PlantedBug(
-        follower_commit, "BACKLOG_BYTES_MAX", math.inf, "a small read at the leader"
+        follower_commit, "BACKLOG_BYTES_MAX", math.inf, "backlog", BULK
     ),
     "a read does not wait for an acknowledged revision": PlantedBug(
-        ApiContext, "wait_for_revision", _do_nothing, "refused.*future revision"
+        ApiContext, "wait_for_revision", _do_nothing, "distances"
     ),
     "each of the first leases makes a change of members": PlantedBug(
-        command_kinds, "allow", _allow_each_alone, "refused.*too many requests"
+        command_kinds, "allow", _allow_each_alone, "leases"
     ),
     "a rebooted voter does not get its vote back": PlantedBug(
-        join_rules, "_displaces", lambda *_: False, "no longer have"
+        join_rules, "_displaces", lambda *_: False, "members", EVICTION
     ),
     "an evicted machine cannot be retired": PlantedBug(
-        ClusterService, "_retire", _know_no_evicted_member, "was retired"
+        ClusterService, "_retire", _know_no_evicted_member, "members", EVICTION
     ),
-    "damaged values are not repaired": PlantedBug(
-        StateRepair, "run", _do_nothing, "is damaged|serve every call|have the same data"
-    ),
+    "damaged values are not repaired": PlantedBug(StateRepair, "run", _do_nothing, "damage", {"faults": ()}),
     # The member may be behind, or know nothing of a new leader.
     "a get does not wait for the log": PlantedBug(
-        DirectKv, "_wait_for_log", lambda kv, batch: batch.set_result(None), "a read saw revision"
+        DirectKv, "_wait_for_log", lambda kv, batch: batch.set_result(None), "readers"
     ),
     # Its deletes have left the history (etcd #18089).
     "a watch from the compact revision misses an event": PlantedBug(
-        kept_deletes, "events", lambda view: iter(()), "lost"
+        kept_deletes, "events", lambda view: iter(()), "watches"
     ),
     # The member knows less than the client, and tells it everything that it learns from now on.
     "a watch that resumes at a member that is behind gets an event twice": PlantedBug(
-        WatchHub, "add", _add_too_early, "twice|came after|came before|refused"
+        WatchHub, "add", _add_too_early, "watches", {"client_delays_s": (0.0005,)}
     ),
     # The clock of the leases moves twice a second. So it is late when a lease is renewed.
     "a lease does not get the time that its clock is late": PlantedBug(
         Lease,
         "begun",
         classmethod(lambda cls, ttl_s, clock_ms: cls(ttl_s, clock_ms + ttl_s * 1000)),
-        "early",
+        "leases",
     ),
     # It has decided that before the renewal, and its command comes after it.
     "a deposed leader revokes a lease that was renewed": PlantedBug(
-        Lease, "is_over", lambda lease, clock_ms: True, "early"
+        Lease, "is_over", lambda lease, clock_ms: True, "leases", {"faults": ("pause", "isolation")}
     ),
     # The first attempt was committed, and its member died before it answered.
     "a write that is retried in its session is executed again": PlantedBug(
-        Sessions, "are_new", lambda sessions, tags, index: True, "was applied at"
+        Sessions, "are_new", lambda sessions, tags, index: True, "retries"
     ),
-    "a restart forgets the sessions": PlantedBug(
-        Sessions, "record", _record_in_memory, "was applied at|differs"
-    ),
+    "a restart forgets the sessions": PlantedBug(Sessions, "record", _record_in_memory, "retries"),
     # The client before it has given up waiting, and the holder is still there.
-    "a waiter takes the lock after one deletion": PlantedBug(
-        Lock, "_previous", _wait_once, "has it, and|had it|LeaseLost"
-    ),
+    "a waiter takes the lock after one deletion": PlantedBug(Lock, "_previous", _wait_once, "locks"),
     # It withdraws them, and so forgets calls that were made.
     "an executor adopts the intents of a dead one": PlantedBug(
-        Runner, "_is_own", lambda *_: True, "another executor's attempt|is not undone"
+        Runner, "_is_own", lambda *_: True, "transactions"
     ),
     "after the first leader, some reads are refused": PlantedBug(
-        DirectKv, "_wait_for_log", _refuse_now_and_then, "no fault explains.*no leader"
+        DirectKv, "_wait_for_log", _refuse_now_and_then, "readers"
     ),
     "leases end late": PlantedBug(
         Lease,
         "begun",
         classmethod(lambda _, ttl_s, clock_ms, begun=Lease.begun: begun(ttl_s, clock_ms + 2000)),
-        "has lasted for",
+        "leases",
     ),
 }

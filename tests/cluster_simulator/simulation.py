@@ -1,7 +1,7 @@
 """The run of one seed, in four phases:
 
 healthy    clients use a new cluster
-faults     they strike at random, while an operator replaces a disk or a machine
+faults     they strike at random, while an operator may replace a disk or a machine
 minority   in some seeds, only a majority is healed. It must serve every kind of call, however long the other
            faults last
 healed     all machines run, and clients go on for a while. The cluster must survive the same losses as at
@@ -19,26 +19,37 @@ from contextlib import contextmanager
 from random import Random
 
 from raft.testing import Result
-from tests.cluster_simulator.availability import check_available
+from tests.cluster_simulator.availability import check_available, lone_client
+from tests.cluster_simulator.clients import unretried
 from tests.cluster_simulator.clients.acks import acked_writes
 from tests.cluster_simulator.clients.history import History
 from tests.cluster_simulator.clients.leader_reads import leader_reads
 from tests.cluster_simulator.clients.transactions import Transactions
-from tests.cluster_simulator.clients.unretried import bulk, bursts, expiries, late_retries, revisions, steady
-from tests.cluster_simulator.clients.workers import WORKERS
 from tests.cluster_simulator.cluster import RECOVERY_S, Cluster, eventually
-from tests.cluster_simulator.faults import DISABLING, FAMILIES, inject, keep_injecting, lasting
+from tests.cluster_simulator.faults import DISABLING, inject, keep_damaging, keep_injecting, lasting
+from tests.cluster_simulator.loads import LOADS
 from tests.cluster_simulator.replacements import Operator
 from tests.cluster_simulator.settings import draw_settings
 from tests.cluster_simulator.tolerance import survived_losses
 from tests.cluster_simulator.world.loop import until
 from tests.cluster_simulator.world.world import World
 
-HEALTHY_S, FAULTS_S, HEALED_S = 4, 20, 3
-LOADS = {load.__name__: load for load in (bulk, bursts, revisions, late_retries, expiries)}
+HEALTHY_S, HEALED_S = 2, 2
+IN_ZONES = {
+    "bulk": unretried.bulk,
+    "bursts": unretried.bursts,
+    "late retries": unretried.late_retries,
+    "expiries": unretried.expiries,
+}
+NEAR_ALL = {
+    "deadlines": unretried.deadlines,
+    "revisions": unretried.revisions,
+    "acked writes": acked_writes,
+    "leader reads": leader_reads,
+    "damage": keep_damaging,
+}
+"""These clients judge times or race with the log, so their own way to a member must be short."""
 INITIATORS = {"sagas": ("saga", "saga"), "two phases": ("tcc", "xa"), "messages": ("msg",)}
-CLIENTS = dict.fromkeys((*LOADS, *WORKERS, *INITIATORS, "watches"), 0.5) | {"bulk": 0.3, "sagas": 0.7}
-"""The share of the seeds in which each runs."""
 LOGGED = {"snapshots installed": "now, by a snapshot", "repairs": "damaged values repaired"}
 """What is counted in the members' logs."""
 LAST_EVENTS = 15
@@ -50,13 +61,12 @@ async def _simulate(cluster):
     history, transactions, operator = History(cluster), Transactions(cluster), Operator(cluster)
     world.note("phase: healthy")
     world.spawn(cluster.health.observe())
-    probes = [world.spawn(each(cluster)) for each in (leader_reads, acked_writes, steady)]
     with _under_load(cluster, transactions):
         await asyncio.gather(history.start(), asyncio.sleep(HEALTHY_S))
         world.note("phase: faults")
         operating = world.spawn(operator.work(await cluster.members()))
         injecting = world.spawn(keep_injecting(cluster))
-        await asyncio.sleep(FAULTS_S)
+        await asyncio.sleep(cluster.settings.faults_s)
         injecting.cancel()
     history.slow_down()
     await _heal(cluster, cluster.machines, operating)
@@ -73,8 +83,6 @@ async def _simulate(cluster):
     with _under_load(cluster, transactions, without="bulk"):
         await asyncio.sleep(HEALED_S)
     history.stop()
-    for task in probes:
-        task.cancel()
     await history.check()
     await transactions.check()
     await operator.check()
@@ -83,12 +91,13 @@ async def _simulate(cluster):
 
 @contextmanager
 def _under_load(cluster, transactions, without=""):
-    enabled = [name for name in cluster.settings.clients if name != without]
-    loads = [LOADS[name](cluster) for name in enabled if name in LOADS and name != "revisions"]
+    enabled, spawn = [name for name in cluster.settings.clients if name != without], cluster.world.spawn
+    loads = [IN_ZONES[name](cluster) for name in enabled if name in IN_ZONES]
     loads += [transactions.keep_beginning(kind) for name in enabled for kind in INITIATORS.get(name, ())]
     tasks = [*map(cluster.spawn_client, loads)]
-    if "revisions" in enabled:  # from a zone, its reads would not overtake the log
-        tasks.append(cluster.world.spawn(revisions(cluster)))
+    tasks += [spawn(NEAR_ALL[name](cluster)) for name in enabled if name in NEAR_ALL]
+    is_alone = "lone client" in enabled
+    tasks.append(spawn(lone_client(cluster, transactions) if is_alone else unretried.steady(cluster)))
     yield
     for task in tasks:
         task.cancel()
@@ -132,10 +141,11 @@ async def _check_tolerance(cluster):
     assert not lost, f"the voters {zones} no longer have {min(lost)}"
 
 
-def run_seed(seed, trace=None):
-    """Run a seed. The detail of a violation has the settings and a timeline. `trace` gets each event."""
+def run_seed(seed, trace=None, load=None, **conditions):
+    """Run a seed. The detail of a violation has the settings and a timeline. `trace` gets each event.
+    Without a `load`, consecutive seeds take each in turn."""
     random, world = Random(seed), World(seed, trace)
-    cluster = Cluster(world, draw_settings(random, FAMILIES, CLIENTS), random)
+    cluster = Cluster(world, draw_settings(random, load or [*LOADS][seed % len(LOADS)], **conditions), random)
     violation = detail = ""
     if trace:
         trace(cluster.settings)

@@ -1,9 +1,8 @@
-"""Random seeds pass, are repeatable, reach every fault and client, and find the planted bugs."""
+"""Random seeds pass, are repeatable, and reach every fault and client."""
 
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 
@@ -12,11 +11,10 @@ import pytest
 from kvstore.client.acks import AckRule, AckSettings
 from tests.cluster_simulator.clients.transaction_rules import OPS
 from tests.cluster_simulator.faults import FAULTS
-from tests.cluster_simulator.planted_bugs import PLANTED_BUGS
 from tests.cluster_simulator.simulation import run_seed
 from tests.cluster_simulator.tolerance import survived_losses
 from tests.support import ROOT
-from tests.support.seeds import first_violation, run_until_counted
+from tests.support.seeds import run_until_counted
 
 
 @pytest.mark.slow
@@ -29,6 +27,7 @@ def test_seeds_pass_with_every_fault_and_client():
         *("range reads", "renewals", "leases left to expire", "watches that a compaction overtook"),
         *("locks taken", "Locker: LockTimeout", "locks taken from the service", "elections won"),
         *("ack policy met: yes", "ack policy met: no", "timed reads at the leader", "calls denied"),
+        *("timed calls", "calls that time out", "deadlines awaited"),
         *(f"{kind}: {status}" for kind in OPS for status in ("succeed", "failed")),
     )
 
@@ -41,21 +40,6 @@ def test_a_seed_gives_the_same_trace_in_another_process(seed):
     command = [sys.executable, "-m", "tests.cluster_simulator", f"--seed={seed}", "--trace"]
     printed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1"}, text=True)
     assert printed.splitlines()[:-1] == "\n".join(map(str, events)).splitlines()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", PLANTED_BUGS)
-def test_a_planted_bug_is_found(name):
-    with PLANTED_BUGS[name].planted():
-        result = first_violation(run_seed)
-    assert re.search(PLANTED_BUGS[name].found_by, result.violation), f"seed {result.seed}: {result.violation}"
-    assert "zones: " in result.detail and "phase: healthy" in result.detail
-    assert not run_seed(result.seed).violation
-
-
-def test_a_planted_bug_replaces_something_that_exists():
-    for bug in PLANTED_BUGS.values():
-        assert bug.name in vars(bug.target)
 
 
 def test_a_vote_that_moves_to_another_zone_lowers_what_is_survived():

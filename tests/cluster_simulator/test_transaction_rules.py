@@ -46,6 +46,7 @@ def test_a_rollback_needs_the_timeout_to_have_passed():
     script = "action:01 action:02:425 compensate:02 compensate:01"
     assert not judge("saga", "failed", script, timeout_s=2)
     assert "without cause" in judge("saga", "failed", script, timeout_s=3)
+    assert "without cause" in judge("tcc", "failed", "", timeout_s=3, told_of_rollback_s=2)
 
 
 def test_only_a_replaced_executor_may_call_an_action_late():

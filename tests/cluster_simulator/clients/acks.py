@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from itertools import count
 
-from kvstore.client import ClientError, PolicyUnmet
+from kvstore.client import ClientError, PolicyUnmet, Put, Txn
 from tests.cluster_simulator.tolerance import meets
 from tests.cluster_simulator.world.loop import now_s
 
@@ -15,25 +14,29 @@ CHANGES = ("new_disk", "new_labels")
 
 
 async def acked_writes(cluster):
-    for number in count():
-        await asyncio.sleep(cluster.random.uniform(0, 2))
+    while True:
+        await asyncio.sleep(cluster.random.uniform(0, 1))
         with suppress(ClientError, TimeoutError):
-            async with asyncio.timeout(5):
-                await _write(cluster, cluster.pick(), f"acked/{number}")
+            async with asyncio.timeout(6):
+                await _write_some(cluster, cluster.pick())
 
 
-async def _write(cluster, machine, key):
-    began_s, value, leader = now_s(), cluster.random.randbytes(48), cluster.leader
+async def _write_some(cluster, machine):
+    random, began_s, found = cluster.random, now_s(), []
     voters = await cluster.zones_of_voters(machine)
     async with cluster.client([machine.endpoint]) as client:
-        try:
-            report = (await client.put(key, value)).ack
-        except PolicyUnmet as error:
-            report = error.ack
-    holders = [each for each in voters if each.holds(value[16:32])]
-    leader_has_it = leader is cluster.leader and leader in holders
+        while len(found) < 8 and now_s() < began_s + 2:
+            value, leader = random.randbytes(random.choice((48, 48, 2000))), cluster.leader
+            txn = Txn().then(Put("a", value), Put("b"))
+            try:
+                report = (await (client.put("a", value) if random.random() < 0.7 else client.txn(txn))).ack
+            except PolicyUnmet as error:
+                report = error.ack
+            holders = [each for each in voters if each.holds(value[16:32])]
+            found.append((report, holders, leader is cluster.leader and leader in holders))
     if voters == await cluster.zones_of_voters(machine) and not _has_changed(cluster, began_s):
-        _check(cluster, report, voters, holders, leader_has_it)
+        for each in found:
+            _check(cluster, voters, *each)
 
 
 def _has_changed(cluster, since_s):
@@ -43,7 +46,7 @@ def _has_changed(cluster, since_s):
     )
 
 
-def _check(cluster, report, voters, holders, leader_has_it):
+def _check(cluster, voters, report, holders, leader_has_it):
     policy, names = cluster.settings.policy, [each.name for each in holders]
     assert 2 * len(holders) > len(voters), f"an acknowledged write is only on {names}"
     assert report or not policy, "a response says nothing of the ack policy"

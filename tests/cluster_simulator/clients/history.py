@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from kvstore.client import ClientError, Put, Txn, prefix_range
 from kvstore.mvcc.stubs import LARGE_BYTES_MIN
-from tests.cluster_simulator.clients.workers import WORKERS, Guest, Writer
+from tests.cluster_simulator.clients.workers import WORKERS, Guest
 from tests.cluster_simulator.cluster import RECOVERY_S, eventually
 from tests.cluster_simulator.world.loop import until
 from tests.soak.watch_and_lock_clients import Watch
@@ -68,18 +68,19 @@ class History:
     async def start(self):
         cluster, enabled = self._cluster, self._cluster.settings.clients
         self._watch(_Witness, cluster.endpoints, ALL, ALL).large_values = cluster.large_values
-        cluster.world.spawn(self._watch_at_each_voter())
-        for machine in (*cluster.machines[:3], None, None):
-            self._work(Writer(cluster, self._told, machine))
         if "watches" in enabled:
+            cluster.world.spawn(self._watch_at_each_voter())
             for span in prefix_range(DATA), prefix_range(LEASED), (DATA + b"00", b""):
                 self._watch(_RestlessWatch, cluster.endpoints, *span)
+            # This one overtakes the log, and so meets members that know less than it does.
+            self._watch(_RestlessWatch, cluster.endpoints, *prefix_range(DATA)).away_s_max = 0
             self._compaction = cluster.world.spawn(self._keep_compacting())
-        await asyncio.sleep(cluster.random.uniform(0, 2))
+        await asyncio.sleep(cluster.random.uniform(0, 1))
         for name in enabled:
-            for kind in WORKERS.get(name, ()):
+            for number, kind in enumerate(WORKERS.get(name, ())):
                 if kind is not Guest or cluster.settings.has_users:
-                    self._work(kind(cluster, self._told))
+                    worker = kind(cluster, self._told, number)
+                    self._workers[worker] = cluster.spawn_client(worker.run(), near=worker.machine)
 
     async def _watch_at_each_voter(self):
         """A learner serves no watches."""
@@ -96,9 +97,6 @@ class History:
         self._watches.append(watch)
         self._cluster.spawn_client(watch.run())
         return watch
-
-    def _work(self, worker):
-        self._workers[worker] = self._cluster.spawn_client(worker.run())
 
     async def _keep_compacting(self):
         """Never compact what the witness still needs."""

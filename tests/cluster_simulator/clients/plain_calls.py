@@ -8,16 +8,14 @@ import ngrpc
 from kvstore.pb import rpc_pb2, session_pb2
 from tests.support.kvstore.auth import PASSWORD
 
-DEADLINE_S = 30
 
-
-def _call(channel, method, metadata=(), **fields):
+def _call(channel, method, metadata=(), deadline_s=30, **fields):
     service, _, name = method.partition("/")
     package = "quorumlogpb" if service == "Sessions" else "etcdserverpb"
     messages, name = (session_pb2, "SessionsOpen") if name == "Open" else (rpc_pb2, name)
     request, response = getattr(messages, f"{name}Request"), getattr(messages, f"{name}Response")
     send = channel.unary_unary(f"/{package}.{method}", request.SerializeToString, response.FromString)
-    return send(request(**fields), timeout=DEADLINE_S, metadata=metadata)
+    return send(request(**fields), timeout=deadline_s, metadata=metadata)
 
 
 async def log_in(cluster, endpoint):

@@ -30,7 +30,8 @@ class Transaction:
     decided_s: float = math.inf
     """When the initiator ended its block, or committed the local transaction of a message."""
     is_given_up: bool = False
-    """Whether the initiator has left a block with an error."""
+    """Whether the initiator has left a block with an error, other than the news of a rollback."""
+    told_of_rollback_s: float = math.inf
     statuses: set[str | None] = field(default_factory=lambda: {"succeed", "failed", None})
     """The final statuses that fit the answers so far. None is for a transaction that was never stored."""
 
@@ -84,8 +85,12 @@ def _check_outcome(transaction, status, calls):
         for call in calls:
             if call.op == begin and _done_s(calls, call.branch, undo) == math.inf:
                 yield f"it has failed, and {call} is not undone"
-        undone_s = min((call.arrived_s for call in calls if call.op == undo), default=math.inf)
-        is_refused = any(call.status == 409 and call.answered_s < undone_s for call in calls)
+        undone_s = min(
+            [transaction.told_of_rollback_s, *(call.arrived_s for call in calls if call.op == undo)]
+        )
+        # Unlike the coordinator, an initiator does not retry a call that has failed.
+        refusals = (call for call in calls if call.status == 409 or (call.status == 500 and not call.epoch))
+        is_refused = any(call.answered_s < undone_s for call in refusals)
         is_overdue = undone_s >= transaction.began_s + transaction.timeout_s - transaction.clock_error_s
         if not (is_refused or transaction.is_given_up or (is_overdue and transaction.timeout_s < math.inf)):
             yield "it was rolled back without cause"

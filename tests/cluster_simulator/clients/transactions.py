@@ -19,7 +19,6 @@ from quorumlog import (
     PolicyUnmet,
     Refused,
     RolledBack,
-    RollingBack,
     Saga,
     Tcc,
     Unavailable,
@@ -27,18 +26,20 @@ from quorumlog import (
 )
 from tests.cluster_simulator.clients.transaction_rules import Transaction, problems
 from tests.cluster_simulator.cluster import eventually
+from tests.cluster_simulator.health import ANY_MEMBER
 from tests.cluster_simulator.world.loop import now_s
 from tests.cluster_simulator.world.participant import Participant
 
 ATTEMPTS = 3
 REQUEST_S_MAX = 5
+CLOCK_ERROR_S = 2 * LEAD_MS_MAX / 1000
 
 
 class Transactions:
     def __init__(self, cluster):
         self._cluster, self._random = cluster, cluster.random_for("transactions")
         self._participant = Participant(cluster.world)
-        self._begun, self._statuses = [], {}
+        self._begun, self._initiators, self._statuses = [], [], {}
 
     def plain_saga(self):
         """Return a new saga of two steps that succeed at once."""
@@ -47,18 +48,22 @@ class Transactions:
     async def keep_beginning(self, kind):
         random, prepare = self._random, {"saga": self._saga_attempt, "msg": self._message_attempt}
         while True:
-            await asyncio.sleep(random.uniform(0, 0.3 + 4 * self._cluster.settings.rest_s))
-            timeouts_s = (1, 2, 3, math.inf, math.inf) if kind == "saga" else (1, 2, 5)
+            await asyncio.sleep(random.uniform(0, 0.6 + 4 * self._cluster.settings.rest_s))
+            timeouts_s = self._cluster.settings.deadlines_s + (math.inf,) * (kind == "saga")
             transaction = self._new(kind, random.choice((1, 2, 2, 3)), random.choice(timeouts_s))
             attempt = prepare.get(kind, self._block_attempt)(transaction)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(random.uniform(0, 0.4) if random.random() < 0.2 else None):
-                    await self._retry(transaction, attempt)
+            # Without waiting for it, so that many meet at a member that is in trouble.
+            self._initiators.append(self._cluster.spawn_client(self._initiate(transaction, attempt)))
+
+    async def _initiate(self, transaction, attempt):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._random.uniform(0, 0.4) if self._random.random() < 0.2 else None):
+                await self._retry(transaction, attempt)
 
     def _new(self, kind, steps, timeout_s=math.inf):
         branches = [f"{number + 1:02}" for number in range(steps)]
         gid, is_calm = f"{kind}-{len(self._begun)}", self._cluster.health.is_calm()
-        error_s = (2 * LEAD_MS_MAX + EXTRAPOLATION_MS_MAX * (not is_calm)) / 1000
+        error_s = CLOCK_ERROR_S + EXTRAPOLATION_MS_MAX / 1000 * (not is_calm)
         self._begun.append(Transaction(gid, kind, branches, now_s(), timeout_s, error_s))
         return self._begun[-1]
 
@@ -78,18 +83,30 @@ class Transactions:
 
     def _saga_attempt(self, transaction):
         paths = ["done", "slow", "slow"] * 2 + ["refused"] + ["ongoing"] * (transaction.timeout_s < math.inf)
-        saga = self._saga(transaction, self._random.choices(paths, k=len(transaction.branches)))
+        paths = self._random.choices(paths, k=len(transaction.branches))
+        saga = self._saga(transaction, paths)
         waits = self._random.random() < 0.2
 
         async def attempt(coordinator):
             await coordinator.submit(saga)
             transaction.statuses -= {None}
+            if paths[0] == "ongoing":
+                self._cluster.world.spawn(self._expect_rollback(transaction))
             if waits:
                 with suppress(OutcomeUnknown, Unavailable):  # a participant may be slow
                     await coordinator.run(saga)
                     self._judge(transaction, "succeed")
 
         return attempt
+
+    async def _expect_rollback(self, transaction):
+        cluster = self._cluster
+        await asyncio.sleep(transaction.timeout_s + CLOCK_ERROR_S + 8 * cluster.settings.round_trip_s)
+        cluster.counts["deadlines awaited"] += 1
+        if all(call.op == "action" for call in self._participant.calls[transaction.gid]):
+            cluster.health.judge(
+                f"{transaction.gid} outlives its deadline", transaction.began_s, [ANY_MEMBER]
+            )
 
     def _block_attempt(self, transaction):
         urls = [(self._url(*["done"] * 6, "slow", "refused"), self._url()) for _ in transaction.branches]
@@ -108,8 +125,8 @@ class Transactions:
                 try:
                     for branch, each in zip(transaction.branches, urls, strict=True):
                         await call(coordinator, block, branch, *each)
-                except BaseException:
-                    transaction.is_given_up = True
+                except BaseException as error:
+                    transaction.is_given_up |= not isinstance(error, RolledBack)
                     raise
                 transaction.decided_s = min(transaction.decided_s, now_s())
             transaction.statuses &= {"succeed"}
@@ -144,10 +161,11 @@ class Transactions:
                     return await attempt(coordinator)
             except AlreadyCommitted:
                 transaction.statuses &= {"succeed"}
-            except (RollingBack, Refused):
+            except (RolledBack, Refused) as error:
                 transaction.statuses &= {"failed"}
-            except RolledBack:
-                self._judge(transaction, "failed")
+                transaction.told_of_rollback_s = now_s()
+                if type(error) is RolledBack:
+                    self._judge(transaction, "failed")
             except (OutcomeUnknown, Unavailable) as error:
                 may_be_stored |= isinstance(error, OutcomeUnknown)
                 if isinstance(error, PolicyUnmet):
@@ -182,6 +200,7 @@ class Transactions:
         await eventually(ask, "all transactions end", (AssertionError, OutcomeUnknown, Unavailable))
 
     async def check(self):
+        await asyncio.gather(*self._initiators)
         await self.wait_until_ended(await self._cluster.voters())
         for transaction in self._begun:
             self._judge(transaction, status := self._statuses.get(transaction.gid))

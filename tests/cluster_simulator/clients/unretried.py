@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import contextmanager
+from itertools import product
 
 import ngrpc
 from kvstore.client.connection import SESSION_KEY
+from kvstore.errors import TIMEOUT
 from tests.cluster_simulator.clients.plain_calls import plain_calls
 from tests.cluster_simulator.world.loop import now_s
 
 BULK_WRITERS, BULK_BYTES = 8, 100_000
 TTL_S = 2
+REQUEST_TIMEOUT_S = 7
 
 
 @contextmanager
@@ -48,6 +51,34 @@ async def steady(cluster):
         await asyncio.sleep(0.5)
 
 
+async def deadlines(cluster):
+    """Send calls with different deadlines at once. Each must be answered before its own deadline, and must
+    not time out long before it. The members must run, but may be cut off from each other."""
+
+    async def send(call, method, deadline_s):
+        began_s = now_s()
+        try:
+            await call(method, deadline_s=deadline_s, key=b"deadline")
+        except ngrpc.AioRpcError as error:
+            took_s, has_timed_out = now_s() - began_s, TIMEOUT.message == error.details()
+            is_early = has_timed_out and took_s < 0.8 * min(deadline_s, REQUEST_TIMEOUT_S)
+            assert took_s < deadline_s and not is_early, (
+                f"{method} with a deadline of {deadline_s} s ends after {took_s:.2f} s: {error.details()}"
+            )
+            cluster.counts["calls that time out"] += has_timed_out
+            raise
+
+    async def send_some(machine):
+        calls = [*product(("KV/Put", "KV/Range", "KV/DeleteRange"), (2, 4, 12))]
+        with _judged(cluster, "calls with deadlines", machine):
+            async with plain_calls(cluster, machine) as call:
+                await _all(send(call, *each) for each in cluster.random.sample(calls, 5))
+
+    while True:
+        cluster.world.spawn(send_some(_voter(cluster)))
+        await asyncio.sleep(cluster.random.uniform(0, 1))
+
+
 async def bulk(cluster):
     async def write(call, key):
         for _ in range(2):
@@ -58,7 +89,7 @@ async def bulk(cluster):
         with _judged(cluster, "bulk loads", machine := _voter(cluster)), cluster.health.bulk_load():
             async with plain_calls(cluster, machine) as call:
                 await _all(write(call, b"bulk/%d" % number) for number in range(BULK_WRITERS))
-        await asyncio.sleep(cluster.random.uniform(5, 20))
+        await asyncio.sleep(cluster.random.uniform(2, 8))
 
 
 async def bursts(cluster):
@@ -73,7 +104,7 @@ async def bursts(cluster):
         with _judged(cluster, "bursts", machine := _voter(cluster)):
             async with plain_calls(cluster, machine) as call:
                 await _all(call(method, **fields) for method, fields in burst)
-        await asyncio.sleep(cluster.random.uniform(5, 30))
+        await asyncio.sleep(cluster.random.uniform(3, 15))
 
 
 async def revisions(cluster):
@@ -90,7 +121,7 @@ async def revisions(cluster):
                 except ngrpc.AioRpcError as error:
                     if "compacted" not in error.details():
                         raise
-        await asyncio.sleep(cluster.random.uniform(0, 2))
+        await asyncio.sleep(cluster.random.uniform(0, 0.5))
 
 
 async def late_retries(cluster):
@@ -104,7 +135,7 @@ async def late_retries(cluster):
                     response = await call("Sessions/Put", [(SESSION_KEY, session)], key=b"late")
                     applied_at.add(response.header.revision)
             assert len(applied_at) <= 1, f"a write was applied at each of {sorted(applied_at)}"
-            await asyncio.sleep(cluster.random.uniform(0, 15))
+            await asyncio.sleep(cluster.random.uniform(0, 8))
 
     async with plain_calls(cluster, _voter(cluster)) as call:
         opened = await call("Sessions/Open")

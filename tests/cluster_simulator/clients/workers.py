@@ -6,32 +6,41 @@ import asyncio
 import re
 from contextlib import suppress
 
-from kvstore.client import ClientError, Compare, Permission, PermissionDenied, Put, Txn
+from kvstore.client import ClientError, Compare, Permission, PermissionDenied, Put, Range, Txn
 from tests.cluster_simulator.clients.plain_calls import log_in
 from tests.cluster_simulator.health import ANY_MEMBER
 from tests.soak import watch_and_lock_clients as soak
 from tests.soak.watch_and_lock_judge import DATA, ELECTIONS, LOCKS
 from tests.support.kvstore.auth import PASSWORD
 
+HOT_KEY = soak.DATA_KEYS[0]
+
 
 class _Simulated(soak.Worker):
     expected = "$^"
     """A pattern in the errors that need no fault."""
     locks, elections = LOCKS[:2], ELECTIONS[:1]
+    stays = False
+    """Whether it uses only one member, from that member's zone. Its `number` says which."""
+    value_sizes = (600, 600, 2000, 5000)
 
-    def __init__(self, cluster, told, machine=None):
-        """It uses only `machine`, if that is given."""
+    def __init__(self, cluster, told, number):
+        machine = cluster.machines[min(number, cluster.settings.voters - 1)] if self.stays else None
         super().__init__([machine.endpoint] if machine else cluster.endpoints, told, cluster.random.random())
-        self.cluster, self._machine, self.connect = cluster, machine, cluster.client
+        self.cluster, self.machine, self.connect = cluster, machine, cluster.client
         self.rest_s = self.random.uniform(0.5, 1.5) * cluster.settings.rest_s
-        self.value_bytes = self.random.choice((600, 600, 2000, 5000))
+        self.value_bytes = self.random.choice(self.value_sizes)
 
     def on_error(self, error, began_s):
         super().on_error(error, began_s)
         text = f"{type(error).__name__}: {error}"
         if not re.search(self.expected, text):
             failure = f"a {type(self).__name__} got {text}"
-            self.cluster.health.judge(failure, began_s, [self._machine or ANY_MEMBER])
+            self.cluster.health.judge(failure, began_s, [self.needs()])
+
+    def needs(self):
+        """Return whose faults explain its errors."""
+        return self.machine or ANY_MEMBER
 
     def patience_s(self):
         return self.random.uniform(0.5, 4) if self.random.random() < 0.6 else super().patience_s()
@@ -39,6 +48,43 @@ class _Simulated(soak.Worker):
 
 class Writer(_Simulated, soak.Writer):
     pass
+
+
+class LocalWriter(Writer):
+    stays = True
+
+
+class KeyWriter(LocalWriter):
+    value_sizes = (16,)
+
+    async def work(self, client):
+        await self.write(client, HOT_KEY)
+
+
+class KeyReader(LocalWriter):
+    """Reads in each way that has a path of its own in the server."""
+
+    async def work(self, client):
+        if self.random.random() < 0.8:
+            await self.read(client, HOT_KEY, self.random.choice((b"", b"", HOT_KEY + b"\0")))
+        else:
+            newest, found = self.told.revision, await client.txn(Txn().then(Range(HOT_KEY)))
+            assert found.header.revision >= newest, f"a txn saw {found} after {newest} was acknowledged"
+
+
+class LargeValues(LocalWriter):
+    """Writes values that go into files, and needs them again: for reads, and for commands in the log."""
+
+    value_sizes = (4000, 8000)
+
+    async def work(self, client):
+        key, other = self.random.sample(soak.DATA_KEYS, 2)
+        compare = self.random.choice((None, None, Compare("VALUE", other, "!=", b"")))
+        await self.write(client, key, compare=compare)
+        await self.read(client, *self.random.choice(((other, b""), sorted((key, other)))))
+
+    def needs(self):
+        return ANY_MEMBER  # which may have the only intact copy
 
 
 class Holder(_Simulated, soak.Holder):
@@ -134,9 +180,13 @@ class Guest(_Simulated):
 
 
 WORKERS = {
+    "writer": (Writer,),
+    "writers": (LocalWriter,) * 3 + (Writer,),
+    "readers": (KeyWriter, *[KeyReader] * 9),  # most are at the last voter
+    "large values": (LargeValues,) * 3,
     "leases": (Holder,) * 3,
     "locks": (Locker,) * 3,
     "long locks": (LongLocker,) * 3,
     "lock services": (Candidate,) * 3,
-    "guest": (Guest,),
+    "restricted user": (Guest,),
 }

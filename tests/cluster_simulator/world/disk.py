@@ -19,7 +19,8 @@ POLL_S = 0.05
 
 class Disk:
     def __init__(self, path):
-        self.path, self.job_s, self.free_bytes = path, JOB_S, FREE_BYTES
+        self.path, self.free_bytes = path, FREE_BYTES
+        self.job_s = self.healthy_job_s = JOB_S
         self.boots = 0
         self.databases = []
         self._unsynced = defaultdict(list)
@@ -67,7 +68,7 @@ class Disk:
 
     @property
     def is_slow(self):
-        return self.job_s > JOB_S
+        return self.job_s > self.healthy_job_s
 
 
 class DiskWorker:
