@@ -20,15 +20,17 @@ from urllib.parse import quote, urlencode
 from google.protobuf.message import DecodeError, Message
 
 import ngrpc
-from coordinator.api.answers import InternalError, TooLarge, status_of
+from coordinator.api.answers import ID_TAKEN, InternalError, TooLarge, status_of
 from coordinator.api.bodies import REQUEST_BYTES_MAX
 from coordinator.api.dtm import BASE
 from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.server import BODIES_BYTES_MAX, CONNECTIONS_MAX, Server
-from coordinator.errors import BadRequest, CoordinatorError, TooMany
+from coordinator.errors import AlreadyDecided, BadRequest, CoordinatorError, IdTaken, TooMany
 from coordinator.pb import dtm_pb2 as pb
 from coordinator.storage.encoding import encode
+from coordinator.transaction import Status
+from quorumlog._protocol import fingerprints
 from quorumlog._protocol.payloads import write_payload
 
 logger = logging.getLogger(__name__)
@@ -38,12 +40,13 @@ CALLS_MAX: Final = CONNECTIONS_MAX
 """Calls in progress, including those whose clients have left. Over HTTP, each would take a connection."""
 
 _APPLIED: Final = "quorumlog-applied"
+_FINGERPRINT: Final = "quorumlog-fingerprint"
 _CODES: Final = {
     400: "INVALID_ARGUMENT",
     401: "UNAUTHENTICATED",
     403: "PERMISSION_DENIED",
     404: "NOT_FOUND",
-    409: "ABORTED",
+    409: "ALREADY_EXISTS",
     413: "RESOURCE_EXHAUSTED",
     423: "UNAVAILABLE",
     425: "FAILED_PRECONDITION",
@@ -51,7 +54,7 @@ _CODES: Final = {
     503: "UNAVAILABLE",
 }
 """By HTTP status. DTM's clients take ABORTED for "failed" and FAILED_PRECONDITION for "still running", so
-nothing else may have these."""
+nothing else may have these. A 409 is ABORTED only if the transaction has failed (`_fail`)."""
 
 
 # --- requests -----------------------------------------------------------------------------------------------
@@ -94,6 +97,15 @@ def _payload(data: bytes, urls: Iterable[object]) -> object:
         with suppress(UnicodeDecodeError):
             return data.decode()
     return write_payload(data)
+
+
+def _fingerprint(gid: str, headers: Mapping[str, str]) -> dict[str, str]:
+    """Return the field for the fingerprint in the metadata, if there is one. DTM's messages lack it."""
+    if _FINGERPRINT not in headers:
+        return {}
+    if not headers[_FINGERPRINT]:
+        raise BadRequest(f"the metadata {_FINGERPRINT} is empty: leave it out to have no fingerprint")
+    return {fingerprints.FIELD: fingerprints.hash_fingerprint(gid, headers[_FINGERPRINT])}
 
 
 def _post(name: str) -> Callable[[Any], Request]:
@@ -213,6 +225,7 @@ class GrpcServer:
             raise TooMany("too many requests are being answered")
         if method.body is not None:
             fields = method.body(message)
+            fields |= _fingerprint(fields["gid"], request.headers)
             request.fields, request.body = Fields(fields, ""), encode(fields)
             if len(request.body) > REQUEST_BYTES_MAX:  # it is stored in about this form
                 raise TooLarge(
@@ -252,5 +265,14 @@ def _add_sender(request: Request, context: ngrpc.ServerContext) -> None:
 async def _fail(
     context: ngrpc.ServerContext, error: CoordinatorError, trailers: Mapping[str, str]
 ) -> NoReturn:
-    code = ngrpc.StatusCode[_CODES.get(status_of(error), "INTERNAL")]
-    await context.abort(code, str(error), (*trailers.items(), (_APPLIED, error.applied)))
+    """End a call with the status of an error. Its trailers have what a program would read in the JSON."""
+    code, facts = _CODES.get(status_of(error), "INTERNAL"), {_APPLIED: error.applied}
+    if isinstance(error, IdTaken):
+        facts["quorumlog-reason"] = ID_TAKEN
+    if isinstance(error, AlreadyDecided):
+        facts["quorumlog-status"] = str(error.status)
+        if error.is_stopped:
+            facts["quorumlog-stopped"] = "true"
+        if error.status in (Status.ABORTING, Status.FAILED):
+            code = "ABORTED"
+    await context.abort(ngrpc.StatusCode[code], str(error), (*trailers.items(), *facts.items()))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from coordinator.errors import Conflict, Denied
+from coordinator.errors import AlreadyDecided, Conflict, Denied
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import encoding, keys, workflows
 from coordinator.storage.kv import Write
@@ -94,4 +94,9 @@ class DtmRequests:
 
 def _check_prepared(workflow: Transaction) -> None:
     if workflow.status is not Status.PREPARED:
-        raise Conflict(f"transaction {workflow.gid} is a workflow with the status {workflow.status}")
+        raise AlreadyDecided(
+            f"transaction {workflow.gid} is a workflow with the status {workflow.status}",
+            workflow.status,
+            workflow.rollback_reason,
+            is_stopped=workflow.is_stopped,
+        )

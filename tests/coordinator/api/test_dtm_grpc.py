@@ -25,6 +25,7 @@ from coordinator.storage import encoding, keys
 from coordinator.transaction import CallKey, Status
 from kvstore import Store
 from quorumlog._protocol.entries import FORMAT, FORMAT_REDELIVERIES
+from quorumlog._protocol.fingerprints import hash_fingerprint
 from tests.support.coordinator.acks import DEGRADED, UNMET
 from tests.support.coordinator.guarded import TOKENS
 from tests.support.coordinator.over_grpc import Recorder, serving
@@ -112,9 +113,10 @@ async def test_a_saga_with_both_protocols(node):
         BINARY
     ).decode()
     request.payloads[0] = BINARY[1:]
-    assert (await failure(node.stub.Submit(request)))[:2] == (
-        StatusCode.ABORTED,
+    assert await failure(node.stub.Submit(request)) == (
+        StatusCode.ALREADY_EXISTS,
         f"there is another transaction with the id {gid}",
+        {"quorumlog-applied": "no", "quorumlog-reason": "id_taken"},
     )
 
 
@@ -124,7 +126,7 @@ async def test_a_saga_that_is_refused_or_still_running(node, monkeypatch):
     assert await failure(node.stub.Submit(request)) == (
         StatusCode.ABORTED,
         "no money",
-        {"quorumlog-applied": "yes"},
+        {"quorumlog-applied": "yes", "quorumlog-status": "failed"},
     )
     assert [(await node.service.next()).metadata["dtm-op"] for _ in range(2)] == ["action", "compensate"]
     monkeypatch.setattr(dtm_over_http, "WAIT_S", 0.01)
@@ -191,6 +193,55 @@ async def test_a_workflow_is_resumed_with_its_binary_steps(node):
     await node.stub.Submit(request)
     state = (await node.stub.PrepareWorkflow(request)).state
     assert (state.status, state.result) == ("succeed", "b2s=")
+
+
+async def test_only_a_transaction_that_has_failed_is_aborted(node):
+    async def refusal(call):
+        code, _, trailers = await failure(call)
+        return code.name, trailers.get("quorumlog-status"), trailers.get("quorumlog-stopped")
+
+    def branch(gid, number, payload=b""):
+        urls = dict.fromkeys(("confirm", "cancel"), node.service.url("Hang"))
+        return node.stub.RegisterBranch(
+            dtm.Branch(id=gid, type="tcc", branch=number, data=urls, payload=payload)
+        )
+
+    yes, no = (dtm.Request(id=gid, type="tcc") for gid in ("yes", "no"))
+    for request in (yes, no):
+        await node.stub.Prepare(request)
+        await branch(request.id, "01")
+    assert await refusal(branch("yes", "01", b"other")) == ("ALREADY_EXISTS", None, None)
+    assert await refusal(node.stub.Abort(dtm.Request(id="yes", type="xa"))) == ("ALREADY_EXISTS", None, None)
+    await node.stub.Submit(yes)
+    await node.stub.Abort(no)
+    for call in (node.stub.Abort(yes), node.stub.Prepare(yes), branch("yes", "02")):
+        assert await refusal(call) == ("ALREADY_EXISTS", "submitted", None)
+    for call in (node.stub.Submit(no), node.stub.Prepare(no), branch("no", "02")):
+        assert await refusal(call) == ("ABORTED", "aborting", None)
+    await node.coordinator.stop("yes", "an operator")
+    assert await refusal(node.stub.Submit(yes)) == ("ABORTED", "failed", "true")
+
+    for end, late, code in (("failed", "succeed", "ABORTED"), ("succeed", "failed", "ALREADY_EXISTS")):
+        await node.stub.PrepareWorkflow(dtm.Request(id=end, type="workflow"))
+        await node.stub.Submit(dtm.Request(id=end, type="workflow", extras={"status": end}))
+        request = dtm.Request(id=end, type="workflow", extras={"status": late})
+        assert await refusal(node.stub.Submit(request)) == (code, end, None)
+
+    await node.stub.Subscribe(topic := dtm.Topic(name="t", url=METHOD))
+    assert await refusal(node.stub.Subscribe(topic)) == ("ALREADY_EXISTS", None, None)
+
+
+async def test_a_fingerprint_in_the_metadata_decides_what_is_a_retry(node):
+    def submit(payload, fingerprint):
+        request = saga((node.service.url(), ""), payloads=[payload], wait_result=True)
+        return node.stub.Submit(request, metadata=[("quorumlog-fingerprint", fingerprint)])
+
+    assert (await failure(submit(b"", "")))[0] is StatusCode.INVALID_ARGUMENT
+    await submit(b"apples, pears", "order 7")
+    await submit(b"pears, apples", "order 7")
+    assert (await failure(submit(b"apples, pears", "order 8")))[0] is StatusCode.ALREADY_EXISTS
+    assert (await node.service.next()).message == b"apples, pears" and node.service.calls.empty()
+    assert (await node.coordinator.get("g")).fingerprint_hash == hash_fingerprint("g", "order 7")
 
 
 async def test_bad_requests(node):
