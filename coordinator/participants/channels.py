@@ -7,7 +7,8 @@ and only a failure until then counts as not sent. After that, gRPC repeats a cal
 stated that it did not begin it.
 
 A channel on which a call has timed out takes no more calls, since its connection may be dead without any sign
-of that. It is closed when its last call has ended.
+of that. Nor does one that has lost its connection: its server may have stopped, while another address of the
+name works. Either is closed when its last call has ended.
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ class _Entry:
     key: tuple[Origin, Address]
     channel: ngrpc.Channel
     calls: int = 0
+    has_connected: bool = False
     was_used: bool = True
     """Whether a call has begun since the last sweep."""
 
@@ -92,6 +94,7 @@ class Channels:
         try:
             if not entry.channel.is_ready:
                 await _connect(entry.channel)
+            entry.has_connected = True
             before_sending()
             method = entry.channel.unary_unary(target.path)
             call = method(message, timeout=timeout_s + DEADLINE_MARGIN_S, metadata=tuple(metadata))
@@ -121,9 +124,12 @@ class Channels:
         await asyncio.gather(*self._closing)
 
     def _find(self, origin: Origin, addresses: Sequence[Address]) -> _Entry | None:
+        """Return a channel that has its connection, or is making its first. Retire those that lost theirs."""
         for address in addresses:
             if entry := self._current.get((origin, address)):
-                return entry
+                if entry.channel.is_ready or not entry.has_connected:
+                    return entry
+                self._retire(entry)
         return None
 
     async def _add(self, target: Target, addresses: Sequence[Address]) -> _Entry:

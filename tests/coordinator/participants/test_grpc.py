@@ -153,6 +153,24 @@ async def test_a_call_that_may_have_arrived_goes_to_no_other_instance(participan
             assert (await participants.call(request("pay.quorumlog.alt/t.Test/Do"))).result is Result.DONE
 
 
+async def test_a_call_goes_to_another_address_when_its_instance_has_stopped(service):
+    async def look_up(name):
+        return [ip_address("127.0.0.1"), ip_address("127.0.0.2")]
+
+    participants, other = Participants(AllowList(["127.0.0.0/24"], look_up=look_up)), Recorder()
+    other.host, other.port, call = "127.0.0.2", service.port, request(f"pay:{service.port}/t.Test/Do")
+    await participants.start()
+    assert (await participants.call(call)).result is Result.DONE
+    async with other.running():
+        [first] = participants._channels._open
+        await service.server.stop(20)
+        while first.channel.is_ready:  # noqa: ASYNC110 - a channel has no event for that
+            await asyncio.sleep(0.01)
+        assert (await participants.call(call)).result is Result.DONE
+        assert other.calls.qsize() == 1
+    await participants.close()
+
+
 async def test_names_of_registries(participants, service):
     url = f"etcd://127.0.0.1:{service.port}/pay.rpc/t.Test/Do"
     answer = await participants.call(request(url))

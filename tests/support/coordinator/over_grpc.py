@@ -17,8 +17,8 @@ from ngrpc.listener import Listener
 
 
 @asynccontextmanager
-async def serving(coordinator: Coordinator, settings: Settings) -> AsyncIterator[str]:
-    """Yield the address of the API."""
+async def serving(coordinator: Coordinator, settings: Settings, grace_s: float = 0) -> AsyncIterator[str]:
+    """Yield the address of the API. At the end, requests in flight get `grace_s` to finish."""
     server = GrpcServer(build_server(coordinator, settings))
     await server.start()
     bound = socket.create_server(("127.0.0.1", 0))
@@ -27,7 +27,7 @@ async def serving(coordinator: Coordinator, settings: Settings) -> AsyncIterator
         yield f"127.0.0.1:{bound.getsockname()[1]}"
     finally:
         listener.close()
-        await server.close(0)
+        await server.close(grace_s)
 
 
 class Received(NamedTuple):
@@ -41,6 +41,7 @@ class Recorder(grpc.GenericRpcHandler):
     """Has every method of the service t.Test. Most succeed, and these do not:
 
     Hang       never answers
+    Held       answers once `released` is set
     Large      answers with as many bytes as its request says
     ABORTED    and the names of the other codes: ends with that code, and its request as the message
     """
@@ -49,11 +50,13 @@ class Recorder(grpc.GenericRpcHandler):
         self.calls: asyncio.Queue[Received] = asyncio.Queue()
         self.trailers: tuple[tuple[str, str], ...] = ()
         self.port = 0
+        self.host = "127.0.0.1"
+        self.released = asyncio.Event()
 
     @asynccontextmanager
     async def running(self, credentials: grpc.ServerCredentials | None = None) -> AsyncIterator[Recorder]:
         self.server = server = grpc.aio.server(handlers=[self])
-        address = f"127.0.0.1:{self.port}"
+        address = f"{self.host}:{self.port}"
         self.port = (
             server.add_secure_port(address, credentials) if credentials else server.add_insecure_port(address)
         )
@@ -78,6 +81,8 @@ class Recorder(grpc.GenericRpcHandler):
             )
             if method == "Hang":
                 await asyncio.Future()
+            if method == "Held":
+                await self.released.wait()
             if method in grpc.StatusCode.__members__:
                 await context.abort(grpc.StatusCode[method], message.decode(), self.trailers)
             return bytes(int(message)) if method == "Large" else b""
