@@ -75,10 +75,15 @@ class Unreadable(CoordinatorError):
 
 
 class Unavailable(CoordinatorError):
-    """The store did not answer in time. Retry the request: with the same id it is idempotent."""
+    """The request cannot be carried out now. Retry it: with the same id it is idempotent."""
 
     is_retryable = True
 
     def __init__(self, text: str, applied: Applied) -> None:
         super().__init__(text)
         self.applied = applied
+
+
+class StoreUnavailable(Unavailable):
+    """The store did not answer this node in time, as when it has no leader. Another node may fare better, so
+    the client's connection is ended: a load balancer chooses a node only for a new one."""

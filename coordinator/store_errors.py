@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordinator.errors import TooNew, Unavailable
+from coordinator.errors import StoreUnavailable, TooNew
 from coordinator.storage.encoding import UnknownVersion
 from coordinator.storage.kv import KVUnavailable
 
@@ -17,7 +17,7 @@ class _TranslatingErrors:
         if isinstance(error, UnknownVersion):
             raise TooNew(str(error)) from None
         if isinstance(error, KVUnavailable):
-            raise Unavailable(str(error), "unknown" if error.may_be_applied else "no") from error
+            raise StoreUnavailable(str(error), "unknown" if error.may_be_applied else "no") from error
 
 
 TRANSLATING_ERRORS: Final = _TranslatingErrors()

@@ -85,6 +85,10 @@ async def reserve_room(context: Any, size_bytes: int) -> None:
     """Stands in for ngrpc.server_call.reserve_room."""
 
 
+def send_away(context: Any) -> None:
+    """Stands in for ngrpc.server_call.send_away. grpcio cannot end a single connection."""
+
+
 _process_id = 0
 """The process that made the first channel."""
 

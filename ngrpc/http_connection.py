@@ -319,7 +319,7 @@ class Connection(asyncio.Protocol):
                 await body.aclose()
             return
         is_whole = request is not self._request
-        self._is_last |= not is_whole or self._server.is_closing
+        self._is_last |= not is_whole or response.is_last or self._server.is_closing
         is_last = self._is_last and not self._waiting
         if isinstance(body, bytes):
             head = self._head(request, response, is_last=is_last)

@@ -42,6 +42,8 @@ class Response:
     status: int = 200
     media_type: str = JSON
     headers: Mapping[str, str] = field(default_factory=dict)
+    is_last: bool = False
+    """Whether to close the connection, once the requests that have arrived on it are answered."""
 
 
 def text_response(status: int, text: str, media_type: str = TEXT, **headers: str) -> Response:

@@ -65,6 +65,12 @@ def has_room_for(call: ServerCall, size_bytes: int) -> bool:
     return call._link.send_budget(Kind.of_unary(size_bytes)).has_room
 
 
+def send_away(context: ServerContext) -> None:
+    """Tell the client of a call, which may have ended, to make a new connection for further calls (GOAWAY).
+    The present one ends with the last call that was sent on it."""
+    context._link.announce_leave()
+
+
 async def reserve_room(context: ServerContext, size_bytes: int) -> None:
     """Wait until the connection has room for a response of about this size, or for one message of a stream at
     a time. The room is reserved until the call ends. Call this once at most."""

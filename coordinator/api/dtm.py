@@ -16,12 +16,13 @@ from coordinator.api.dtm_workflows import DtmWorkflows
 from coordinator.api.fields import Fields
 from coordinator.api.lint import probable_mistakes
 from coordinator.api.messages import Handler, Request, Response
+from coordinator.api.patience import Patience
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.coordinator import Coordinator
-from coordinator.errors import BadRequest, Unavailable
+from coordinator.errors import BadRequest, StoreUnavailable
 from coordinator.storage.digests import digest
-from coordinator.transaction import TWO_PHASE, Branch, Result, Status, Transaction
+from coordinator.transaction import TWO_PHASE, Branch, Result, Status, Transaction, TransactionOutcome
 from quorumlog._protocol import fingerprints, payload_digests, redeliveries
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 from quorumlog._protocol.redaction import redact, redact_url
@@ -30,7 +31,8 @@ from quorumlog._protocol.trace_context import read_trace
 BASE: Final = "/api/dtmsvr"
 
 WAIT_S: Final = 4.0
-"""How long a response waits for the end of a transaction. Java's client gives up after 5 s, others later."""
+"""How long a response waits for the end of a transaction. Java's client gives up after 5 s, others later.
+Over gRPC, the wait is renewed as long as the transaction advances."""
 WAITS_MAX: Final = 5_000
 """Responses that wait at one node. A further one says at once that its transaction is still running."""
 WAIT_SHARE: Final = 0.8
@@ -104,9 +106,9 @@ class Transactions:
         await self._coordinator.submit(transaction, request.scope, committed)
         if transaction.options.wait_result:
             try:
-                await self._wait(transaction, self._loop.time() - began_s)
-            except Unavailable as error:
-                raise Unavailable(str(error), "yes") from error
+                await self._wait(transaction, self._loop.time() - began_s, request.patience)
+            except StoreUnavailable as error:
+                raise StoreUnavailable(str(error), "yes") from error
         warnings = probable_mistakes(body, transaction)
         return {"warnings": warnings} if warnings else {}
 
@@ -151,14 +153,16 @@ class Transactions:
         bodies.check_limits(steps)
         return steps
 
-    async def _wait(self, transaction: Transaction, spent_s: float) -> None:
+    async def _wait(self, transaction: Transaction, spent_s: float, patience: Patience | None) -> None:
         """Return once the transaction has succeeded, though `then` calls may still follow. Raises RolledBack,
         or Ongoing before the client times out. `spent_s` is how long the client has waited already."""
         wait_s = min(WAIT_S, WAIT_SHARE * (transaction.options.request_timeout_s or WAIT_S / WAIT_SHARE))
-        left_s = max(0.0, wait_s - spent_s) if self._waits < WAITS_MAX else 0.0
+        left_s = max(0.0, wait_s - spent_s)
+        if self._waits >= WAITS_MAX:
+            left_s, patience = 0.0, None
         self._waits += 1
         try:
-            found = await self._coordinator.wait(transaction.gid, left_s)
+            found = await self._outcome(transaction.gid, left_s, patience)
         finally:
             self._waits -= 1
         if found.status is Status.FAILED:
@@ -167,6 +171,20 @@ class Transactions:
         if not found.has_succeeded:
             last_error = await self._last_error(transaction)
             raise Ongoing(f"the transaction is still running: it is {found.status}{last_error}")
+
+    async def _outcome(self, gid: str, wait_s: float, patience: Patience | None) -> TransactionOutcome:
+        """Return the outcome of a transaction, or its state after `wait_s`. While `patience` lasts, go on
+        waiting as long as the transaction advances."""
+        coordinator = self._coordinator
+        if patience is None:
+            return await coordinator.wait(gid, wait_s)
+        async with patience.lasting():
+            found = await coordinator.wait(gid, wait_s)
+            while not found.is_decided and await coordinator.is_advancing(gid):
+                found = await coordinator.wait(gid, WAIT_S)
+            if found.is_decided:
+                return found
+        return await coordinator.wait(gid, 0)
 
     async def _last_error(self, transaction: Transaction) -> str:
         """Describe the latest attempt as the end of a sentence, if it failed; otherwise return ""."""

@@ -3,6 +3,9 @@
 Each call becomes the corresponding request of the HTTP API. So it passes the same validation, roles, audit
 log and ack policy, and is carried out even if its client leaves. The HTTP status is mapped to a gRPC
 status, and the response headers become trailers.
+
+A gRPC client keeps one connection for its whole life. So a node whose store does not answer sends the client
+away, and its load balancer chooses another.
 """
 
 from __future__ import annotations
@@ -25,8 +28,16 @@ from coordinator.api.bodies import REQUEST_BYTES_MAX
 from coordinator.api.dtm import BASE
 from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Handler, Request, Response
+from coordinator.api.patience import Patience
 from coordinator.api.server import BODIES_BYTES_MAX, CONNECTIONS_MAX, Server
-from coordinator.errors import AlreadyDecided, BadRequest, CoordinatorError, IdTaken, TooMany
+from coordinator.errors import (
+    AlreadyDecided,
+    BadRequest,
+    CoordinatorError,
+    IdTaken,
+    StoreUnavailable,
+    TooMany,
+)
 from coordinator.pb import dtm_pb2 as pb
 from coordinator.storage.encoding import encode
 from coordinator.transaction import Status
@@ -162,7 +173,8 @@ class GrpcServer:
 
     def __init__(self, http: Server) -> None:
         self._http = http
-        self._running: set[asyncio.Task[Response]] = set()
+        self._running: dict[asyncio.Task[Response], Patience] = {}
+        self._is_closing = False
         methods = {
             name: ngrpc.unary_unary_rpc_method_handler(partial(self._serve, method))
             for name, method in _METHODS.items()
@@ -186,7 +198,11 @@ class GrpcServer:
         await self._server.start()
 
     async def close(self, timeout_s: float) -> None:
-        """Close all connections of both protocols. Requests in flight get `timeout_s` to finish."""
+        """Close all connections of both protocols. Requests in flight get `timeout_s` to finish, and calls
+        that wait for a result are answered at once."""
+        self._is_closing = True
+        for patience in self._running.values():
+            patience.end()
         await asyncio.gather(self._server.stop(timeout_s), self._http.close(timeout_s))
         for task in self._running:
             task.cancel()
@@ -197,11 +213,17 @@ class GrpcServer:
             request, handler = self._admit(method, data, context)
         except CoordinatorError as error:
             await _fail(context, error, {})
-        task = asyncio.create_task(self._carry_out(request, handler))
-        self._running.add(task)
+        request.patience = patience = Patience()
+        if self._is_closing:
+            patience.end()
+        task = asyncio.create_task(self._carry_out(request, handler, context))
+        self._running[task] = patience
         self._http.bodies_bytes += len(request.body)
         task.add_done_callback(partial(self._release, len(request.body)))
-        response = await asyncio.shield(task)
+        try:
+            response = await asyncio.shield(task)
+        finally:
+            patience.end()
         if request.failure is not None:
             await _fail(context, request.failure, response.headers)
         assert response.status == 200, "these routes raise their errors, or set `failure`"
@@ -233,19 +255,21 @@ class GrpcServer:
                 )
         return request, handler
 
-    async def _carry_out(self, request: Request, handler: Handler) -> Response:
+    async def _carry_out(self, request: Request, handler: Handler, context: ngrpc.ServerContext) -> Response:
         """Return the response. If the request has failed, also set its `failure`."""
         try:
             return await handler(request)
         except CoordinatorError as error:
             request.failure = error
+            if isinstance(error, StoreUnavailable):  # also if the call's deadline has passed meanwhile
+                ngrpc.send_away(context)
         except Exception:
             logger.exception("internal error while handling %s %s", request.method, request.path)
             request.failure = InternalError("internal error: see the log of this node")
         return Response(b"", status_of(request.failure))
 
     def _release(self, body_bytes: int, task: asyncio.Task[Response]) -> None:
-        self._running.discard(task)
+        del self._running[task]
         self._http.bodies_bytes -= body_bytes
 
 

@@ -16,7 +16,7 @@ from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.api.spelling import misspelt_fields
-from coordinator.errors import AlreadyDecided, BadRequest, CoordinatorError, Denied
+from coordinator.errors import AlreadyDecided, BadRequest, CoordinatorError, Denied, StoreUnavailable
 
 _NO_JSON: Final = -32700
 _NO_REQUEST: Final = -32600
@@ -82,7 +82,8 @@ def _done(call_id: str, result: object) -> Response:
 
 
 def _refused(call_id: str, error: CoordinatorError) -> Response:
-    return _failed(call_id, _CODES.get(status_of(error), _OTHER_ERROR), str(error))
+    response = _failed(call_id, _CODES.get(status_of(error), _OTHER_ERROR), str(error))
+    return replace(response, is_last=isinstance(error, StoreUnavailable))
 
 
 def _failed(call_id: str, code: int, message: str) -> Response:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from coordinator.api.fields import Fields
+from coordinator.api.patience import Patience
 from coordinator.errors import CoordinatorError, Denied
 from coordinator.scope import UNBOUND, Scope
 from ngrpc import http_messages
@@ -28,6 +29,8 @@ class Request(http_messages.Request):
     """For the audit log: a refusal that the handler reports in the body, under the status 200."""
     failure: CoordinatorError | None = None
     """For gRPC, which has statuses of its own: the error that the response reports."""
+    patience: Patience | None = None
+    """For gRPC, whose clients wait as long as it takes. None if the client may time out after seconds."""
     fields: Fields | None = None
     """The body, once it has been parsed."""
     withdraw: Callable[[], Awaitable[bool]] | None = None

@@ -16,12 +16,15 @@ import pytest
 from aiohttp.test_utils import TestServer
 from grpc import StatusCode
 
+import ngrpc
 from coordinator import repairs
 from coordinator.api import bodies
 from coordinator.api import dtm as dtm_over_http
+from coordinator.api.dtm_grpc import GrpcServer
 from coordinator.api.lint import lint
 from coordinator.errors import BadRequest
 from coordinator.storage import encoding, keys
+from coordinator.storage.kv import KVUnavailable
 from coordinator.transaction import CallKey, Status
 from kvstore import Store
 from quorumlog._protocol.entries import FORMAT, FORMAT_REDELIVERIES
@@ -193,6 +196,125 @@ async def test_a_workflow_is_resumed_with_its_binary_steps(node):
     await node.stub.Submit(request)
     state = (await node.stub.PrepareWorkflow(request)).state
     assert (state.status, state.result) == ("succeed", "b2s=")
+
+
+@pytest.fixture
+def renewals(node, monkeypatch):
+    """A queue with an item for each check whether a transaction advances. These come in quick succession."""
+    checks, is_advancing = asyncio.Queue(), node.coordinator.is_advancing
+
+    async def check(gid):
+        checks.put_nowait(gid)
+        return await is_advancing(gid)
+
+    monkeypatch.setattr(dtm_over_http, "WAIT_S", 0.01)
+    monkeypatch.setattr(node.coordinator, "is_advancing", check)
+    return checks
+
+
+async def waiting(stub, request, renewals):
+    """Submit a transaction, and return the call once its wait has been renewed."""
+    request.options.wait, request.options.request_timeout = True, 600
+    call = stub.Submit(request)
+    async with asyncio.timeout(20):
+        for _ in range(3):
+            while await renewals.get() != request.id:
+                pass
+    return call
+
+
+@pytest.mark.parametrize(
+    ("steps", "code"),
+    [
+        ([("Held", "Undo"), ("Do", "Undo")], "OK"),
+        ([("Do", "Held"), ("ABORTED", "Undo")], "ABORTED"),
+        ([("Held", "Undo"), ("FAILED_PRECONDITION", "Undo")], "FAILED_PRECONDITION"),
+        ([("Held", "Undo"), ("INTERNAL", "Undo")], "FAILED_PRECONDITION"),
+    ],
+)
+async def test_a_call_waits_for_the_result_while_the_transaction_advances(node, renewals, steps, code):
+    call = await waiting(node.stub, saga(*(map(node.service.url, step) for step in steps)), renewals)
+    node.service.released.set()
+    assert (await call.code()).name == code
+
+
+async def test_a_call_does_not_wait_for_the_delay_of_a_message(node, renewals):
+    request = dtm.Request(id="g", type="msg", custom='{"delay": 600}', payloads=[b""], options={"wait": True})
+    request.steps = json.dumps([{"action": node.service.url()}])
+    assert (await failure(node.stub.Submit(request)))[0] is StatusCode.FAILED_PRECONDITION
+
+
+async def test_waiting_calls_are_limited_and_end_with_their_clients(node, renewals, monkeypatch):
+    released, release = asyncio.Queue(), GrpcServer._release
+    monkeypatch.setattr(GrpcServer, "_release", lambda *args: released.put_nowait(release(*args)))
+    monkeypatch.setattr(dtm_over_http, "WAITS_MAX", 1)
+    step = (node.service.url("Held"), "")
+    first = await waiting(node.stub, saga(step), renewals)
+    excess = node.stub.Submit(saga(step, gid="h", wait_result=True, request_timeout=600), timeout=20)
+    assert await excess.code() is StatusCode.FAILED_PRECONDITION
+    first.cancel()
+    for _ in range(2):
+        await asyncio.wait_for(released.get(), 20)
+    last = await waiting(node.stub, saga(step, gid="i"), renewals)
+    node.service.released.set()
+    await last
+
+
+async def test_a_waiting_call_is_answered_when_the_server_stops(node, renewals):
+    async with asyncio.timeout(20), serving(node.coordinator, SETTINGS, grace_s=600) as address:
+        channel = grpc.aio.insecure_channel(address)
+        call = await waiting(dtm_services.DtmStub(channel), saga((node.service.url("Held"), "")), renewals)
+    code, _, trailers = await failure(call)
+    assert (code, trailers) == (StatusCode.FAILED_PRECONDITION, {"quorumlog-applied": "yes"})
+    node.service.released.set()
+    await channel.close()
+
+
+async def no_majority():
+    raise KVUnavailable("no majority", may_be_applied=False)
+
+
+@pytest.mark.skipif(bool(ngrpc.WHY_GRPCIO), reason="grpcio cannot end a single connection")
+@pytest.mark.parametrize("has_given_up", [False, True])
+async def test_a_node_without_a_majority_sends_its_client_away(node, monkeypatch, has_given_up):
+    entered, may_fail = asyncio.Event(), asyncio.Event()
+
+    async def fail_later():
+        entered.set()
+        await may_fail.wait()
+        await no_majority()
+
+    held = saga((node.service.url("Held"), ""), wait_result=True, request_timeout=600)
+    monkeypatch.setattr(dtm_over_http, "WAIT_S", 600)
+    in_flight = node.stub.Submit(held)
+    await node.service.next()
+    monkeypatch.setattr(node.coordinator.kv, "catch_up", fail_later)
+    call = node.stub.Abort(dtm.Request(id="t", type="tcc"))
+    await entered.wait()
+    if has_given_up:
+        call.cancel()
+        await node.stub.NewGid(dtm.Empty())  # on the same connection, so the server has seen the cancellation
+    may_fail.set()
+    assert await call.code() is (StatusCode.CANCELLED if has_given_up else StatusCode.UNAVAILABLE)
+    await asyncio.wait_for(node.channel.wait_for_state_change(grpc.ChannelConnectivity.READY), 20)
+    await node.stub.NewGid(dtm.Empty())
+    node.service.released.set()
+    await in_flight
+
+
+async def test_a_node_without_a_majority_closes_an_http_connection(node, monkeypatch):
+    async def post(path, body):
+        async with session.post(f"http://{node.address}/api/{path}", json=body) as response:
+            return response.status, response.headers.get("Connection")
+
+    tcc = {"gid": "t", "trans_type": "tcc"}
+    async with aiohttp.ClientSession() as session:
+        node.ack = UNMET
+        assert await post("dtmsvr/prepare", tcc) == (503, None), "another node would say the same"
+        monkeypatch.setattr(node.coordinator.kv, "catch_up", no_majority)
+        assert await post("dtmsvr/abort", tcc) == (503, "close")
+        rpc = {"jsonrpc": "2.0", "id": "1", "method": "abort", "params": tcc}
+        assert await post("json-rpc", rpc) == (200, "close")
 
 
 async def test_only_a_transaction_that_has_failed_is_aborted(node):

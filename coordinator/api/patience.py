@@ -1,0 +1,30 @@
+"""Lets a server end the wait of a request whose client has no timeout of its own, as is usual with gRPC."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+
+class Patience:
+    """How long a request may wait: until `end` is called, because its client has left or the server stops."""
+
+    def __init__(self) -> None:
+        self._has_ended = False
+        self._timeout: asyncio.Timeout | None = None
+
+    def end(self) -> None:
+        if self._timeout is not None and not self._has_ended:
+            self._timeout.reschedule(0)
+        self._has_ended = True
+
+    @asynccontextmanager
+    async def lasting(self) -> AsyncIterator[None]:
+        """Cancel the block when the patience ends. The code after the block then goes on."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(0 if self._has_ended else None) as self._timeout:
+                try:
+                    yield
+                finally:
+                    self._timeout = None
