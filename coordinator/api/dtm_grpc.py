@@ -290,7 +290,8 @@ async def _fail(
     context: ngrpc.ServerContext, error: CoordinatorError, trailers: Mapping[str, str]
 ) -> NoReturn:
     """End a call with the status of an error. Its trailers have what a program would read in the JSON."""
-    code, facts = _CODES.get(status_of(error), "INTERNAL"), {_APPLIED: error.applied}
+    code = _CODES.get(status_of(error), "INTERNAL")
+    facts: dict[str, str] = {_APPLIED: error.applied}
     if isinstance(error, IdTaken):
         facts["quorumlog-reason"] = ID_TAKEN
     if isinstance(error, AlreadyDecided):
