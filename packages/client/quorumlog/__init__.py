@@ -57,6 +57,7 @@ if TYPE_CHECKING:
         grpc_check_back,
         grpc_participant,
         grpc_signature_interceptor,
+        grpc_stop,
     )
     from .initiator import Coordinator, Found, SyncCoordinator, run_sync
     from .outcomes import Outcome, outcomes
@@ -133,6 +134,7 @@ __all__ = [
     "grpc_check_back",
     "grpc_participant",
     "grpc_signature_interceptor",
+    "grpc_stop",
     "outbox",
     "outcomes",
     "reservations",

@@ -14,7 +14,7 @@ from .aiohttp import aiohttp_check_back, aiohttp_participant, aiohttp_reservatio
 from .django import django_check_back, django_participant, django_reservations
 from .fastapi import fastapi_check_back, fastapi_participant, fastapi_reservations
 from .flask import flask_check_back, flask_participant, flask_reservations
-from .grpc import grpc_check_back, grpc_participant, grpc_signature_interceptor
+from .grpc import grpc_check_back, grpc_participant, grpc_signature_interceptor, grpc_stop
 
 __all__ = [
     "aiohttp_check_back",
@@ -32,4 +32,5 @@ __all__ = [
     "grpc_check_back",
     "grpc_participant",
     "grpc_signature_interceptor",
+    "grpc_stop",
 ]

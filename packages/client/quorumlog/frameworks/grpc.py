@@ -6,14 +6,19 @@ sent as the unknown fields of an `Empty`, which protobuf writes out unchanged.
 
 A signature covers the method's path and the request as it was sent. A method sees neither, so an interceptor
 passes them on.
+
+grpc.aio cancels a method when its call times out. Work that is slower than that would be rolled back on every
+attempt, so it runs in a task of its own, which outlives the call.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
+import logging
 from base64 import b64decode
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from typing import Any, Final, NoReturn
 
@@ -25,6 +30,8 @@ from ..errors import NotVerified, Refused
 from ..responses import Response, answer_call, answer_check_back, unauthorized
 from .calls import Call, check_settings, copy_names
 
+logger = logging.getLogger(__name__)
+
 DETAILS_CHARACTERS_MAX: Final = 600
 """Clients accept 8 KiB of trailers, in which a character takes up to twelve bytes."""
 
@@ -33,6 +40,8 @@ _CODES: Final = {400: "INVALID_ARGUMENT", 401: "UNAUTHENTICATED", 404: "NOT_FOUN
 _SIGNATURE: Final = "webhook-signature"
 _RECEIVED: Final[ContextVar[tuple[str, bytes]]] = ContextVar("received")
 """The path and the request of the signed call that is being handled."""
+_WORKING: Final[set[asyncio.Task[Response]]] = set()
+"""The work of the `async def` methods, on all event loops."""
 
 
 def grpc_participant(
@@ -47,7 +56,8 @@ def grpc_participant(
     Before its request, the method gets a cursor, connection or session in an open transaction. It must
     neither commit nor roll back. It returns its response, of up to 48,000 bytes, or None for an empty one. It
     may raise `Refused` to reject the work (ABORTED); after any other exception the coordinator retries. A
-    `Barrier` makes it idempotent, and needs the table of `create_table`.
+    `Barrier` makes it idempotent, and needs the table of `create_table`. The method runs to its end even if
+    the call times out or is cancelled, and the retry then gets the recorded response.
 
     Args:
         connect: The service's database: a function that opens a connection, such as `lambda:
@@ -123,6 +133,23 @@ def grpc_signature_interceptor() -> Any:
     return Interceptor()
 
 
+async def grpc_stop(server: Any, grace_s: float) -> None:
+    """Stop a `grpc.aio` server, and wait for the work of participants and check-backs.
+
+    `server.stop` waits only for open calls, and not for work whose call has timed out. Work that is still
+    running when this returns is rolled back when the program ends, and the coordinator retries it.
+
+    Args:
+        server: A server of `grpc.aio`.
+        grace_s: The longest wait, for calls and work together.
+    """
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + grace_s
+    await server.stop(grace_s)
+    if working := [task for task in _WORKING.copy() if task.get_loop() is loop]:
+        await asyncio.wait(working, timeout=deadline_s - loop.time())
+
+
 def _recording(handler: Any, details: Any) -> Any:
     """Return a handler for one call, which sets `_RECEIVED` while it runs."""
     import grpc
@@ -167,12 +194,30 @@ def _method(
     async def method_on_loop(*args: Any) -> Any:
         invocation = _Invocation(work, *args)
         try:
-            call = invocation.call(secrets)
-            return invocation.finish(await call.respond_on_loop(invocation.answer, connect, secrets))
+            responding = invocation.call(secrets).respond_on_loop(invocation.answer, connect, secrets)
+            return invocation.finish(await _shielded(responding))
         except (_Aborted, NotVerified) as error:
             return invocation.fail(error)
 
     return method_on_loop if is_async else method
+
+
+async def _shielded(responding: Coroutine[Any, Any, Response]) -> Response:
+    """Await work that goes on if the caller is cancelled."""
+    task = asyncio.create_task(responding)
+    _WORKING.add(task)
+    task.add_done_callback(_WORKING.discard)
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        task.add_done_callback(_log_failure)
+        raise
+    return task.result()
+
+
+def _log_failure(task: asyncio.Task[Response]) -> None:
+    if not task.cancelled() and (error := task.exception()) and not isinstance(error, _Aborted):
+        logger.error("a gRPC method has failed after its call had ended", exc_info=error)
 
 
 class _Aborted(Exception):
