@@ -283,18 +283,18 @@ class State(ABC):
         return await self.read(lambda view: range_over(view, request, self._pages, share, hidden, page_bytes))
 
     async def scan(
-        self, start: bytes, stop: bytes, limit: int = 0, *, backwards: bool = False
+        self, start: bytes, stop: bytes, limit: int = 0, *, backwards: bool = False, bytes_max: int = 0
     ) -> list[tuple[bytes, bytes]]:
         """Return the keys in [start, stop) with header and value, in order, at most `limit` of them if given.
 
-        `backwards`: begin with the last one.
+        `backwards`: begin with the last one. `bytes_max`: if given, end with the item that exceeds this size.
 
         For callers in this process: unlike `range` it does not count the keys that follow. Raises ApiError.
         """
 
         def work(view: SnapshotView) -> Sliced[list[tuple[bytes, bytes]]]:
             found: list[tuple[bytes, bytes]] = []
-            worked = 0
+            worked = size_bytes = 0
             items = view.latest_backwards if backwards else view.latest
             for item in items(LATEST + start, LATEST + stop):
                 if item is None:
@@ -302,7 +302,8 @@ class State(ABC):
                     continue
                 record, stored = item
                 found.append((record[len(LATEST) :], stored))
-                if len(found) == limit:
+                size_bytes += len(record) - len(LATEST) + len(stored)
+                if len(found) == limit or 0 < bytes_max < size_bytes:
                     break
                 worked += RECORD_COST_BYTES + len(stored)
                 if worked >= SLICE_BYTES:

@@ -25,6 +25,7 @@ from coordinator.participants.target import (
     Address,
     Target,
     host_and_port,
+    listed_instances,
     parse_address,
     parse_host,
     parse_url,
@@ -110,6 +111,8 @@ class AllowList:
             return
         target = parse_participant_url(url)
         if target.service is not None:
+            for instance in listed_instances(target.service):
+                self.check(target.at(instance).url)
             self._check_service(target)
             return
         address = target.address

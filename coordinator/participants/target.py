@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final, NamedTuple, TypeAlias
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from quorumlog._protocol import grpc_calls
 
@@ -27,9 +27,13 @@ SERVICE_SUFFIX: Final = ".quorumlog.alt"
 """Follows the name of a service that is registered in the store. DNS never has names that end in .alt
 (RFC 9476)."""
 
+DIRECT: Final = "direct:///"
+"""Begins the name of a service that is the list of its instances, as go-zero writes it."""
+
 NOT_A_URL: Final = (
     "the url does not begin with http:// or https://, and is not a gRPC method:"
-    " [grpcs://]HOST:PORT/SERVICE/METHOD, etcd://HOSTS/KEY/SERVICE/METHOD or discovery:///NAME/SERVICE/METHOD"
+    " TARGET/SERVICE/METHOD, where TARGET is [grpcs://]HOST:PORT, dns:///HOST:PORT, direct:///HOST:PORT,...,"
+    " etcd://HOSTS/KEY, etcd:///HOSTS?key=KEY or discovery:///NAME"
 )
 
 
@@ -65,7 +69,8 @@ class Target:
     origin: Origin
     service: str | None
     """The name of the registered service that the host stands for; None if it is an ordinary host.
-    It is etcd:///KEY for go-zero, and discovery:///NAME for Kratos."""
+    It is etcd:///KEY or direct:///HOST:PORT,... for go-zero, and discovery:///NAME for Kratos. Slashes in KEY
+    and NAME are percent-encoded."""
     is_grpc: bool
 
     def at(self, address: str) -> Target:
@@ -93,8 +98,17 @@ def parse_url(url: str) -> Target:
         raise ValueError(NOT_A_URL)
     method = found["method"] or ""
     if found["registry"]:
-        return _named_target(f"{found['registry']}:///{found['name']}", method)
+        return _named_target(f"{found['registry']}:///{quote(unquote(found['name']), safe=':')}", method)
+    if found["endpoints"]:
+        instances = (_target(url, "grpc", each, "", "") for each in found["endpoints"].split(","))
+        addresses = {host_and_port(each.host, each.port) for each in instances}
+        return _named_target(DIRECT + ",".join(sorted(addresses)), method)
     return _target(url, found["scheme"] or "grpc", found["bare"] or found["authority"], method, "")
+
+
+def listed_instances(service: str) -> list[str]:
+    """Return the addresses (HOST:PORT) that the name of a service lists; none if it is a registered one."""
+    return service.removeprefix(DIRECT).split(",") if service.startswith(DIRECT) else []
 
 
 def _named_target(name: str, method: str) -> Target:

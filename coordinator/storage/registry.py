@@ -12,7 +12,9 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Final, NamedTuple, TypeAlias
+from urllib.parse import unquote
 
 from kvstore import ApiError, StateError, Store, split_stored
 from kvstore.key_ranges import prefix_range
@@ -20,6 +22,8 @@ from kvstore.registry import instances_from, is_address, prefix_of
 
 INSTANCES_MAX: Final = 1000
 """The most instances of a service that are read. Each call to the service reads all of them."""
+REGISTRATIONS_BYTES_MAX: Final = 4 << 20
+"""The most that these keys and values may have together. A submitter may name a range with other data."""
 
 Items: TypeAlias = Iterable[tuple[bytes, bytes]]
 
@@ -36,11 +40,11 @@ class Layout(NamedTuple):
 
 
 def layout_of(name: str) -> Layout:
-    registry, _, key = name.partition(":///")
+    registry, _, key = unquote(name).partition(":///")
     if not key:
         return Layout(*prefix_range(prefix_of(name)), _read_own)
     if registry == "etcd":  # the submitter chooses the prefix, so read only keys with a digit after it
-        return Layout(f"{key}/0".encode(), f"{key}/:".encode(), _read_go_zero)
+        return Layout(f"{key}/0".encode(), f"{key}/:".encode(), partial(_read_go_zero, f"{key}/".encode()))
     return Layout(*prefix_range(f"/microservices/{key}/".encode()), _read_kratos)
 
 
@@ -48,9 +52,11 @@ async def addresses_of(store: Store, name: str) -> list[str]:
     """Return the addresses of the instances of a service, as this node knows them. Raises OSError."""
     start, end, read = layout_of(name)
     try:
-        found = await store.scan(start, end, INSTANCES_MAX)
+        found = await store.scan(start, end, INSTANCES_MAX, bytes_max=REGISTRATIONS_BYTES_MAX)
     except (ApiError, StateError) as error:
         raise OSError(str(error)) from error
+    if sum(len(key) + len(stored) for key, stored in found) > REGISTRATIONS_BYTES_MAX:
+        raise OSError(f"its keys and values have more than {REGISTRATIONS_BYTES_MAX} bytes")
     return read((key, split_stored(stored)[1]) for key, stored in found)
 
 
@@ -58,8 +64,8 @@ def _read_own(items: Items) -> list[str]:
     return [instance.address for instance in instances_from(items)]
 
 
-def _read_go_zero(items: Items) -> list[str]:
-    values = {value.decode(errors="replace") for key, value in items if key.partition(b"/")[2].isdigit()}
+def _read_go_zero(prefix: bytes, items: Items) -> list[str]:
+    values = {value.decode(errors="replace") for key, value in items if key.removeprefix(prefix).isdigit()}
     return sorted(filter(is_address, values))
 
 

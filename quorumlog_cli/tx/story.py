@@ -460,7 +460,7 @@ def _name(call: Json) -> str:
 
 def _host(url: str) -> str:
     if found := grpc_calls.URL.fullmatch(url):
-        return found["name"] or found["bare"] or found["authority"]
+        return found["name"] or found["endpoints"] or found["bare"] or found["authority"]
     try:
         return urlsplit(url).netloc.rpartition("@")[2] or url
     except ValueError:

@@ -16,7 +16,7 @@ from typing import Final
 
 from coordinator.storage import keys
 from coordinator.storage.etcd import HEARTBEAT_TIMEOUT_S, EtcdKV
-from coordinator.storage.etcd.registry import addresses_of
+from coordinator.storage.etcd.registry import addresses_of, registry_client
 from kvstore.client import TIMEOUT_S, AuthenticationFailed, Client, ClientError, RequestRefused
 from kvstore.server.http import StoreHttpServer
 from ngrpc.tls import server_credentials
@@ -95,7 +95,11 @@ async def _serve(config: StandaloneConfig) -> None:
         )
     view = EtcdView(config.name, client)
     monitor = Monitor(view, certificates)
-    async with client, signing_keys(config.coordinator.signing_secret_file) as secrets:
+    async with (
+        client,
+        registry_client(client) as registry,
+        signing_keys(config.coordinator.signing_secret_file) as secrets,
+    ):
         with (
             listening(StoreHttpServer(monitor.answer), config.listen_metrics_urls, metrics_tls),
             closing(EtcdKV(client)) as kv,
@@ -104,7 +108,7 @@ async def _serve(config: StandaloneConfig) -> None:
             # Not in a task group: they must outlive the coordinator, which writes while it shuts down.
             background = [asyncio.create_task(kv.run()), asyncio.create_task(view.run())]
             try:
-                backend = _backend(config, client, view, kv)
+                backend = _backend(config, registry, view, kv)
                 async with coordinating(
                     config.coordinator, config.name, backend, secrets
                 ) as monitor.coordinator:
@@ -181,13 +185,13 @@ async def _warn_of_risks(client: Client, view: EtcdView) -> None:
         logger.warning("%s", _NEVER_COMPACTED)
 
 
-def _backend(config: StandaloneConfig, client: Client, view: EtcdView, kv: EtcdKV) -> Backend:
+def _backend(config: StandaloneConfig, registry: Client, view: EtcdView, kv: EtcdKV) -> Backend:
     return Backend(
         kv=kv,
         cluster_id=kv.cluster_id,
         leadership=_AnyProcess(),
         has_space=lambda: not view.is_full,
-        find_service=partial(addresses_of, client),
+        find_service=partial(addresses_of, registry),
         own_urls=lambda: (*config.listen_metrics_urls, *config.etcd.urls, *view.member_urls()),
         observe_cluster=view.observe,
         may_pack=lambda _: config.upgrades_storage,

@@ -32,6 +32,7 @@ from quorumlog import (
     grpc_check_back,
     grpc_participant,
     grpc_signature_interceptor,
+    grpc_stop,
 )
 from quorumlog._protocol.signing import configured_keys
 from tests.library.bank import START
@@ -183,6 +184,78 @@ async def test_signed_calls(kind, bank, tmp_path):
     assert bank.balance() == START - 3
 
 
+@asynccontextmanager
+async def abandoned_call(bank, tmp_path, op, account=None):
+    """Yield a server whose client has cancelled a call, and the event for which the call's work waits."""
+    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'bank.db'}")
+    began, ended, may_end = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    class Slow(bank_services.BankServicer):
+        @grpc_participant(engine)
+        async def Move(self, connection, request, context):
+            assert not began.is_set(), "the work runs once"
+            context.add_done_callback(lambda _: ended.set())
+            began.set()
+            await may_end.wait()
+            await connection.execute(text("UPDATE account SET balance = balance - 30"))
+            return receipt(START - 30, request, context)
+
+    server = grpc.aio.server()
+    bank_services.add_BankServicer_to_server(Slow(), server)
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    async with asyncio.timeout(20):
+        calling = asyncio.create_task(call(address, "g", op, account=account))
+        await began.wait()
+        calling.cancel()
+        await ended.wait()
+        yield server, address, may_end
+    await server.stop(0)
+    await engine.dispose()
+
+
+@pytest.mark.parametrize("op", ["action", "confirm"])
+async def test_work_outlasts_its_call(bank, tmp_path, op):
+    async with abandoned_call(bank, tmp_path, op) as (_, address, may_end):
+        may_end.set()
+        assert await call(address, "g", op) == bank.balance() == START - 30
+
+
+async def test_a_server_that_stops_waits_for_work_within_its_grace_period(bank, tmp_path):
+    async with abandoned_call(bank, tmp_path, "action") as (server, _, may_end):
+        await grpc_stop(server, 0.01)
+        assert bank.balance() == START
+        may_end.set()
+        await grpc_stop(server, 600)
+        assert bank.balance() == START - 30
+
+
+async def test_work_that_fails_after_its_call_is_logged(bank, tmp_path, caplog):
+    async with abandoned_call(bank, tmp_path, "action", account=4) as (server, _, may_end):
+        may_end.set()
+        await grpc_stop(server, 600)
+    assert bank.balance() == START
+    assert "failed after its call had ended" in caplog.text and "ZeroDivisionError" in caplog.text
+
+
+@pytest.mark.parametrize("variable", ["http_proxy", "https_proxy", "grpc_proxy"])
+async def test_tries_use_only_a_proxy_that_is_meant_for_grpc(urls, monkeypatch, variable):
+    requests = []
+
+    async def refuse(reader, writer):
+        requests.append(await reader.readline())
+        writer.close()
+
+    async with Recorder().running() as recorder, await asyncio.start_server(refuse, "127.0.0.1") as proxy:
+        for name in ("grpc_proxy", "no_proxy", "no_grpc_proxy"):
+            monkeypatch.delenv(name, raising=False)
+        monkeypatch.setenv(variable, f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
+        with suppress(RollingBack):
+            async with Coordinator(urls) as coordinator, coordinator.tcc() as tries:
+                await tries.call(recorder.url(), "", "")
+    assert (bool(requests), recorder.calls.qsize()) == ((True, 0) if variable == "grpc_proxy" else (False, 1))
+
+
 async def test_an_initiator_with_protobuf_messages(bank, tmp_path, urls):
     async with service("aio", bank.connect, tmp_path) as address, Coordinator(urls) as coordinator:
         move = f"{address}/bank.Bank/Move"
@@ -222,6 +295,8 @@ async def test_tries(bank, tmp_path, urls):
             (move, RollingBack, ": not enough money$"),
             (f"127.0.0.1:{free_port()}/bank.Bank/Move", RollingBack, "Move: gRPC UNAVAILABLE"),
             ("etcd:///bank/bank.Bank/Move", ValueError, "resolves no service names"),
+            ("direct:///a:1,b:1/bank.Bank/Move", ValueError, "give one HOST:PORT"),
+            (f"direct:///{move}", RollingBack, ": not enough money$"),
             (f"http://{address}/move", ValueError, "not a gRPC method"),
         ]:
             with pytest.raises(error, match=said):

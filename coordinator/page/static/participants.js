@@ -6,7 +6,7 @@ import { duration, now, until } from "./time.js";
 const FEW = 10; // keeps a list short enough that the sections below it stay visible
 
 /** Return a URL without its path. A gRPC method may have no scheme, or a service's name after its registry. */
-export const baseOf = (url) => url.match(/^((etcd|discovery):\/\/[^/]*\/|\w+:\/\/)?[^/]*/)[0];
+export const baseOf = (url) => url.match(/^((etcd|discovery|direct|dns):\/\/[^/]*\/|\w+:\/\/)?[^/]*/)[0];
 
 /** Say what is wrong with a participant, or with a single route of it; "" if nothing is. */
 export function problem({ failing_since: since, reason, failures, is_open: isOpen, running, limit: most }) {

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-from coordinator.storage.registry import INSTANCES_MAX, layout_of
+from coordinator.storage.registry import INSTANCES_MAX, REGISTRATIONS_BYTES_MAX, layout_of
 from kvstore.client import Client, ClientError
+
+
+def registry_client(client: Client) -> Client:
+    """Return a new client for `addresses_of`. etcd cannot limit a range in bytes, so the client does."""
+    return client.elsewhere(client.endpoints, response_bytes_max=REGISTRATIONS_BYTES_MAX)
 
 
 async def addresses_of(client: Client, name: str) -> list[str]:

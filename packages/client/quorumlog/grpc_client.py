@@ -5,6 +5,7 @@ Programs with and without an event loop both use grpcio's blocking channels, and
 
 from __future__ import annotations
 
+import os
 import ssl
 from collections.abc import Mapping
 from concurrent.futures import Future
@@ -20,8 +21,6 @@ from .tracing import current_trace
 CHANNELS_MAX: Final = 100
 """Each channel holds a connection. At this limit, the pool is cleared."""
 
-_OPTIONS: Final = (("grpc.use_local_subchannel_pool", 1),)
-"""A new channel must not inherit the reconnect backoff of the one that it replaces."""
 _WAIT_MARGIN_S: Final = 5.0
 """grpcio enforces a call's deadline. As a fallback, waiting for the result times out this much later."""
 
@@ -34,10 +33,12 @@ class GrpcReply(NamedTuple):
 
 
 def check_direct(url: str) -> None:
-    """Raise ValueError if the URL of a gRPC method names a registered service instead of an address."""
-    if url.startswith(("etcd://", "discovery://")) or ".quorumlog.alt/" in url:
+    """Raise ValueError if the URL of a gRPC method names a service instead of one address."""
+    found = URL.fullmatch(url)
+    if (found and (found["name"] or found["endpoints"])) or ".quorumlog.alt/" in url:
         raise ValueError(
-            "the initiator calls a try or an XA branch itself, and resolves no service names: give HOST:PORT"
+            "the initiator calls a try or an XA branch itself, and resolves no service names:"
+            " give one HOST:PORT"
         )
 
 
@@ -86,10 +87,16 @@ class GrpcClient:
             return channel
         import grpc
 
+        options = (
+            # A new channel must not inherit the reconnect backoff of the one that it replaces.
+            ("grpc.use_local_subchannel_pool", 1),
+            # The library's HTTP calls ignore http_proxy and https_proxy. grpcio prefers grpc_proxy to both.
+            ("grpc.enable_http_proxy", int(bool(os.environ.get("grpc_proxy")))),  # noqa: SIM112 - grpcio's name
+        )
         if is_tls:
-            channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(_system_cas()), _OPTIONS)
+            channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(_system_cas()), options)
         else:
-            channel = grpc.insecure_channel(address, _OPTIONS)
+            channel = grpc.insecure_channel(address, options)
         if len(self._channels) >= CHANNELS_MAX:
             self._channels = {}
         self._channels[address, is_tls] = channel

@@ -13,6 +13,7 @@ from aiohttp import web
 from coordinator.participants import AllowList, Participants, Request, address_of, channels, route_of
 from coordinator.transaction import Result
 from quorumlog._protocol.answers import NEVER_CAME
+from quorumlog._protocol.redaction import redact, secrets_of
 from tests.support.certificates import make_authority, make_certificate
 from tests.support.coordinator.over_grpc import Recorder
 from tests.support.ports import free_port
@@ -182,6 +183,33 @@ async def test_names_of_registries(participants, service):
     assert (await participants.call(request(url))).result is Result.FORBIDDEN
 
 
+@pytest.mark.parametrize(
+    ("target", "address"),
+    [
+        ("dns:///Pay:1", "grpc://pay:1"),
+        ("direct:///pay:1", "grpc://pay:1"),
+        ("direct:///b:1,[::1]:2,A:1", "direct:///[::1]:2,a:1,b:1"),
+        ("etcd:///a:1,b:2?key=pay.rpc", "etcd:///pay.rpc"),
+        ("etcd:///a:1?key=%2Fshop%2Fpay%3Av1", "etcd:///%2Fshop%2Fpay:v1"),
+        ("etcd://a:1,b:2/shop/pay", "etcd:///shop%2Fpay"),
+    ],
+)
+def test_the_targets_of_go_zero(target, address):
+    url = f"{target}/t.Test/Do"
+    assert (address_of(url), route_of(url)) == (address, f"{address}/t.Test/Do")
+    assert address_of(address) == address_of(route_of(url)) == address, "executors report these"
+    assert (redact(url), secrets_of({}, [url])) == (url, [])
+
+
+async def test_listed_instances_take_turns_and_one_that_is_down_is_skipped(participants, service):
+    async with Recorder().running() as other:
+        endpoints = ",".join(f"127.0.0.1:{port}" for port in (service.port, other.port, free_port()))
+        for _ in range(3):
+            answer = await participants.call(request(f"direct:///{endpoints}/t.Test/Do"))
+            assert answer.result is Result.DONE
+    assert {service.calls.qsize(), other.calls.qsize()} == {1, 2}
+
+
 def test_the_allow_list_and_the_scopes_of_circuit_breakers():
     allowed = AllowList(["127.0.0.1:1-10"])
     allowed.deny_own([("127.0.0.1", 2)])
@@ -190,6 +218,9 @@ def test_the_allow_list_and_the_scopes_of_circuit_breakers():
         ("127.0.0.1:11/T/Do", "not allowed"),
         ("127.0.0.1:2/T/Do", "this cluster"),
         ("127.0.0.1:1", "METHOD"),
+        ("dns:///127.0.0.1:11/T/Do", "not allowed"),
+        ("direct:///127.0.0.1:1,127.0.0.1:11/T/Do", "127.0.0.1:11 is not allowed"),
+        ("direct:///127.0.0.1:1,127.0.0.1:2/T/Do", "this cluster"),
     ):
         with pytest.raises(ValueError, match=said):
             allowed.check(url)

@@ -17,13 +17,18 @@ from .signing import Keys, signature_headers
 Metadata: TypeAlias = list[tuple[str, str | bytes]]
 
 URL: Final = re.compile(
-    r"""(?: (?P<scheme>grpcs?)://(?P<authority>[^/?#]*)
-          | (?P<registry>etcd|discovery)://[^/?#@]*/(?P<name>[\w.:~-]+)
+    r"""(?: direct:///(?P<endpoints>[^/?#,]*,[^/?#]*)
+          | (?: (?P<scheme>grpcs?):// | (?:direct|dns):/// ) (?P<authority>[^/?#]*)
+          | (?P<registry>etcd|discovery)://[^/?#@]*/ (?: (?<=etcd:///) [^/?#@]*\?key= )?
+            (?P<name>(?:[\w.:~/-]|%2F|%3A)+?)
           | (?P<bare>[^/?#]+(?::\d+|\.quorumlog\.alt))
         ) (?P<method>/[\w.]+/\w+)?""",
     re.X | re.A,
 )
-"""A gRPC server, and one of its methods. Without a scheme it needs a port, unless it is a service's name."""
+"""A gRPC server, and one of its methods. Without a scheme it needs a port, unless it is a service's name.
+
+go-zero builds direct:///HOST:PORT,... for fixed `endpoints`. For a key in etcd it builds etcd://HOSTS/KEY, or
+since release 1.10.2 etcd:///HOSTS?key=KEY."""
 
 _PREFIX: Final = "dtm-"
 _NAME: Final = re.compile(rf"(?!{_PREFIX}|grpc-)[0-9a-z_.-]+")

@@ -1,7 +1,8 @@
 """Keeps credentials out of what people read: listings, errors, logs and notices.
 
 The library, the coordinator and the command all use these rules. A credential may be the user info of a URL,
-a value in its query, or the value of a header. The path of a URL is not secret.
+a value in its query, or the value of a header. The path of a URL is not secret, and neither is a gRPC
+method, whose only query is the name of a service.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 from urllib.parse import quote, unquote, unquote_plus
+
+from .grpc_calls import method_of
 
 MASK: Final = "***"
 
@@ -89,6 +92,8 @@ def _redact_value(value: object, *, is_secret: bool) -> str:
 def redact_url(url: str) -> str:
     """Return a URL with its user info and the values of its query masked."""
     base, mark, query = _USER_INFO.sub(f"{MASK}@", url).partition("?")
+    if query and method_of(url):
+        return url
     return base + mark + "&".join(map(_redact_parameter, query.split("&"))) if query else base + mark
 
 
@@ -131,6 +136,8 @@ def _header_values(headers: Mapping[str, str]) -> Iterator[tuple[str, str]]:
 
 def _query_values(urls: Iterable[str]) -> Iterator[tuple[str, str]]:
     for url in urls:
+        if "?" not in url or method_of(url):
+            continue
         for parameter in url.partition("?")[2].split("&"):
             name, _, value = parameter.partition("=")
             if parameter and name != _PUBLIC_PARAMETER:
