@@ -15,6 +15,7 @@ import pytest
 from quorumlog import outbox
 from quorumlog.outbox.kafka import Kafka
 from quorumlog.outbox.kafka_reader import KafkaReader
+from quorumlog.outbox.table import Message
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.kafka_broker import QUIET, broker, kafka, mock, read
 from tests.support.outbox_producer import Producer, largest_payload, until
@@ -61,6 +62,7 @@ async def test_the_effects_of_a_topic(producer: Producer, tmp_path: Path, broker
 async def test_many_messages_of_a_key_share_a_request_and_stay_in_order(
     producer: Producer, mock: MockKafka, monkeypatch: pytest.MonkeyPatch, error: str | None
 ) -> None:
+    monkeypatch.setattr("quorumlog.outbox.kafka._ONE_BY_ONE_S", 0.0)
     deliver = AsyncMock(wraps=Kafka.deliver_in_order)
     monkeypatch.setattr(Kafka, "deliver_in_order", lambda *arguments: deliver(*arguments))
     producer.add("kafka://orders", range(300), key="k")
@@ -71,6 +73,28 @@ async def test_many_messages_of_a_key_share_a_request_and_stay_in_order(
     records = await asyncio.to_thread(read, mock.address, 300)
     assert [int(record.value()) for record in records] == list(range(300))
     assert deliver.call_count == 2 + bool(error)
+
+
+async def test_a_key_stays_in_order_when_the_retries_run_out(producer: Producer, mock: MockKafka) -> None:
+    producer.add("kafka://orders", range(100), key="k")
+    mock.fail(PRODUCE, kafka.KafkaError.NOT_ENOUGH_REPLICAS, times=2)
+    settings = {"bootstrap.servers": mock.address, "batch.num.messages": 10, "retries": 1}
+    async with producer.relay(kafka=settings | QUIET):
+        await until(producer.is_done)
+    records = await asyncio.to_thread(read, mock.address, 100)
+    assert [int(record.value()) for record in records] == list(range(100))
+
+
+@pytest.mark.slow
+async def test_a_timeout_fails_only_the_messages_that_have_not_arrived(mock: MockKafka) -> None:
+    first, second = (
+        Message(i, f"m{i}", "k", "kafka://orders", "1", "", "", 1, "waiting", 0, 0, "") for i in (1, 2)
+    )
+    transport = Kafka({"bootstrap.servers": mock.address, "batch.num.messages": 1} | QUIET, timeout_s=3)
+    mock.fail(PRODUCE, kafka.KafkaError.NO_ERROR)
+    mock.fail(PRODUCE, kafka.KafkaError.NOT_ENOUGH_REPLICAS, times=1_000)
+    results = await transport.deliver_in_order(first._replace(successors=(second,)))
+    assert [each.verdict for each in results] == ["SUCCESS", ""]
 
 
 async def test_a_broker_that_is_gone(producer: Producer, monkeypatch: pytest.MonkeyPatch) -> None:

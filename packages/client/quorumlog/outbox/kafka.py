@@ -4,8 +4,8 @@ The key of a message becomes the key of its record, so Kafka preserves the order
 duplicated if an acknowledgement is lost or a relay crashes. Consumers deduplicate by the header `message-id`.
 
 Several messages of a key are in flight only if none can arrive without those before it. For that, each topic
-has a second producer, which sends one request at a time, never lets a record expire, and stops at its first
-failure. The messages that it then gives up are retried one by one, by the ordinary producer.
+has a second producer, which sends one request at a time, never gives a record up, and stops at the first
+refusal. The messages that it has not delivered are retried one by one, by the ordinary producer.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import asyncio
 import json
 import logging
 import os
+import time
 import weakref
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -30,7 +31,16 @@ _POLL_S_MAX: Final = 0.1
 """How late a delivery report may be noticed after a long silence, such as an outage."""
 _TRACE_BYTES_MAX: Final = 600
 """What the headers of a trace context can add to a record."""
-_GAPLESS: Final = {"enable.gapless.guarantee": True, "max.in.flight": 1, "message.timeout.ms": 0}
+_GAPLESS: Final = {
+    "enable.gapless.guarantee": True,
+    "max.in.flight": 1,
+    # Despite that guarantee, librdkafka goes on after a record that has run out of time or retries.
+    "message.timeout.ms": 0,
+    "retries": 2**31 - 1,
+}
+_ONE_BY_ONE_S: Final = 60.0
+"""How long a topic gets one message of a key at a time after it has refused several. It may limit the size of
+a batch, and each attempt would then cost a backoff."""
 _GAPLESS_TOPICS_MAX: Final = 16
 """Each producer has threads and connections. Further topics get one message of a key at a time."""
 
@@ -53,6 +63,7 @@ class Kafka:
         self._timeout_s = timeout_s
         self._producers: dict[str, _Producer] = {}
         """The ordinary producer under "", and the gapless ones by their URLs."""
+        self._one_by_one_until: dict[str, float] = {}
 
     async def close(self) -> None:
         self._producers.clear()
@@ -70,18 +81,22 @@ class Kafka:
         """Send a message and its successors, and return the results up to the first failure."""
         from confluent_kafka import KafkaError
 
-        is_idempotent = str(self._settings["enable.idempotence"]).lower() in ("true", "t", "1")
-        if not is_idempotent or len({"", first.url, *self._producers}) > 1 + _GAPLESS_TOPICS_MAX:
+        if not self._may_send_several(first.url):
             return [await self.deliver(first)]
         producer = self._producer(first.url, client_settings(self._settings, {}, _GAPLESS))
-        try:
-            async with asyncio.timeout(self._timeout_s):
-                errors = await producer.send([first, *first.successors])
-        except TimeoutError:
-            errors = [KafkaError(KafkaError._MSG_TIMED_OUT)]
+        errors = await producer.send([first, *first.successors], self._timeout_s)
         if errors[-1] is not None:
             self._discard(first.url, producer)
+            if errors[-1].fatal() or errors[-1].code() == KafkaError.MSG_SIZE_TOO_LARGE:
+                self._one_by_one_until[first.url] = time.monotonic() + _ONE_BY_ONE_S
         return [producer.result(first, error) for error in errors]
+
+    def _may_send_several(self, url: str) -> bool:
+        now = time.monotonic()
+        self._one_by_one_until = {each: end for each, end in self._one_by_one_until.items() if end > now}
+        is_idempotent = str(self._settings["enable.idempotence"]).lower() in ("true", "t", "1")
+        has_room = len({"", url, *self._producers}) <= 1 + _GAPLESS_TOPICS_MAX
+        return is_idempotent and has_room and url not in self._one_by_one_until
 
     def _producer(self, name: str, settings: Mapping[str, Any]) -> _Producer:
         if name not in self._producers:
@@ -122,9 +137,9 @@ class _Producer:
         self._timer: asyncio.TimerHandle | None = None
         self._pause_s = _POLL_S_MIN
 
-    async def send(self, messages: Sequence[Message]) -> list[Any]:
+    async def send(self, messages: Sequence[Message], timeout_s: float | None = None) -> list[Any]:
         """Send records, and return the errors of their delivery reports up to the first that is not None."""
-        from confluent_kafka import KafkaException
+        from confluent_kafka import KafkaError, KafkaException
 
         errors: list[Any] = []
         try:
@@ -133,16 +148,19 @@ class _Producer:
             if self._timer is None or self._pause_s > _POLL_S_MIN:
                 self._poll_after(_POLL_S_MIN)
             try:
-                for report in reports:
-                    errors.append(await report)
-                    if errors[-1] is not None:
-                        break
+                async with asyncio.timeout(timeout_s):
+                    for report in reports:
+                        errors.append(await report)
+                        if errors[-1] is not None:
+                            break
             finally:
                 self._waiting.difference_update(reports)
                 if not self._waiting:
                     self._stop_polling()
         except KafkaException as raised:
             errors.append(raised.args[0])
+        except TimeoutError:
+            errors.append(KafkaError(KafkaError._MSG_TIMED_OUT))
         return errors
 
     def result(self, message: Message, error: Any) -> AttemptResult:
