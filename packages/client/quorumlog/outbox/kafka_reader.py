@@ -25,7 +25,7 @@ _POLL_S: Final = 0.05
 _PREFETCH: Final = {
     # By default, librdkafka holds 100,000 records or 64 MiB, and then stops fetching for a second.
     "queued.min.messages": 10_000,
-    "queued.max.messages.kbytes": 2_048,  # it also limits a fetch, though not the size of a record
+    "queued.max.messages.kbytes": 1_024,  # it also limits a fetch, though not the size of a record
     "fetch.queue.backoff.ms": 20,
 }
 _SHORT_SESSION: Final = {"session.timeout.ms": 10_000}
@@ -71,7 +71,8 @@ class KafkaReader:
         from confluent_kafka import Consumer, KafkaException
 
         self._log = ConsumerLog(self._settings)
-        self._client, self._error = Consumer(self._settings | self._session | self._log.settings), None
+        settings = {"on_commit": self._check_commit} | self._settings | self._session | self._log.settings
+        self._client, self._error = Consumer(settings), None
         try:
             self._client.subscribe([self._topic])
             yield
@@ -120,6 +121,12 @@ class KafkaReader:
                 size += len(records[-1].body)
                 self._last[found.partition()] = found
         return records
+
+    def _check_commit(self, error: Any, offsets: object) -> None:
+        """Warn if the broker forbids commits. Other failures pass, such as those during a rebalance."""
+        if error is not None and error.name().endswith("AUTHORIZATION_FAILED"):
+            text = "the consumer of %s cannot commit offsets. Allow it Read on its topic and its group: %s"
+            self._warnings.warn("commit", text, self._topic, error.str())
 
     def _rewind(self) -> None:
         """Go to the start of a topic that was recreated. librdkafka would keep the old topic's offsets."""
