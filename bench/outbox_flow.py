@@ -1,22 +1,24 @@
 #!/usr/bin/env python3
-"""Measure messages per second through Kafka with `outbox.Consumer`, against hand-written consumers.
+"""Measure the outbox's relay and `outbox.Consumer` on a real Kafka broker and PostgreSQL.
 
-    python bench/outbox_flow.py                             SQLite and PostgreSQL
-    python bench/outbox_flow.py --databases mariadb --messages 500 --json
+    python bench/outbox_flow.py                             all cases but `memory`
+    python bench/outbox_flow.py --dbos ../dbos/bin/python   also DBOS, which needs confluent-kafka there
+    python bench/outbox_flow.py --cases memory --rounds 1   takes some minutes
 
-A shop has committed orders to its outbox. Its relay sends them to librdkafka's mock broker, and an account in
-another process pays them. One in 20 is refused, and the shop's compensation is called. The time runs until
-each order is paid or cancelled. The account is one of three consumers:
+A shop sends orders through a topic with eight partitions, and an account pays them. It refuses one in 20, and
+then the shop's compensation is called. Each process has the default settings, and a pool of psycopg.
 
-library     `outbox.Consumer`
-by hand     the same by hand: the guide's loop stores each record in an outbox, and a `Relay` delivers it
-plain loop  the guide's loop pays at once, and calls the shop after a refusal. It does less: a failure stops
-            all keys, nothing is given up, and no message can be looked up
+case       what is measured                                        against
+---------  ------------------------------------------------------  -------------------------------------------
+consumer   orders paid or cancelled per second, out of the topic   a URL in place of the function; the guide's
+                                                                   plain loop; DBOS, in order and unordered
+relay      orders sent per second, out of the shop's table         release 0.10.0
+latency    the median time from the shop's commit to the payment,  release 0.10.0, with a URL
+           at ten orders a second
+memory     the peak of each process, with a backlog of 200,000
 
-The cases are:
-
-flow        from the start of the shop's relay, with 64 keys
-one key     the worst case: only the consumer, and a single key, so no two messages are processed together
+The first two have 64 keys, and then only one. A rate counts from the first order that is done, until all are
+or ten seconds have passed. It needs Java, `tests/install-servers sql kafka`, and the project's git history.
 """
 
 from __future__ import annotations
@@ -24,242 +26,244 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import multiprocessing
-import sqlite3
+import os
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import count
 from operator import truediv
 from pathlib import Path
 from statistics import median
-from typing import Any, Final, NamedTuple
-from urllib.request import urlopen
+from typing import Any, Final
 
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import psycopg
 from aiohttp import web
-from confluent_kafka import Consumer, Producer
-from sqlalchemy import create_engine, text
-from sqlalchemy.pool import QueuePool
+from confluent_kafka import Producer
 
 from bench import runner
+from bench.contenders import rss_mib
+from bench.interpreter import mismatch
 from bench.reports import columns
 from bench.runner import Result, progress
-from quorumlog import Refused, aiohttp_check_back, aiohttp_participant, create_table, outbox
+from bench.transaction_systems import DurablePostgres
+from quorumlog import create_table, outbox
 from tests.support.ports import free_ports
-from tests.support.servers import KINDS
-from tests.support.servers.kafka import MockKafka
+from tests.support.releases import since
+from tests.support.servers.kafka import Kafka
 
-SCHEMA: Final = "quorumlog-bench-outbox-flow/1"
-CASES: Final = {"flow": 64, "one key": 1}
-"""The number of keys in each."""
-CONSUMERS: Final = ("library", "by hand", "plain loop")
-POLL_S: Final = 0.05
-WAIT_S_MAX: Final = 600.0
-_DIALECTS: Final = {"sqlite": "sqlite", "postgres": "postgresql+psycopg", "mariadb": "mysql+pymysql"}
+SCHEMA: Final = "quorumlog-bench-outbox-flow/2"
+CASES: Final = ("consumer", "relay", "latency", "memory")
+RELEASE: Final = since("0.10.0")[0]
+KEYS: Final = 64
+RATE_S_MAX: Final = 10.0
+LATENCY_ORDERS: Final = 100
+BACKLOG: Final = 200_000
+WAIT_S_MAX: Final = 1_200.0
+
+_HERE: Final = Path(__file__).parent
 
 
-class Setup(NamedTuple):
-    database: str
-    """The account's. The shop always has SQLite."""
-    directory: Path
-    """Has the files of that database."""
-    kafka: dict[str, Any]
-    shop_port: int
-    account_port: int
+class Servers:
+    """Kafka, PostgreSQL, and the shop's compensation. `reset` gives a run new databases and a new topic."""
 
-    def engine(self) -> Any:
-        """Return a pool of connections to the account's database."""
-        connect = (
-            partial(_sqlite, self.directory / "account.db")
-            if self.database == "sqlite"
-            else KINDS[self.database].connection(self.directory)
-        )
-        return create_engine(
-            f"{_DIALECTS[self.database]}://", creator=connect, poolclass=QueuePool, pool_size=12
-        )
+    def __init__(self, stack: ExitStack, directory: Path, dbos: Path | None) -> None:
+        self._kafka, self._postgres = stack.enter_context(Kafka()), DurablePostgres()
+        stack.callback(self._postgres.stop)
+        self._release, self._dbos = directory / "release", dbos
+        RELEASE.unpack_library(self._release)
+        self._runs = count()
+        self._ports = free_ports(2)
+        self._cancelled: set[int] = set()
+        self._connections: dict[str, Any] = {}
+
+    async def serve_shop(self) -> web.AppRunner:
+        async def cancel(request: web.Request) -> web.Response:
+            self._cancelled.add((await request.json())["number"])
+            return web.Response()
+
+        app = web.Application()
+        app.add_routes([web.post("/cancel", cancel)])
+        serving = web.AppRunner(app)
+        await serving.setup()
+        await web.TCPSite(serving, "127.0.0.1", self._ports[0]).start()
+        return serving
+
+    def reset(self) -> None:
+        if next(self._runs):
+            self._kafka.delete_topic("orders")
+        self._kafka.create_topic("orders", partitions=8)
+        self._cancelled.clear()
+        for name in ("shop", "account"):
+            with psycopg.connect(self._postgres.url, autocommit=True) as connection:
+                connection.execute(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)".encode())
+                connection.execute(f"CREATE DATABASE {name}".encode())
+            connect = partial(psycopg.connect, self._url(name))
+            create_table(connect)
+            outbox.create_table(connect)
+            self._connections[name] = connect()
+        self._ask("account", "CREATE TABLE payments AS SELECT 0 AS number, 0.0::float AS delay_s LIMIT 0")
+
+    def _url(self, database: str) -> str:
+        return self._postgres.url.replace("/postgres?", f"/{database}?")
+
+    def _ask(self, database: str, query: str) -> list[Any]:
+        cursor = self._connections[database].execute(query)
+        rows = [value for (value,) in cursor] if cursor.description else []
+        self._connections[database].commit()
+        return rows
+
+    def order(self, numbers: range, keys: int) -> None:
+        """Commit orders to the shop's outbox."""
+        for number in numbers:
+            outbox.add(self._connections["shop"], "kafka://orders", _order(number), key=number % keys)
+        self._connections["shop"].commit()
+
+    def fill_topic(self, messages: int, keys: int) -> None:
+        producer = Producer({"bootstrap.servers": self._kafka.address, "enable.idempotence": True})
+        for number in range(messages):
+            body = json.dumps(_order(number))
+            producer.produce("orders", body, str(number % keys), headers={"message-id": f"order-{number}"})
+        producer.flush()
+
+    def sent(self) -> int:
+        return int(self._ask("shop", "SELECT COUNT(*) FROM quorumlog_outbox WHERE is_open = 0")[0])
+
+    def ended(self) -> int:
+        return int(self._ask("account", "SELECT COUNT(*) FROM payments")[0]) + len(self._cancelled)
+
+    def delays_s(self) -> list[float]:
+        return self._ask("account", "SELECT delay_s FROM payments WHERE number > 0")
+
+    @contextmanager
+    def running(self, role: str, *, is_release: bool = False) -> Iterator[subprocess.Popen[bytes]]:
+        """Run a role of outbox_application.py, or "DBOS " and an ordering."""
+        program = [sys.executable, str(_HERE / "outbox_application.py"), role]
+        if self._dbos and role.startswith("DBOS "):
+            program = [str(self._dbos), "-P", str(_HERE / "dbos_consumer.py"), role.removeprefix("DBOS ")]
+        places = [self._url("shop" if role == "relay" else "account"), self._kafka.address]
+        environment = os.environ | ({"PYTHONPATH": str(self._release)} if is_release else {})
+        process = subprocess.Popen([*program, *places, *map(str, self._ports)], env=environment)
+        try:
+            yield process
+        finally:
+            process.kill()
+            process.wait()
+
+
+def _order(number: int) -> dict[str, float]:
+    return {"number": number, "at": time.time()}
+
+
+async def _until(condition: Callable[[], object], poll_s: float = 0.05) -> None:
+    async with asyncio.timeout(WAIT_S_MAX):
+        while not await asyncio.to_thread(condition):  # noqa: ASYNC110 - the condition is in a database
+            await asyncio.sleep(poll_s)
+
+
+async def _rate(done: Callable[[], int], messages: int) -> float:
+    await _until(done)
+    began, first = time.monotonic(), done()
+    await _until(lambda: done() >= messages or time.monotonic() > began + RATE_S_MAX, poll_s=0.1)
+    return (done() - first) / (time.monotonic() - began)
+
+
+async def _consumer(servers: Servers, system: str, messages: int, keys: int) -> float:
+    servers.fill_topic(messages, keys)
+    with servers.running(system):
+        return await _rate(servers.ended, messages)
+
+
+async def _relay(servers: Servers, system: str, messages: int, keys: int) -> float:
+    servers.order(range(messages), keys)
+    with servers.running("relay", is_release=system == RELEASE.version):
+        return await _rate(servers.sent, messages)
+
+
+async def _latency(servers: Servers, system: str) -> float:
+    is_release = system == RELEASE.version
+    run = partial(servers.running, is_release=is_release)
+    with run("relay"), run("url" if is_release else "function"):
+        servers.order(range(1), KEYS)
+        await _until(servers.ended)
+        for number in range(1, LATENCY_ORDERS):
+            await asyncio.sleep(0.1)
+            servers.order(range(number, number + 1), KEYS)
+        await _until(lambda: servers.ended() == LATENCY_ORDERS)
+    return 1000 * median(servers.delays_s())
+
+
+async def _memory(servers: Servers) -> dict[str, float]:
+    """Return the peak of each process in MiB. The consumer starts when the topic has the whole backlog."""
+    servers.order(range(BACKLOG), KEYS)
+    peaks = {}
+    for role, done in (("relay", servers.sent), ("function", servers.ended)):
+        with servers.running(role) as process:
+            await _until(lambda done=done: done() >= BACKLOG, poll_s=2.0)  # type: ignore[misc]
+            peaks[role] = rss_mib(process.pid, "VmHWM")
+    return peaks
+
+
+async def _measure(servers: Servers, arguments: argparse.Namespace) -> dict[str, dict[str, list[float]]]:
+    """Return each round's figure, by row and by system. The first system of a row is ours."""
+    dbos = ["DBOS partition", "DBOS none"] if arguments.dbos else []
+    rows: dict[str, tuple[list[str], Callable[..., Any]]] = {}
+    for keys in (KEYS, 1):
+        load, suffix = {"messages": arguments.messages, "keys": keys}, f"{keys} key{'s' * (keys > 1)}, per s"
+        rows[f"consumer, {suffix}"] = ["function", "url", "plain loop", *dbos], partial(_consumer, **load)
+        rows[f"relay, {suffix}"] = ["relay", RELEASE.version], partial(_relay, **load)
+    rows["latency, ms"] = ["function", RELEASE.version], _latency
+    figures: dict[str, dict[str, list[float]]] = {}
+    serving = await servers.serve_shop()
+    for row, (systems, measure) in sorted(rows.items()):
+        if row.partition(",")[0] in arguments.cases:
+            figures[row] = {system: [] for system in systems}
+            for order in runner.alternating(systems, arguments.rounds):
+                for system in order:
+                    servers.reset()
+                    figures[row][system].append(await measure(servers, system))
+                    progress(f"{row}: {system}: {figures[row][system][-1]:.0f}")
+    if "memory" in arguments.cases:
+        servers.reset()
+        figures |= {f"memory, {role}, MiB": {role: [peak]} for role, peak in (await _memory(servers)).items()}
+    await serving.cleanup()
+    return figures
+
+
+def _benchmark(arguments: argparse.Namespace) -> Result:
+    if not (Kafka.program and DurablePostgres.program):
+        raise ValueError("this needs Java, and `tests/install-servers sql kafka`")
+    if arguments.dbos and (problem := mismatch(arguments.dbos)):
+        raise ValueError(problem)
+    with ExitStack() as stack:
+        directory = stack.enter_context(runner.temporary_directory(arguments.directory))
+        figures = asyncio.run(_measure(Servers(stack, directory, arguments.dbos), arguments))
+    table = [["case", "system", "median", "ours / this (range of rounds)"]]
+    for row, systems in figures.items():
+        ours = next(iter(systems.values()))
+        for system, rounds in systems.items():
+            ratios = list(map(truediv, ours, rounds))
+            ratio = "" if rounds is ours else f"{median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
+            table.append([row, system, f"{median(rounds):.0f}", ratio])
+    return Result(columns(table), {"schema": SCHEMA, "settings": runner.settings(arguments), "rows": figures})
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = runner.new_parser(__doc__, rounds=3)
-    parser.add_argument("--databases", nargs="+", choices=_DIALECTS, default=["sqlite", "postgres"])
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--messages", type=runner.positive_int, default=1_000, metavar="N")
-    return runner.run(_benchmark, parser.parse_args(argv))
-
-
-def _benchmark(arguments: argparse.Namespace) -> Result:
-    ours, *peers = CONSUMERS
-    rows, table = (
-        [],
-        [["database", "case", *(f"{each}/s" for each in CONSUMERS), *(f"/ {each}" for each in peers)]],
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES[:-1])
+    parser.add_argument("--messages", type=runner.positive_int, default=10_000, metavar="N")
+    parser.add_argument(
+        "--dbos",
+        type=Path,
+        metavar="PYTHON",
+        help="also measure DBOS, from the environment of this interpreter",
     )
-    for database in arguments.databases:
-        with ExitStack() as stack:
-            server = None if database == "sqlite" else KINDS[database]()
-            if server:
-                stack.callback(server.stop)
-            for case in arguments.cases:
-                rates = _rounds(arguments, database, server and server.directory, case)
-                ratios = {peer: list(map(truediv, rates[ours], rates[peer])) for peer in peers}
-                rows.append({"database": database, "case": case, "per_second": rates, "ratios": ratios})
-                figures = [f"{median(each):.0f}" for each in rates.values()]
-                figures += [
-                    f"{median(each):.2f} ({min(each):.2f}-{max(each):.2f})" for each in ratios.values()
-                ]
-                table.append([database, case, *figures])
-    return Result(columns(table), {"schema": SCHEMA, "settings": runner.settings(arguments), "rows": rows})
-
-
-def _rounds(
-    arguments: argparse.Namespace, database: str, home: Path | None, case: str
-) -> dict[str, list[float]]:
-    """Return each consumer's messages per second in each round."""
-    rates: dict[str, list[float]] = {name: [] for name in CONSUMERS}
-    for order in runner.alternating(CONSUMERS, arguments.rounds):
-        for name in order:
-            with runner.temporary_directory(arguments.directory) as directory, MockKafka() as broker:
-                setup = Setup(database, home or directory, broker.settings, *free_ports(2))
-                rates[name].append(_measure(setup, directory, name, case, arguments.messages))
-            progress(f"{database}, {case}, {name}: {rates[name][-1]:.0f} per second")
-    return rates
-
-
-def _measure(setup: Setup, directory: Path, consumer: str, case: str, messages: int) -> float:
-    """Return the messages per second of one run, on new tables and a new broker."""
-    shop, account = partial(_sqlite, directory / "shop.db"), setup.engine()
-    with account.begin() as connection:
-        connection.execute(text("DROP TABLE IF EXISTS quorumlog_outbox"))
-        connection.execute(text("DROP TABLE IF EXISTS payments"))
-        connection.execute(text("CREATE TABLE payments (number INTEGER)"))
-    for database in (shop, account):
-        create_table(database)
-        outbox.create_table(database)
-    with closing(shop()) as connection, connection:
-        for number in range(messages):
-            outbox.add(connection, "kafka://orders", number, key=number % CASES[case])
-    cancelled: set[int] = set()
-
-    def is_finished() -> bool:
-        with account.connect() as connection:
-            paid: int = connection.execute(text("SELECT COUNT(*) FROM payments")).scalar()
-        return paid + len(cancelled) == messages
-
-    async def run() -> float:
-        async def cancel(request: web.Request) -> web.Response:
-            cancelled.add(await request.json())
-            return web.Response()
-
-        serving = await _serve(setup.shop_port, web.post("/cancel", cancel))
-        relay = outbox.Relay(shop, kafka=setup.kafka["bootstrap.servers"], poll_s=POLL_S)
-        await asyncio.to_thread(Producer(setup.kafka).list_topics, "orders", 60)  # creates the topic
-        with _account(setup, consumer) as start:
-            if case != "flow":
-                async with relay:
-                    await _until(lambda: not outbox.status(shop).waiting)
-            start()
-            began = time.monotonic()
-            async with relay:
-                await _until(is_finished)
-                elapsed_s = time.monotonic() - began
-        await serving.cleanup()
-        return messages / elapsed_s
-
-    try:
-        return asyncio.run(run())
-    finally:
-        account.dispose()
-
-
-@contextmanager
-def _account(setup: Setup, consumer: str) -> Iterator[Callable[[], None]]:
-    """Start the account's process, and yield a function that lets it begin to consume."""
-    context = multiprocessing.get_context("spawn")
-    ours, theirs = context.Pipe()
-    process = context.Process(target=_consume, args=(setup, consumer, theirs))
-    process.start()
-    theirs.close()
-    try:
-        ours.recv()
-        yield partial(ours.send, None)
-    finally:
-        process.kill()
-        process.join()
-        ours.close()
-
-
-def _consume(setup: Setup, consumer: str, pipe: Any) -> None:
-    engine, reverse = setup.engine(), f"http://127.0.0.1:{setup.shop_port}/cancel"
-    pipe.send(None)
-    pipe.recv()
-    if consumer == "plain loop":
-        _loop(setup, engine, reverse, lambda connection, number, key: _pay(connection, number))
-    else:
-        asyncio.run(_with_relay(setup, consumer, engine, reverse))
-
-
-def _pay(connection: Any, number: int) -> None:
-    if number % 20 == 19:
-        raise Refused("not enough money")
-    connection.execute(text("INSERT INTO payments VALUES (:number)"), {"number": number})
-
-
-async def _with_relay(setup: Setup, consumer: str, engine: Any, reverse: str) -> None:
-    url = f"http://127.0.0.1:{setup.account_port}"
-    routes = web.post("/pay", aiohttp_participant(engine)(_pay)), web.get("/paid", aiohttp_check_back(engine))
-    await _serve(setup.account_port, *routes)
-    urls: dict[str, Any] = {"url": f"{url}/pay", "reverse": reverse, "check_back": f"{url}/paid"}
-
-    def store(connection: Any, number: int, key: str) -> None:
-        outbox.add(connection, payload=number, key=key, **urls)
-
-    if consumer == "library":
-        async with outbox.Consumer(
-            engine, "kafka://orders", name="account", kafka=setup.kafka, poll_s=POLL_S, **urls
-        ):
-            await asyncio.Event().wait()
-    async with outbox.Relay(engine, poll_s=POLL_S):
-        await asyncio.to_thread(_loop, setup, engine, reverse, store)
-
-
-def _loop(setup: Setup, engine: Any, reverse: str, handle: Callable[..., None]) -> None:
-    settings = {"group.id": "account", "enable.auto.commit": False, "auto.offset.reset": "earliest"}
-    consumer = Consumer(setup.kafka | settings)
-    consumer.subscribe(["orders"])
-    while True:
-        record: Any = consumer.poll(1.0)
-        if record is None or record.error():
-            continue
-        work = partial(handle, number=json.loads(record.value()), key=record.key().decode())
-        try:
-            outbox.process_once(engine, dict(record.headers())["message-id"], work, consumer="account")
-        except Refused:
-            urlopen(reverse, record.value(), timeout=10).close()  # noqa: S310 - our own URL
-        consumer.commit(message=record)
-
-
-def _sqlite(path: Path) -> sqlite3.Connection:
-    connection = sqlite3.connect(path, timeout=60, check_same_thread=False)
-    connection.execute("PRAGMA journal_mode = WAL")  # so that counting the payments blocks nobody
-    return connection
-
-
-async def _serve(port: int, *routes: web.RouteDef) -> web.AppRunner:
-    app = web.Application()
-    app.add_routes(routes)
-    serving = web.AppRunner(app)
-    await serving.setup()
-    await web.TCPSite(serving, "127.0.0.1", port).start()
-    return serving
-
-
-async def _until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WAIT_S_MAX):
-        while not condition():  # noqa: ASYNC110 - the condition is in a database
-            await asyncio.sleep(POLL_S)
+    return runner.run(_benchmark, parser.parse_args(argv))
 
 
 if __name__ == "__main__":

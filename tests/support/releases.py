@@ -40,9 +40,13 @@ class Release(NamedTuple):
         """
         self._extract(directory, self.commit, ":!tests", ":!docs", ":!bench", ":!packages")
         if not (directory / "quorumlog").exists():  # since 0.4.0
-            self._extract(directory, f"{self.commit}:packages/client", "quorumlog")
+            self.unpack_library(directory)
         if self == RELEASES[-1]:
             shutil.copytree(built(self.commit), directory, dirs_exist_ok=True)
+
+    def unpack_library(self, directory: Path) -> None:
+        """Write only the client library into a directory. It is a package of its own since 0.4.0."""
+        self._extract(directory, f"{self.commit}:packages/client", "quorumlog")
 
     @staticmethod
     def _extract(directory: Path, tree: str, *paths: str) -> None:

@@ -46,6 +46,9 @@ _GAPLESS_TOPICS_MAX: Final = 16
 
 logger = logging.getLogger("quorumlog.outbox.kafka")
 
+# librdkafka calls this setting experimental whenever a producer starts, and the service has not chosen it.
+logger.addFilter(lambda record: "gapless.guarantee is experimental" not in record.getMessage())
+
 
 class Kafka:
     """The transport for `kafka://`. It needs confluent-kafka."""
