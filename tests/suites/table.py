@@ -91,6 +91,7 @@ SUITES: Final = {
         sources="packages/",
         needs="sql drivers mysql pgbouncer pgpool haproxy rabbitmq kafka",
     ),
+    "interop": Suite(tests="interop/", sources="coordinator/ ngrpc/", needs="sql"),
     "upgrades": Suite(
         tests="compatibility/",
         sources="proto/ raft/storage/ raft/transport/ kvstore/storage/ coordinator/storage/",
