@@ -211,6 +211,11 @@ class Database(ABC):
     async def release_savepoint(self) -> None:
         await self.execute("RELEASE SAVEPOINT work_must_not_commit")
 
+    async def renew_savepoint(self) -> None:
+        """Release the savepoint, and set the next one."""
+        await self.release_savepoint()
+        await self.set_savepoint()
+
     async def roll_back_to_savepoint(self) -> None:
         await self.execute("ROLLBACK TO SAVEPOINT work_must_not_commit")
 

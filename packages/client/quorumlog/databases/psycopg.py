@@ -8,6 +8,7 @@ import psycopg
 from psycopg.rows import tuple_row
 
 from .dbapi import DbApi
+from .drivers import completed
 from .errors import WrongUse
 from .open_work import TRANSACTION_OPEN
 
@@ -37,6 +38,11 @@ class Psycopg(DbApi):
             await self.execute("ROLLBACK")
         else:
             await super().rollback()
+
+    async def renew_savepoint(self) -> None:
+        """This takes one round trip, and skips the checks of `execute`: a batch calls it for each message."""
+        statements = "RELEASE SAVEPOINT work_must_not_commit; SAVEPOINT work_must_not_commit"
+        await completed(self._open_cursor().execute(statements, prepare=False))
 
     @property
     def _is_in_block(self) -> bool:

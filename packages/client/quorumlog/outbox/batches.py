@@ -131,7 +131,9 @@ class Batch:
             *ids,
         )
         await self._marker.begin(database)
+        await database.set_savepoint()
         await self._attempt_in_turn(database, set(known))
+        await database.release_savepoint()
         await self._record(database)
 
     async def _attempt_in_turn(self, database: Database, known: set[tuple[Any, ...]]) -> None:
@@ -152,14 +154,14 @@ class Batch:
             index = next(unstarted, -1)
 
     async def _attempt(self, database: Database, message: Message) -> AttemptResult | None:
-        """Run the function in a savepoint. Return None after an error of the database."""
-        await database.set_savepoint()
+        """Run the function in the savepoint, and set the next. Return None after an error of the database."""
         try:
             await database.do(partial(self._function, message))
         except Exception as error:
             await database.roll_back_to_savepoint()
+            await database.set_savepoint()
             return None if database.driver_error(error) else result_of(error)
-        await database.release_savepoint()
+        await database.renew_savepoint()
         if expire_all := getattr(database.handle, "expire_all", None):
             expire_all()  # as a commit would: the next message must not see this one's objects of SQLAlchemy
         return SUCCESS

@@ -11,12 +11,14 @@ import pytest
 
 from quorumlog import Refused
 from quorumlog.outbox import consumer, leases
-from tests.library.databases.shop import SOURCES, close, sources, sql
+from tests.library.databases.shop import SOURCES, close, sql
 from tests.library.outbox.account import Account
 from tests.library.outbox.scripted_broker import Reader, consume, consuming, orders, sizes
 from tests.support.outbox_producer import until
 
 __all__ = ["sizes"]
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -63,7 +65,7 @@ def paying():
     return pay
 
 
-@pytest.mark.parametrize("account", sources(*SOURCES), indirect=True)
+@pytest.mark.parametrize("account", SOURCES, indirect=True)
 async def test_batches_with_each_driver(account, sizes):
     records = orders(60, 2, m20="refuse", m31="fail", m45="INSERT INTO missing VALUES (1)")
     await consume(account, *records, function=paying(), connect=account.source, failures_max=2)
@@ -74,8 +76,7 @@ async def test_batches_with_each_driver(account, sizes):
     assert max(sizes) > 5
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("account", sources(*SOURCES), indirect=True)
+@pytest.mark.parametrize("account", SOURCES, indirect=True)
 async def test_a_function_that_commits_repeats_and_loses_nothing(account, sizes):
     reader = Reader(*orders(40, 40, m30="COMMIT"))
     async with consuming(account, reader, function=paying(), connect=account.source):
@@ -85,7 +86,6 @@ async def test_a_function_that_commits_repeats_and_loses_nothing(account, sizes)
     assert max(sizes) > 5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [0, 30], ids=["alone", "in a batch"])
 async def test_a_function_that_hangs_blocks_no_other_key_and_cannot_commit_later(account, sizes, number):
     release, hung, pay = threading.Event(), [], paying()
@@ -107,7 +107,6 @@ async def test_a_function_that_hangs_blocks_no_other_key_and_cannot_commit_later
     assert sorted([*account.paid(), *account.reversals]) == list(range(40))
 
 
-@pytest.mark.slow
 async def test_slow_functions_run_side_by_side(account):
     """Each waits for another, once one has shown that they are slow."""
     together, pay = threading.Barrier(2, timeout=60), paying()
@@ -121,7 +120,6 @@ async def test_slow_functions_run_side_by_side(account):
     assert sorted(account.paid()) == list(range(7))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("account", ["psycopg", "pymysql"], indirect=True)
 async def test_two_processes_whose_batches_deadlock(account):
     def transfer(cursor, order):
