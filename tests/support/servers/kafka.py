@@ -141,6 +141,13 @@ class Kafka:
         self.admin.create_topics([NewTopic(name, partitions, **options)])[name].result()
         self._wait_for(lambda found: name in found.topics and not found.topics[name].error)
 
+    def configure_topic(self, name: str, setting: str, value: object) -> None:
+        from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
+
+        entry = ConfigEntry(setting, str(value), incremental_operation=AlterConfigOpType.SET)
+        topic = ConfigResource("topic", name, incremental_configs=[entry])
+        self.admin.incremental_alter_configs([topic])[topic].result()
+
     def delete_topic(self, name: str) -> None:
         self.admin.delete_topics([name])[name].result()
         self._wait_for(lambda found: name not in found.topics)

@@ -88,7 +88,7 @@ class Kafka:
             return [await self.deliver(first)]
         producer = self._producer(first.url, client_settings(self._settings, {}, _GAPLESS))
         errors = await producer.send([first, *first.successors], self._timeout_s)
-        if errors[-1] is not None:
+        if errors[-1] is not None and self._producers.get(first.url) is producer:  # else it was abandoned
             self._discard(first.url, producer)
             if errors[-1].fatal() or errors[-1].code() == KafkaError.MSG_SIZE_TOO_LARGE:
                 self._one_by_one_until[first.url] = time.monotonic() + _ONE_BY_ONE_S
