@@ -60,7 +60,7 @@ def test_the_guide_for_contributors_shows_the_table():
         ("raft/testing/check.py", "raft store clusters members faults mutations"),
         ("tests/cluster_simulator/world/disk.py", "clusters cluster-mutations"),
         ("tests/sites/test_cases.py", "clusters"),
-        ("coordinator/coordinator.py", "clusters transactions workflows workflow-seeds"),
+        ("coordinator/coordinator.py", "clusters transactions workflows workflow-seeds interop"),
         ("tests/cli/test_typos.py", "cli"),
         ("tests/library/databases/test_xa.py", "databases"),
         ("tests/library/conftest.py", "transactions workflows databases"),
