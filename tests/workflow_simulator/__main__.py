@@ -17,7 +17,7 @@ import time
 from collections import Counter
 from contextlib import nullcontext
 
-from tests.workflow_simulator.plants import NEED_ACTIONS, PLANTS
+from tests.workflow_simulator.plants import PLANTS
 from tests.workflow_simulator.simulation import simulate
 
 COMMAND = "python -m tests.workflow_simulator"
@@ -33,9 +33,12 @@ def main(arguments=None):
         return 0
     seeds = options.seeds if options.seed is None else range(options.seed, options.seed + 1)
     started, counts, failures = time.monotonic(), Counter(), 0
+    conditions = {"with_actions": options.actions} | (
+        PLANTS[options.plant].conditions if options.plant else {}
+    )
     with PLANTS[options.plant]() if options.plant else nullcontext():
         for done, seed in enumerate(seeds, 1):
-            result = simulate(seed, with_actions=options.actions or options.plant in NEED_ACTIONS)
+            result = simulate(seed, **conditions)
             counts += result.counts
             if options.trace or (result.violation and not failures):
                 print(*result.lines(), sep="\n")

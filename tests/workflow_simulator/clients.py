@@ -11,8 +11,8 @@ SENDING_S = 1.5
 
 
 class Clients:
-    def __init__(self, simulation):
-        self._simulation = simulation
+    def __init__(self, simulation, starts_s):
+        self._simulation, self._starts_s = simulation, starts_s
         self._history = simulation.history
         self._random = simulation.random
         self._outbox = simulation.outbox
@@ -26,7 +26,7 @@ class Clients:
             if gid in self._outbox.gids:
                 later(0, self._call, gid, self._outbox.start(gid))
             elif not program.parent:
-                later(random.random() / 10, self._call, gid)
+                later(random.random() * self._starts_s, self._call, gid)
             for name in program.events:
                 later(0, self._send, gid, name)
             for name, receives in program.receives.items():

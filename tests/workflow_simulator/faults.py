@@ -13,8 +13,10 @@ class Faults:
         self._random = simulation.random
         self._note = simulation.history.note
 
-    def choose(self):
+    def choose(self, names=None):
         """Return the faults of a run. They are of a few kinds, and at most one sets code or data back."""
+        if names is not None:
+            return [getattr(self, name) for name in names]
         random = self._random
         kinds = [self.crash, self.pause, self.cut_off, self.lose_messages, self.deploy, self.retry]
         kinds += [self.stale_node, self.cut_off_node, self.crash_node, self.outage, self.congestion]

@@ -24,13 +24,22 @@ from quorumlog.workflows.inbox import Inbox
 from quorumlog.workflows.journal import Journal
 from quorumlog.workflows.replay import Replay
 from quorumlog.workflows.steps import StepThreads
+from tests.workflow_simulator.programs import Child
 
 PLANTS = {}
+SUSPENDS, OUTBOX = "suspend_after_s", "'outbox': True"
 
 
-def plant(function):
-    PLANTS[function.__name__.replace("_", "-")] = function
-    return function
+def plant(*patterns, **conditions):
+    """Register a bug. It can show only in seeds whose programs and settings match the `patterns`. The
+    `conditions` are arguments of `simulate` under which it often does."""
+
+    def register(function):
+        function.patterns, function.conditions = patterns, conditions
+        PLANTS[function.__name__.replace("_", "-")] = function
+        return function
+
+    return register
 
 
 @contextmanager
@@ -41,7 +50,7 @@ def _wrapped(owner, name, wrapper):
         yield
 
 
-@plant
+@plant("Race")
 def unordered_replay():
     """A replay returns each recorded result as soon as it is asked for, whatever the journal's order."""
 
@@ -54,13 +63,13 @@ def unordered_replay():
     return _wrapped(Replay, "ask", ask)
 
 
-@plant
+@plant("Race")
 def unrecorded_closures():
     """The journal does not say where the losers of a race were stopped."""
     return patch.object(Replay, "record_closures", lambda replay: replay._to_record.clear())
 
 
-@plant
+@plant("(has_undo=True.*){8}")
 def no_begun_entry():
     """A step with an undo runs without an entry that says that it has begun."""
 
@@ -71,7 +80,7 @@ def no_begun_entry():
     return _wrapped(Replay, "_start", start)
 
 
-@plant
+@plant()
 def cancel_takes_over():
     """A cancel takes the workflow from its owner."""
 
@@ -81,7 +90,7 @@ def cancel_takes_over():
     return _wrapped(machine, "cancel", cancel)
 
 
-@plant
+@plant()
 def cancel_abandons_threads():
     """A rollback does not wait for a step that runs in a thread."""
 
@@ -91,7 +100,7 @@ def cancel_abandons_threads():
     return patch.object(StepThreads, "call", call)
 
 
-@plant
+@plant("Child")
 def cancel_spares_children():
     """A rollback does not cancel the workflows that it has waited for."""
 
@@ -101,7 +110,7 @@ def cancel_spares_children():
     return patch.object(Workflows, "is_child", is_child)
 
 
-@plant
+@plant()
 def unconditional_writes():
     """The coordinator writes a decision even if the state has changed since it was read."""
 
@@ -111,7 +120,7 @@ def unconditional_writes():
     return _wrapped(store.Workflow, "write_for", write_for)
 
 
-@plant
+@plant("(limited.*){2}", starts_s=0.002)
 def slots_from_index():
     """A node gives a slot away if its index in memory shows a free one."""
 
@@ -123,13 +132,13 @@ def slots_from_index():
     return _wrapped(slots, "together", together)
 
 
-@plant
+@plant("Try")
 def catchable_stop():
     """`except Exception` catches the exception with which the engine stops a function."""
     return patch.object(execution, "Cancelled", type("Cancelled", (signals.Cancelled, Exception), {}))
 
 
-@plant
+@plant("failures=2")
 def steps_after_loss():
     """A worker goes on retrying a step after it has learnt that it has lost the workflow."""
 
@@ -140,7 +149,7 @@ def steps_after_loss():
     return _wrapped(Attempts, "stop", stop)
 
 
-@plant
+@plant(r"timeouts_s=\([\d.]+, None")
 def event_lost_after_timeout():
     """An event is dropped if a wait for it has timed out before."""
 
@@ -153,7 +162,7 @@ def event_lost_after_timeout():
     return _wrapped(Replay, "_end_waits", end_waits)
 
 
-@plant
+@plant(r"timeouts_s=\(\d", faults=("pause", "cut_off"))
 def late_event_in_time():
     """An event is stored before the timers that were due when it arrived."""
 
@@ -163,25 +172,25 @@ def late_event_in_time():
     return _wrapped(machine, "_deliver", deliver)
 
 
-@plant
+@plant(faults=("outage",))
 def outage_expires_leases():
     """Time without a majority counts against the leases of workers."""
     return patch.object(leases, "OUTAGE_S", float("inf"))
 
 
-@plant
+@plant()
 def client_gets_claim():
     """A process without a lease owns the workflows that it starts."""
     return patch.object(Workflows, "_has_lease", lambda flows, worker: True)
 
 
-@plant
+@plant("special")
 def functions_ignored():
     """A worker gets workflows whose function it has not announced."""
     return patch.object(Service, "functions_of", lambda service, worker: None)
 
 
-@plant
+@plant("(attempts=1.*){2}")
 def attempts_start_over():
     """A worker that takes a workflow over counts the attempts of its steps from zero."""
 
@@ -192,49 +201,49 @@ def attempts_start_over():
     return _wrapped(Replay, "ask", ask)
 
 
-@plant
+@plant(r"attempts=\d")
 def failed_step_not_undone():
     """A step whose last attempt has failed is assumed to have had no effect."""
     return _wrapped(attempts, "failure_fields", lambda original, error: original(error) | {"unsure": 0})
 
 
-@plant
+@plant("'thread', has_undo=True[^)]*timeout_s=0.02")
 def undo_overtakes_thread():
     """A rollback does not wait for the thread of an attempt that has timed out."""
     return patch.object(execution.Execution, "_wait_for_overdue", lambda _: asyncio.sleep(0))
 
 
-@plant
+@plant("'executor', has_undo=True[^)]*timeout_s=0.02")
 def undo_overtakes_executor():
     """A rollback does not wait for the job that an async step has given to an executor."""
     return patch.object(Jobs, "submit", lambda jobs, submit, executor, function: submit(executor, function))
 
 
-@plant
+@plant("Each", faults=("change_code",))
 def moved_steps_unnoticed():
     """A replay does not compare the arguments of a step with those of the first run."""
     return patch.object(Divergence, "check", lambda *_: None)
 
 
-@plant
+@plant(r"Each\(steps=[^)]*has_undo=True", faults=("change_code",))
 def undo_gets_other_arguments():
     """An undo runs although a replay has given its step other arguments."""
     return patch.object(Divergence, "check_compensation", lambda *_: None)
 
 
-@plant
+@plant(body=[Child("w1", "inside", has_undo=True)], cancels=(0.6,))
 def child_result_lost():
     """The undo of an unfinished step gets no result, although the step's child has succeeded."""
     return patch.object(execution.Execution, "_late_result", lambda *_: asyncio.sleep(0))
 
 
-@plant
+@plant("WaitFor.*how='function'")
 def calls_unrecorded():
     """The journal does not record the calls of other workflows that the function itself makes."""
     return patch.object(Branch, "call", lambda *_: None)
 
 
-@plant
+@plant("Pivot", cancels=(1,))
 def cancel_after_pivot():
     """A cancel is accepted after the point of no return."""
 
@@ -244,14 +253,14 @@ def cancel_after_pivot():
     return _wrapped(machine, "cancel", cancel)
 
 
-@plant
+@plant("Receive")
 def message_ids_forgotten():
     """A message that is sent again is stored again."""
     numbers = count()
     return _wrapped(journals, "message_key", lambda original, gid, _: original(gid, str(next(numbers))))
 
 
-@plant
+@plant("Continue.*Drain")
 def continuing_drops_messages():
     """`continue_as_new` keeps the events, but not the messages that were not received."""
 
@@ -261,7 +270,7 @@ def continuing_drops_messages():
     return _wrapped(Inbox, "remaining", remaining)
 
 
-@plant
+@plant("Progress")
 def progress_dropped():
     """Progress is not stored if another write is waiting or in flight."""
 
@@ -272,13 +281,13 @@ def progress_dropped():
     return _wrapped(Journal, "set_progress", set_progress)
 
 
-@plant
+@plant("Patched")
 def always_patched():
     """`patched` is true even for a workflow that had passed its place before the deploy."""
     return patch.object(Replay, "was_patched", lambda *_: True)
 
 
-@plant
+@plant(SUSPENDS, r"timeouts_s=\(None")
 def suspended_despite_news():
     """A workflow is suspended although its journal has grown since its worker asked for that."""
 
@@ -292,31 +301,31 @@ def suspended_despite_news():
     return _wrapped(machine, "append", append)
 
 
-@plant
+@plant(SUSPENDS, "how='step'")
 def parents_not_woken():
     """The end of a child does not wake its suspended parent."""
     return patch.object(Index, "_wake_parents", lambda index, children: None)
 
 
-@plant
+@plant(SUSPENDS, "(limited.*){2}")
 def suspension_frees_slot():
     """A suspended workflow does not count against `at_once`."""
     return _wrapped(machine, "_released", lambda original, run: original(run)._replace(keeps_slot=False))
 
 
-@plant
+@plant(SUSPENDS, "never")
 def foreign_timers_ignored():
     """A workflow is suspended inside `asyncio.wait_for`, whose timer then never fires."""
     return patch.object(suspension, "with_foreign_waits", lambda executions: set())
 
 
-@plant
+@plant("(Lock.*){2}")
 def unlocked_before_undo():
     """A workflow releases its lock when its rollback begins."""
     return _wrapped(machine, "_aborting", lambda original, run: original(run)._replace(locks=()))
 
 
-@plant
+@plant("(Lock.*){3}")
 def newest_waiter_first():
     """A workflow that asks for a key is queued directly behind its holder."""
 
@@ -330,31 +339,31 @@ def newest_waiter_first():
     return _wrapped(Locks, "receive", receive)
 
 
-@plant
+@plant("(Lock.*){2}")
 def constant_token():
     """Every holder of a lock gets the same fencing token."""
     return _wrapped(Locks, "token", lambda original, *arguments: min(original(*arguments), 1))
 
 
-@plant
+@plant("(Lock.*){2}")
 def lock_waiters_not_woken():
     """Nobody tells a workflow that the lock for which it waits is free."""
     return patch.object(Service, "_wake_if_locked", lambda service, gid: None)
 
 
-@plant
+@plant("Lock.*Child.*Lock")
 def deadlocks_unreported():
     """A child that waits for its parent's lock or slot does not need attention."""
     return patch.object(watchdog, "find_deadlocked", lambda index: {})
 
 
-@plant
+@plant(OUTBOX, "Receive")
 def outbox_without_keys():
     """The start of a workflow and its messages are unordered in the outbox."""
     return _wrapped(transactional, "store", lambda original, *arguments, key: original(*arguments, key=""))
 
 
-@plant
+@plant(OUTBOX)
 def outbox_commits_early():
     """A start is committed at once, and not with the caller's transaction."""
 
@@ -366,7 +375,7 @@ def outbox_commits_early():
     return _wrapped(transactional, "store", store)
 
 
-@plant
+@plant(OUTBOX, faults=("outage",))
 def unanswered_start_dropped():
     """The relay takes a request to which it got no answer as delivered."""
 
@@ -377,7 +386,7 @@ def unanswered_start_dropped():
     return _wrapped(WorkflowRequests, "deliver", deliver)
 
 
-@plant
+@plant(r"Event\(name='e", with_actions=True)
 def dry_run_sends():
     """The dry run of an operator's event delivers it."""
 
@@ -387,7 +396,7 @@ def dry_run_sends():
     return _wrapped(Workflows, "send", send)
 
 
-@plant
+@plant("failures=[12]", with_actions=True)
 def completion_does_not_wait():
     """The outcome that an operator gives is appended at once, while the step's attempts go on."""
 
@@ -400,29 +409,25 @@ def completion_does_not_wait():
     return _wrapped(Attempts, "complete", complete)
 
 
-@plant
+@plant("how='step', has_undo=True")
 def child_undone_twice():
     """The undo of `child.run` also runs for a child that was rolled back."""
     return patch.object(execution.Execution, "_only_awaited", lambda *_: False)
 
 
-@plant
+@plant("refuses=True")
 def restored_rollback_not_held():
     """A workflow that was restored from a backup is rolled back without an operator."""
     return patch.object(execution, "check_rollback", lambda *_: None)
 
 
-@plant
+@plant("'post', has_undo=True", with_actions=True)
 def rerun_reuses_barrier():
     """A step that runs again after its undo has the `branch_id` of its first run."""
     return patch.object(Actions, "branch_id", lambda actions, step: step.id)
 
 
-@plant
+@plant("(has_undo=True.*){4}", with_actions=True)
 def rerun_without_undo():
     """A workflow runs again from a step without undoing the later ones."""
     return patch.object(execution.Execution, "_is_later", lambda execution, operation: False)
-
-
-NEED_ACTIONS = ("dry-run-sends", "completion-does-not-wait", "rerun-reuses-barrier", "rerun-without-undo")
-"""The bugs that show only with an operator's actions."""

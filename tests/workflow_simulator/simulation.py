@@ -52,9 +52,9 @@ class Result(NamedTuple):
             yield f"{time_s:7.3f} {text}"
 
 
-def simulate(seed, body=None, *, with_actions=False):
-    """With `body`, the only workflow executes those statements. `with_actions` adds those of an operator."""
-    simulation = Simulation(seed, body, with_actions)
+def simulate(seed, body=None, **conditions):
+    """With `body`, the only workflow executes those statements. `conditions` are those of a Simulation."""
+    simulation = Simulation(seed, body, **conditions)
     with simulation.isolated(), asyncio.Runner(loop_factory=ProcessLoop) as runner:
         runner.run(simulation.run())
     history = simulation.history
@@ -62,10 +62,12 @@ def simulate(seed, body=None, *, with_actions=False):
 
 
 class Simulation(logging.Handler):
-    def __init__(self, seed, body, with_actions=False):
+    def __init__(self, seed, body=None, with_actions=False, faults=None, cancels=(0, 0.3, 0.6), starts_s=0.1):
+        """`with_actions` adds those of an operator. `faults` names the faults, in place of random ones. The
+        share of the workflows that are cancelled is one of `cancels`. All start within `starts_s`."""
         super().__init__(logging.ERROR)
         self.seed = seed
-        self._with_actions = with_actions
+        self._with_actions, self._faults, self._cancels = with_actions, faults, cancels
         self.random = random.Random(seed)
         self.history = History(programs.only(body) if body else programs.Generator(self.random).generate())
         self.is_patched = "Patched" not in repr(self.history.programs)
@@ -81,7 +83,7 @@ class Simulation(logging.Handler):
         self._lacks_a_function = False
         """Whether a function gets its first worker only when a workflow needs attention for that."""
         self.outbox = Outbox(self)
-        self.clients = Clients(self)
+        self.clients = Clients(self, starts_s)
 
     @contextmanager
     def isolated(self):
@@ -147,11 +149,11 @@ class Simulation(logging.Handler):
 
     def _plan(self):
         self.clients.plan()
-        cancels = self.random.choice((0, 0.3, 0.6))
+        cancels = self.random.choice(self._cancels)
         for gid in self.history.programs:
             if self.random.random() < cancels:
                 self._amid(self.clients.cancel, gid)
-        for fault in Faults(self).choose():
+        for fault in Faults(self).choose(self._faults):
             self._amid(fault)
         if self._with_actions:
             Operator(self).plan(self._amid)

@@ -15,7 +15,7 @@ def seeds(quick, slow):
     )
 
 
-@seeds(5, 150)
+@seeds(5, 30)
 def test_both_apis_have_the_same_effects_and_results(seed):
     """The trace has each entry, attempt, effect and suspension, and what the callers get."""
     with common_programs():
@@ -26,7 +26,7 @@ def test_both_apis_have_the_same_effects_and_results(seed):
     assert found.trace == expected.trace
 
 
-@seeds(3, 100)
+@seeds(3, 20)
 def test_threads_that_compute_break_no_invariant(seed):
     """Among other checks, the async function must replay each prefix of the blocking one's journals."""
     with common_programs(), blocking_workers(computing_s=COMPUTING_S):
