@@ -5,9 +5,10 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing, asynccontextmanager
+from functools import partial
 
 import ngrpc
-from kvstore.client import AckSettings, ClientError, Compare, Put, Txn
+from kvstore.client import AckSettings, ClientError, Compare, Put, RequestRefused, Txn
 from kvstore.client.connection import REQUIRE_LEADER, WATCH
 from kvstore.errors import NO_LEADER
 from kvstore.pb.rpc_pb2 import WatchRequest
@@ -15,6 +16,7 @@ from quorumlog import Coordinator, TransactionError
 from tests.cluster_simulator.clients.plain_calls import log_in
 from tests.cluster_simulator.cluster import eventually
 from tests.cluster_simulator.faults import untroubled
+from tests.cluster_simulator.loads import HEALTHY_DISKS_S
 from tests.cluster_simulator.settings import draw_policy
 from tests.cluster_simulator.tolerance import meets
 from tests.cluster_simulator.world.loop import now_s
@@ -63,7 +65,8 @@ async def check_available(cluster, healthy, transactions):
 
 
 async def lone_client(cluster, transactions):
-    """Make one call at a time, with pauses. Under each ack policy, each member has the slowest disk once."""
+    """Make one call at a time, with pauses. Under each ack policy, each member has the slowest disk once.
+    In one more round all disks are fast, which makes the limits tight."""
     random, zones = cluster.random, cluster.settings.zones[: cluster.settings.voters]
     while True:
         voters = [each for each in cluster.health.voters if each in untroubled(cluster)]
@@ -74,9 +77,12 @@ async def lone_client(cluster, transactions):
         try:
             async with cluster.client([machine.endpoint]) as client:
                 calls = TimedCalls(cluster, machine, client, pauses_s=(0, 0.02, 0.1, 0.4))
-                await client.ack_set(policy or AckSettings(replicas=0, rules=()))
+                change = partial(client.ack_set, policy or AckSettings(replicas=0, rules=()))
+                await eventually(change, "all labels are published", RequestRefused)
                 await client.put(calls.key)  # opens a session
-                for slowest in voters:
+                for slowest in random.sample([*voters, None], len(voters) + 1):
+                    disks_s = HEALTHY_DISKS_S if slowest else HEALTHY_DISKS_S[:1]
+                    cluster.settings = cluster.settings._replace(disks_s=disks_s)
                     cluster.draw_disks(slowest)
                     await calls.read()
                     await calls.write()

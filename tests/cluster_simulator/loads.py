@@ -23,7 +23,6 @@ LOADS = {
         "faults": (),
         "faults_s": 30,
         "delays_s": (0.0005, 0.002),
-        "disks_s": HEALTHY_DISKS_S,
         "bytes_per_s": math.inf,
         "priorities": (1,),
         "has_minority_phase": False,
@@ -54,12 +53,18 @@ LOADS = {
         "has_minority_phase": False,
         "rest_s": 0.8,
     },
-    "timeouts": {"clients": ("deadlines",), "faults": (*CUTS, "slow_disk"), "fault_s": (3, 9)},
+    "timeouts": {
+        "clients": ("deadlines",),
+        "faults": (*CUTS, "slow_disk"),
+        "is_degraded": False,  # a machine that is switched off answers nothing
+        "heartbeat_ms": 100,  # the default. With longer ticks, a member may answer after a short deadline
+    },
     "damage": {
         "clients": ("damage", "large values"),
         "extra_clients": (),
         "faults": [(), PROCESSES, CUTS],
         "fault_interval_s": 5,
+        "is_degraded": False,
         "state_flush_bytes": 64 << 10,
     },
     "acks": {"clients": ("acked writes",) * 3, "has_policy": True, "disks_s": HEALTHY_DISKS_S},

@@ -17,7 +17,7 @@ async def acked_writes(cluster):
     while True:
         await asyncio.sleep(cluster.random.uniform(0, 1))
         with suppress(ClientError, TimeoutError):
-            async with asyncio.timeout(6):
+            async with asyncio.timeout(10):
                 await _write_some(cluster, cluster.pick())
 
 
@@ -32,6 +32,8 @@ async def _write_some(cluster, machine):
                 report = (await (client.put("a", value) if random.random() < 0.7 else client.txn(txn))).ack
             except PolicyUnmet as error:
                 report = error.ack
+            except ClientError:
+                break
             holders = [each for each in voters if each.holds(value[16:32])]
             found.append((report, holders, leader is cluster.leader and leader in holders))
     if voters == await cluster.zones_of_voters(machine) and not _has_changed(cluster, began_s):

@@ -55,7 +55,7 @@ async def deadlines(cluster):
     """Send calls with different deadlines at once. Each must be answered before its own deadline, and must
     not time out long before it. The members must run, but may be cut off from each other."""
 
-    async def send(call, method, deadline_s):
+    async def send(call, machine, method, deadline_s):
         began_s = now_s()
         try:
             await call(method, deadline_s=deadline_s, key=b"deadline")
@@ -63,16 +63,17 @@ async def deadlines(cluster):
             took_s, has_timed_out = now_s() - began_s, TIMEOUT.message == error.details()
             is_early = has_timed_out and took_s < 0.8 * min(deadline_s, REQUEST_TIMEOUT_S)
             assert took_s < deadline_s and not is_early, (
-                f"{method} with a deadline of {deadline_s} s ends after {took_s:.2f} s: {error.details()}"
+                f"a {method} at {machine.name} that began at {began_s:.2f} with a deadline of {deadline_s} s "
+                f"has ended after {took_s:.2f} s: {error.details()}"
             )
             cluster.counts["calls that time out"] += has_timed_out
             raise
 
     async def send_some(machine):
-        calls = [*product(("KV/Put", "KV/Range", "KV/DeleteRange"), (2, 4, 12))]
+        calls = [*product(("KV/Put", "KV/Range", "KV/DeleteRange"), (1, 3, 12))]
         with _judged(cluster, "calls with deadlines", machine):
             async with plain_calls(cluster, machine) as call:
-                await _all(send(call, *each) for each in cluster.random.sample(calls, 5))
+                await _all(send(call, machine, *each) for each in cluster.random.sample(calls, 5))
 
     while True:
         cluster.world.spawn(send_some(_voter(cluster)))
