@@ -34,6 +34,18 @@ async def test_messages_share_commits_and_keep_the_order_of_their_keys(account, 
     assert [outcomes(account.connect, f"m{n}@account")[0].state for n in (69, 70)] == ["done", "refused"]
 
 
+async def test_a_message_that_fails_once_is_not_overtaken(account):
+    errors = [OSError("outage")]
+
+    def pay(cursor, order):
+        if order[0] == 30 and errors:
+            raise errors.pop()
+        account.pay(cursor, order)
+
+    await consume(account, *orders(40), function=pay)
+    assert account.paid() == list(range(40))
+
+
 async def test_without_reverse_a_refusal_is_retried_and_blocks_only_its_key(account):
     async with consuming(account, Reader(*orders(40, 2, m21="refuse")), function=account.pay, reverses=False):
         await until(lambda: len(account.paid()) == 30 and account.payloads.count([21, "refuse"]) > 3)
