@@ -1,7 +1,8 @@
-"""The three processes of the flow through a broker. Each kills itself at the step that it is told.
+"""The processes of the flow through a broker. Each kills itself at the step that it is told.
 
-    python -m tests.library.outbox.flow shop|relay|account [STEP before|after]
+    python -m tests.library.outbox.flow shop|relay|participant|function [STEP before|after]
 
+`participant` and `function` are the two forms of the account service, which consumes the orders.
 A step is a transaction, which is recognized by one of its statements. The process dies before or after its
 commit. The databases are in the current directory, and FLOW has the addresses and the seed as JSON.
 """
@@ -28,19 +29,21 @@ from quorumlog import Refused, aiohttp_check_back, aiohttp_participant, outbox
 from quorumlog.outbox import leases, poller, rabbitmq_reader
 
 _RELAY_STEPS = {"claim": r"SET lease = '\w", "finish": "SET state = 'sent'"}
+_CONSUMER_STEPS = {
+    **_RELAY_STEPS,
+    "store": "INSERT INTO quorumlog_outbox",
+    "pay": "UPDATE dtm_barrier SET reason = 'msg'",
+    "refuse": "dtm_barrier .*'refused'",
+    "give-up": "SET state = 'asking'",
+    "check-back": "INSERT INTO dtm_barrier .*'rollback'",
+    "decide": "SET state = 'reversing'",
+    "reversed": "SET state = 'reversed'",
+}
 STEPS = {
     "shop": {"order": "INSERT INTO orders", "cancel": "INSERT INTO cancellations"},
     "relay": _RELAY_STEPS,
-    "account": {
-        **_RELAY_STEPS,
-        "store": "INSERT INTO quorumlog_outbox",
-        "pay": "UPDATE dtm_barrier SET reason = 'msg'",
-        "refuse": "UPDATE dtm_barrier SET reason = 'refused'",
-        "give-up": "SET state = 'asking'",
-        "check-back": "INSERT INTO dtm_barrier .*'rollback'",
-        "decide": "SET state = 'reversing'",
-        "reversed": "SET state = 'reversed'",
-    },
+    "participant": _CONSUMER_STEPS,
+    "function": {**_CONSUMER_STEPS, "batch": "DELETE FROM dtm_barrier"},
 }
 FATES = ("pay", "refuse", "fail", "lose the answer")
 KEYS = 6
@@ -100,14 +103,21 @@ def run_relay(flow: dict[str, Any]) -> None:
         signal.pause()
 
 
-def run_account(flow: dict[str, Any]) -> None:
-    def pay(cursor: sqlite3.Cursor, order: list[Any]) -> None:
-        cursor.execute("INSERT INTO payments VALUES (?)", order[:1])
-        if order[1] == "refuse":
-            raise Refused("not enough money")
-        if order[1] == "fail":
-            raise web.HTTPServiceUnavailable
+def pay(cursor: sqlite3.Cursor, order: list[Any]) -> None:
+    cursor.execute("INSERT INTO payments VALUES (?)", order[:1])
+    if order[1] == "refuse":
+        raise Refused("not enough money")
+    if order[1] == "fail":
+        raise web.HTTPServiceUnavailable
 
+
+def consumer(flow: dict[str, Any], handler: Any, **options: Any) -> outbox.Consumer:
+    options |= {"reverse": f"http://127.0.0.1:{flow['shop']}/cancel", "failures_max": 2}
+    options |= {"timeout_s": 2, "poll_s": 0.05, **flow["broker"]}
+    return outbox.Consumer(account, flow["source"], handler, name="account", **options)
+
+
+def run_participant(flow: dict[str, Any]) -> None:
     async def pay_and_answer(request: web.Request) -> web.StreamResponse:
         response = await participant(request)
         return web.Response(status=502) if (await request.json())[1] == "lose the answer" else response
@@ -118,14 +128,15 @@ def run_account(flow: dict[str, Any]) -> None:
         web.Application(),
     )
     app.add_routes([web.post("/pay", pay_and_answer), web.get("/was_paid", aiohttp_check_back(account))])
-    options = {"reverse": f"http://127.0.0.1:{flow['shop']}/cancel", "check_back": f"{url}/was_paid"}
-    options |= {"failures_max": 2, "timeout_s": 2, "poll_s": 0.05, **flow["broker"]}
-    with outbox.Consumer(account, flow["source"], f"{url}/pay", name="account", **options):
-        web.run_app(app, host="127.0.0.1", port=flow["account"], print=None)
+    with consumer(flow, f"{url}/pay", check_back=f"{url}/was_paid"):
+        web.run_app(app, host="127.0.0.1", port=flow["account"], reuse_port=True, print=None)
+
+
+def run_function(flow: dict[str, Any]) -> None:
+    consumer(flow, pay).serve()
 
 
 if __name__ == "__main__":
     poller.LEASE_MARGIN_S, leases.BACKOFF_S_MAX, rabbitmq_reader.STANDBY_S = 0.5, 0.2, 0.2
-    {"shop": run_shop, "relay": run_relay, "account": run_account}[sys.argv[1]](
-        json.loads(os.environ["FLOW"])
-    )
+    roles = {"shop": run_shop, "relay": run_relay, "participant": run_participant, "function": run_function}
+    roles[sys.argv[1]](json.loads(os.environ["FLOW"]))

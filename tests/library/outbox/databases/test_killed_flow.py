@@ -1,5 +1,6 @@
 """The producer, its relay and the consumer are killed before and after each step of the flow.
 
+Then a second relay and a second consumer join, and all of them and the broker are killed at random moments.
 The seed chooses the order of the deaths, and the fate of each order.
 """
 
@@ -14,6 +15,7 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -23,6 +25,8 @@ from tests.library.outbox.flow import KEYS, STEPS
 from tests.library.outbox.processes import DEADLINE_S, Process, ending
 from tests.support.outbox_producer import Producer, connect_fast
 from tests.support.ports import free_ports
+from tests.support.servers import Rabbitmq
+from tests.support.servers.kafka import Kafka
 
 __all__ = ["broker"]
 
@@ -34,17 +38,20 @@ def wait_until(condition: Callable[[], object], directory: Path) -> None:
         time.sleep(0.1)  # the polling interval
 
 
-def kill_at_each_step(directory: Path, random: Random, all_ends: ExitStack) -> None:
+def run(directory: Path, all_ends: ExitStack, *arguments: str) -> Process:
+    return all_ends.enter_context(ending(Process(directory, "tests.library.outbox.flow", *arguments)))
+
+
+def kill_at_each_step(directory: Path, form: str, random: Random, all_ends: ExitStack) -> list[Process]:
     """Restart each process until it has died at all its steps. Then it stays alive."""
-    deaths = {role: list(product(steps, ("before", "after"))) for role, steps in STEPS.items()}
+    deaths = {role: list(product(STEPS[role], ("before", "after"))) for role in ("shop", "relay", form)}
     for each in deaths.values():
         random.shuffle(each)
 
     def start(role: str) -> Process:
-        step = deaths[role][0] if deaths[role] else ()
-        return all_ends.enter_context(ending(Process(directory, "tests.library.outbox.flow", role, *step)))
+        return run(directory, all_ends, role, *(deaths[role][0] if deaths[role] else ()))
 
-    processes = {role: start(role) for role in STEPS}
+    processes = {role: start(role) for role in deaths}
 
     def restart_the_dead() -> bool:
         dead = [role for role, process in processes.items() if process.running.poll() is not None]
@@ -56,12 +63,35 @@ def kill_at_each_step(directory: Path, random: Random, all_ends: ExitStack) -> N
 
     while any(deaths.values()):
         wait_until(restart_the_dead, directory)
+    return list(processes.values())
+
+
+def kill_at_random(directory: Path, victims: list[Any], account: Producer, random: Random) -> None:
+    """Kill and restart each victim once, with some finished orders in between."""
+
+    def finished() -> int:
+        return account.select("SELECT COUNT(*) FROM quorumlog_outbox WHERE is_open = 0")[0][0]
+
+    for victim in random.sample(victims, len(victims)):
+        goal = finished() + random.randint(1, 15)
+        wait_until(lambda goal=goal: finished() >= goal, directory)
+        victim.kill()
+        victim.start()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("broker", "seed"), [("kafka", 1), ("classic", 2)], indirect=["broker"])
+@pytest.mark.parametrize(
+    ("broker", "form", "seed"),
+    [
+        ("kafka", "participant", 1),
+        ("classic", "participant", 2),
+        ("kafka", "function", 3),
+        ("quorum", "function", 4),
+    ],
+    indirect=["broker"],
+)
 def test_each_order_ends_paid_or_reversed(
-    broker: Broker, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    broker: Broker, form: str, seed: int, servers: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop, account = (Producer(partial(connect_fast, tmp_path / name)) for name in ("shop.db", "account.db"))
     for service in (shop, account):
@@ -79,7 +109,10 @@ def test_each_order_ends_paid_or_reversed(
         return received >= len(orders) and shop.is_done() and account.is_done()
 
     with ExitStack() as all_ends:
-        kill_at_each_step(tmp_path, Random(seed), all_ends)
+        processes = kill_at_each_step(tmp_path, form, Random(seed), all_ends)
+        processes += [run(tmp_path, all_ends, role) for role in ("relay", form)]
+        server = servers(Kafka if "kafka" in broker.settings else Rabbitmq)
+        kill_at_random(tmp_path, [server, *processes], account, Random(seed))
         (tmp_path / "closed").touch()
         wait_until((tmp_path / "sold").exists, tmp_path)
         orders = shop.select("SELECT * FROM orders ORDER BY number")
