@@ -1,4 +1,4 @@
-"""What a row of the table works with. All rows run concurrently, and share one fault."""
+"""What a row of the table works with. The rows prepare in turn, and then meet one fault together."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ async def test_every_call_survives(quorumlog_cluster, fault, tmp_path, monkeypat
     nodes = [leader, one, other] if fault.endswith("leader") else [one, other, leader]
     processes, cases = asyncio.Semaphore(PROCESSES_MAX), []
 
-    async def between(phases, action):
+    async def arrival(phases):
         try:
             async with asyncio.timeout(2 * TIMEOUT_S):
                 for phase in phases.values():
@@ -62,6 +62,9 @@ async def test_every_call_survives(quorumlog_cluster, fault, tmp_path, monkeypat
         except TimeoutError:
             stuck = [name for name, phase in phases.items() if not phase.arrived.is_set()]
             raise AssertionError(f"these rows hang: {stuck}") from None
+
+    async def between(phases, action):
+        await arrival(phases)
         await asyncio.to_thread(action)
         for phase in phases.values():
             phase.released.set()
@@ -72,6 +75,8 @@ async def test_every_call_survives(quorumlog_cluster, fault, tmp_path, monkeypat
             folder.mkdir()
             cases.append(Case(nodes, f"{row.__name__}-{fault}", folder, processes))
             rows.create_task(cases[-1].run(row))
+            # If all rows connected at once, this event loop could take longer than their connect timeout.
+            await arrival({cases[-1].name: cases[-1].fault})
         await between({case.name: case.fault for case in cases}, partial(FAULTS[fault], cluster, nodes[0]))
         recover = cluster.heal if fault == "catching-up" else cluster.recover
         await between({case.name: case.recovery for case in cases}, recover)
