@@ -112,6 +112,13 @@ class Kafka:
             producer.abandon()
 
 
+class _ProducerLog:
+    """Passes librdkafka's log on. A fatal error is only a warning, since the relay replaces the producer."""
+
+    def log(self, level: int, text: str, facility: str, *values: object) -> None:
+        logger.log(logging.WARNING if facility == "FATAL" else level, text, facility, *values)
+
+
 class _Producer:
     """Makes librdkafka's producer awaitable.
 
@@ -135,7 +142,7 @@ class _Producer:
 
         self.last_error = ""
         """The last client-level error that librdkafka has reported, such as a failed login."""
-        self._producer = Producer({**settings, "error_cb": on_error}, logger=logger)
+        self._producer = Producer({**settings, "error_cb": on_error}, logger=_ProducerLog())
         self._waiting: set[asyncio.Future[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._pause_s = _POLL_S_MIN

@@ -75,13 +75,14 @@ async def test_a_record_that_is_too_large_for_its_topic(producer: Producer, clus
 
 
 async def test_a_run_that_is_too_large_for_its_topic_is_not_repeated(
-    producer: Producer, cluster: Kafka
+    producer: Producer, cluster: Kafka, caplog: pytest.LogCaptureFixture
 ) -> None:
     url = new_topic(cluster, config={"max.message.bytes": 5_000})
     producer.add(url, orders(range(60), 1_000), key="ann")
     async with producer.relay(kafka=cluster.settings | {"linger.ms": 20}):
         await until(producer.is_done)
     assert producer.select("SELECT SUM(failures) FROM quorumlog_outbox") == [(1,)]
+    assert {record.levelname for record in caplog.records} == {"WARNING"}
     assert await first_copies(cluster, url, 60) == {"ann": list(range(60))}
 
 

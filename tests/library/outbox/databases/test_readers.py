@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -130,6 +131,23 @@ async def test_kafkas_headers(topic: Topic, caplog: pytest.LogCaptureFixture) ->
     assert first.id == b"a" and second.id.startswith(f"{topic.name}:0:1:".encode())
     assert first.headers == {"message-id": "b", "binary": "\udcff", "empty": "", "null": ""}
     assert caplog.text.count("has no header 'id'") == 1
+
+
+@pytest.mark.parametrize(
+    ("own", "timeout_ms"),
+    [
+        ({}, 10_000),
+        ({"session.timeout.ms": 30_000}, 30_000),
+        ({"heartbeat.interval.ms": 15_000}, None),
+        ({"group.instance.id": "a"}, None),
+    ],
+)
+async def test_the_session_is_short_unless_the_service_relies_on_a_long_one(
+    topic: Topic, monkeypatch: pytest.MonkeyPatch, own: dict[str, Any], timeout_ms: int | None
+) -> None:
+    monkeypatch.setattr(kafka, "Consumer", client := Mock(wraps=kafka.Consumer))
+    async with topic.reader(own).subscribe():
+        assert client.call_args.args[0].get("session.timeout.ms") == timeout_ms
 
 
 async def test_a_broker_that_refuses_the_short_session(topic: Topic, monkeypatch: pytest.MonkeyPatch) -> None:
