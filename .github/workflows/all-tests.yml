@@ -30,3 +30,6 @@ jobs:
       - run: CI=false ./tests/run --all
         env:
           PYTHON: python3.11
+      # The suites repeat the same seeds. These are new in each run, and a failure names its seed.
+      - if: ${{ !cancelled() }}
+        run: .venv/bin/python -m tests.workflow_simulator --seeds "${GITHUB_RUN_NUMBER}000:$((GITHUB_RUN_NUMBER + 1))000"
