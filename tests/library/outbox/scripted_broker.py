@@ -42,10 +42,10 @@ def record(number: int, what: str = "pay", key: bytes = b"ann", **fields: Any) -
     return Record(b"m%d" % number, key, json.dumps([number, what]).encode(), {})._replace(**fields)
 
 
-def consuming(account: Account, reader: Reader, **options: Any) -> outbox.Consumer:
+def consuming(account: Account, reader: Reader, topic: str = "orders", **options: Any) -> outbox.Consumer:
     with pytest.MonkeyPatch.context() as patches:
         patches.setattr(consumer, "KafkaReader", lambda *_: reader)
-        return account.consumer("kafka://orders", **options)
+        return account.consumer(f"kafka://{topic}", **options)
 
 
 async def consume(account: Account, *records: Record, left: int = 0, **options: Any) -> None:

@@ -113,6 +113,15 @@ async def test_other_relays_and_consumers_leave_its_messages_alone(account: Acco
     assert account.select("SELECT state, due_unix_ms FROM quorumlog_outbox") == [("waiting", 0)]
 
 
+async def test_two_topics_under_one_name_keep_their_own_handlers(account: Account, form: dict) -> None:
+    async with consuming(account, Reader(record(1, "fail")), reverses=False, **form):
+        await until(lambda: account.status().stuck)
+    account.payloads.clear()
+    await consume(account, record(2, key=b"bob"), left=1, topic="refunds", reverses=False, **form)
+    assert account.payloads == [[2, "pay"]]
+    assert outbox.find(account.connect, "m1", consumer="account")[0].url == "consumer://account/kafka/orders"
+
+
 async def test_failures_are_logged_once_and_refusals_are_not(account: Account, form: dict, caplog) -> None:
     await consume(account, record(1, "refuse"), **form)
     assert not caplog.text

@@ -62,7 +62,7 @@ class Consumer(Relay):
     It stores the messages in the service's outbox table before it acknowledges them, and skips duplicates.
     It is also a `Relay` for that table, so it retries failures, keeps the order of each key, and calls
     `reverse`. Use it like one: with `serve`, `with`, `async with` or `run`. Any number of processes may run
-    the same consumer, and only they deliver its messages.
+    the same consumer, with the same name and source, and only they deliver its messages.
     """
 
     def __init__(
@@ -115,12 +115,12 @@ class Consumer(Relay):
         if isinstance(url, str):
             split_url(url)
             check_options(url, reverse, check_back, failures_max)
-            self._receiver = Receiver(check_consumer(name))
+            self._receiver = Receiver(check_consumer(name), source)
         else:
             _check_options_of_function(reverse, check_back, failures_max)
             self._handler, url = Handler(connect, url, self._timeout_s), ""
-            self._receiver = Receiver(check_consumer(name), self._handler.cost)
-        self._inbox = Inbox(name, url, reverse, check_back, failures_max)
+            self._receiver = Receiver(check_consumer(name), source, self._handler.cost)
+        self._inbox = Inbox(name, source, url, reverse, check_back, failures_max)
         self._takes_tombstones = bool(url) if tombstones is None else tombstones
         self._reader = self._new_reader(source, id_header)
         self._new_ids: deque[str] = deque(maxlen=PAGE_ROWS)

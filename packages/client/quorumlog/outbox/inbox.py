@@ -1,8 +1,8 @@
 """Stores what a `Consumer` receives in its own outbox table, as messages to its own service.
 
-A row has the URL `consumer://NAME`, and none of the consumer's settings: the process that delivers it uses
-those that it has then. A relay of release 0.10.0 or earlier can therefore neither deliver nor reverse it. The
-rows that such a release has stored have URLs, and are delivered in the same way.
+A row's URL names the consumer and its source. The row has none of the consumer's settings: the process that
+delivers it uses those that it has then. A relay of release 0.10.0 or earlier can therefore neither deliver
+nor reverse it. The rows that such a release has stored have HTTP URLs, and are delivered in the same way.
 
 Each row is inserted together with the barrier row of `process_once`, which discards duplicates. A reader
 always continues with the oldest record that is not acknowledged. So the rows of a key are inserted in the
@@ -35,7 +35,7 @@ from ..tables.definitions import BARRIER
 from ..transactions import new_gid
 from .destinations import PAYLOAD_BYTES_MAX
 from .leases import check_table
-from .names import CONSUMER_SCHEME, as_name, with_consumer, without_consumer
+from .names import as_name, consumer_url, with_consumer, without_consumer
 from .table import AttemptResult, Message, insert, insert_rows, markers, now_ms, with_metadata
 
 UNREADABLE_URL: Final = "unreadable://"
@@ -95,6 +95,7 @@ class Inbox(NamedTuple):
     """The settings of one consumer. No URL comes from a record."""
 
     name: str
+    source: str
     url: str
     """That of the participant; "" if the consumer has a function."""
     reverse: str
@@ -108,7 +109,7 @@ class Inbox(NamedTuple):
         row: Columns = {
             "id": with_consumer(message_id, self.name),
             "message_key": with_consumer(record.key or message_id, self.name),
-            "url": CONSUMER_SCHEME + self.name,
+            "url": consumer_url(self.name, self.source),
             "reverse_url": "",
             "failures_max": self.failures_max,
             "may_have_arrived": int(not self.url),  # asking a function's barrier costs nothing
@@ -133,6 +134,8 @@ class Inbox(NamedTuple):
             for name, column, value in (("id", "id", record.id), ("key", "message_key", record.key)):
                 if value and without_consumer(str(row[column])).encode() != value:  # it is long, or binary
                     fields[name] = _text(value)
+            if record.key == record.id:  # the row looks like one without a key
+                fields["key"] = _text(record.key)
             details["received"] = json.dumps(fields) * (len(fields) > 1 or bool(record.headers))
         return {name: value for name, value in details.items() if value}
 

@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 CONSUMER_SCHEME: Final = "consumer://"
-"""With the consumer's name, this is the URL of a received message."""
+"""The URL of a received message begins with this."""
 
 _CHARACTERS_MAX: Final = 128
 """The size of the columns."""
@@ -27,6 +27,14 @@ def check_consumer(name: str) -> str:
     if not _CONSUMER.fullmatch(name):
         raise ValueError("the name of a consumer must have 1 to 63 ASCII letters, digits and . _ : / -")
     return name
+
+
+def consumer_url(name: str, source: str) -> str:
+    """Return the URL of the messages that a consumer receives, such as `consumer://NAME/kafka/TOPIC`.
+
+    It has the source, since a service may use one name for several, each with its own handler.
+    """
+    return f"{CONSUMER_SCHEME}{name}/{quote(source.replace('://', '/', 1))}"
 
 
 def as_name(value: bytes, characters_max: int = _CHARACTERS_MAX) -> str:

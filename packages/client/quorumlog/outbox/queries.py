@@ -25,7 +25,8 @@ class MessageInfo(NamedTuple):
         id: Its id, for `retry` and `drop`. That is `ID@CONSUMER` for a message that a `Consumer` received.
         key: Its ordering key, or "".
         consumer: The name of the `Consumer` that received it, or "" for a message that this service added.
-        url: Its destination, with the values of its query masked. `consumer://NAME` for a received message.
+        url: Its destination, with the values of its query masked. That of a received message names its
+            consumer and source, as in `consumer://NAME/kafka/TOPIC`.
         state: "waiting"; "delivered" to a broker or to the cluster, which does not mean that it was
             processed; "processed"; "asking" whether it was processed; "reversing"; "reversed"; or "dropped".
         attempts: The attempts to deliver it whose result was recorded.

@@ -12,7 +12,7 @@ ways:
 The sweep runs without pauses only at the start, after a burst, and while a destination has run out of
 candidates. Otherwise it takes a small share of the time, however many rows wait for a dead destination.
 
-A message that a consumer has received is left to the processes that run that consumer.
+A message that a consumer has received is left to the processes that run it on the same source.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from ..databases import Database
 from .fairness import SHARE_BYTES, SLOT, Candidate, FairQueue, Route
 from .inbox import UNREADABLE_URL
-from .names import CONSUMER_SCHEME, consumer_of
+from .names import CONSUMER_SCHEME, consumer_of, consumer_url
 from .table import listed, markers, now_ms, payload_bytes
 from .throttled_log import ThrottledLog
 
@@ -65,6 +65,7 @@ class Receiver(NamedTuple):
     """The consumer that runs in a relay."""
 
     name: str = ""
+    source: str = ""
     cost: Callable[[], int] = lambda: SLOT
     """Returns the share of a slot that one of its messages takes at least."""
 
@@ -75,6 +76,7 @@ class Scanner:
     def __init__(self, queue: FairQueue, poll_s: float, receiver: Receiver) -> None:
         self._queue = queue
         self._receiver = receiver
+        self._own_url = consumer_url(receiver.name, receiver.source)
         self._log = ThrottledLog()
         self._found_at = -inf
         """When a message was last due for its first attempt."""
@@ -181,14 +183,19 @@ class Scanner:
             if row.due_unix_ms > now_unix_ms or self._ignored_until.get(row[:2], 0.0) >= now:
                 continue
             url, consumer = _from_hex(row.url), consumer_of(_from_hex(row.id))
-            if consumer in ("", self._receiver.name) or url == UNREADABLE_URL:
+            if self._may_deliver(consumer, url):
                 self._queue.put(
                     Candidate(row.number, row.due_unix_ms, url, row.is_retry, self._cost(row, url))
                 )
                 self._found_at = self._found_at if row.is_retry else now
             elif now_unix_ms - row.due_unix_ms > UNATTENDED_MS:
-                text = "messages of the consumer %s wait. Only a process that runs it can deliver them"
+                text = "messages of the consumer %s wait for a process that runs it on their topic or queue"
                 self._log.warn(consumer, text, consumer)
+
+    def _may_deliver(self, consumer: str, url: str) -> bool:
+        if url.startswith(CONSUMER_SCHEME):
+            return url == self._own_url
+        return consumer in ("", self._receiver.name) or url == UNREADABLE_URL  # 0.10.0 stored no source
 
     def _cost(self, row: _Row, url: str) -> int:
         """Return the share of a slot that a message takes. A retry goes alone, and may be a call."""
