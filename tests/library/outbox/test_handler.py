@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 from dataclasses import dataclass
 from decimal import Decimal
@@ -130,12 +131,14 @@ async def test_it_gets_a_typed_payload_and_may_ask_for_the_rest(account):
         Record(long.encode(), b"\xff", b'{"yuan": 2}', {}),
         Record(b"c", b"", b'{"yuan": 3}', {}),
         Record(b"d", b"", b"[4]", {}),
+        Record(b"e", b"e", b'{"yuan": 5}', {}),
     ]
     await consume(account, *records, function=pay)
     assert seen == [
         (Order(Decimal("1.10")), ("a b", "张", {"type": "paid & é", "count": "3", "raw": "\udcff"})),
         (Order(Decimal(2)), (long, "\udcff", {})),
         (Order(Decimal(3)), ("c", "", {})),
+        (Order(Decimal(5)), ("e", "e", {})),
     ]
     assert account.reversals[4].reason.startswith("the payload is ")
 
@@ -153,6 +156,18 @@ async def test_an_asynchronous_function(account, tmp_path, sizes):
     await consume(account, *orders(40), function=pay, connect=engine)
     await engine.dispose()
     assert account.paid() == list(range(40)) and max(sizes) > 1
+
+
+async def test_a_function_that_raises_a_cancellation_fails_only_its_own_message(account, tmp_path):
+    async def pay(connection, order):
+        await connection.execute(text("INSERT INTO paid VALUES (:n, :n)"), {"n": order[0]})
+        if order[0] == 10:
+            raise asyncio.CancelledError  # as when it awaits a task that somebody has cancelled
+
+    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/account.db")
+    await consume(account, *orders(20, 2), function=pay, connect=engine, failures_max=1)
+    await engine.dispose()
+    assert (sorted(account.paid()), list(account.reversals)) == (sorted({*range(20)} - {10}), [10])
 
 
 @pytest.mark.filterwarnings("ignore:coroutine")

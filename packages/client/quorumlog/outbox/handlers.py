@@ -143,9 +143,10 @@ class Handler:
 
     def _outcomes(self, batch: Batch, running: asyncio.Task[dict[int, Outcome]]) -> Mapping[int, Outcome]:
         """Return the outcomes of a batch that has ended, or timed out."""
-        if not running.done():
-            timeout = AttemptResult("", f"the function has not returned within {self._timeout_s:g} s")
-            return {0: Outcome([timeout])} if batch.is_alone else batch.undone()
+        if not running.done() or running.cancelled():
+            timeout = f"the function has not returned within {self._timeout_s:g} s"
+            failure = AttemptResult("", "the function was cancelled" if running.done() else timeout)
+            return {0: Outcome([failure])} if batch.is_alone else batch.undone()
         try:
             outcomes = running.result()
         except Exception as error:  # the database is down, which does not count against the messages
