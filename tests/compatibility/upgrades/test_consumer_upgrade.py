@@ -123,7 +123,10 @@ async def test_a_table_that_is_half_done_is_finished(
     assert sorted(account.paid()) == [0, 2, 4, 10]
     account.execute("UPDATE quorumlog_outbox SET due_unix_ms = 0 WHERE is_open = 1")  # the leases expire
 
-    async with new_consumer(account, mock, form, reverses=reverses):
+    async with (
+        account.serve(int(url.rpartition(":")[2])),
+        new_consumer(account, mock, form, reverses=reverses),
+    ):
         await until(account.is_done)
     cancelled = {3: "failed", 5: "refused"} if reverses else {}
     assert {number: each.cause for number, each in account.reversals.items()} == cancelled

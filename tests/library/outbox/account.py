@@ -48,7 +48,7 @@ class Account(Producer):
         return outbox.Consumer(source=source, url=function or f"{self.url}/pay", **options)
 
     @asynccontextmanager
-    async def serve(self) -> AsyncIterator[Account]:
+    async def serve(self, port: int = 0) -> AsyncIterator[Account]:
         async def cancel(request: web.Request) -> web.Response:
             self.reversals[(await request.json())[0]] = outbox.Reversal.from_request(
                 request.query, request.headers
@@ -65,6 +65,6 @@ class Account(Producer):
                 web.post("/cancel", cancel),
             ]
         )
-        async with TestServer(app, port=free_port()) as server:
+        async with TestServer(app, port=port or free_port()) as server:
             self.url = str(server.make_url("")).rstrip("/")
             yield self

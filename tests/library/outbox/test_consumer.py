@@ -88,6 +88,14 @@ async def test_stored_messages_follow_the_present_settings(account: Account, for
     assert (account.paid(), list(account.reversals)) == ([1], [2])
 
 
+async def test_a_message_of_release_0_10_0_keeps_its_url(account: Account) -> None:
+    """It may have come from another source of the same name."""
+    account.store([f"{account.url}/pay"], id="m1@account", payload='[1, "pay"]')
+    account.url += "/refunds"
+    await consume(account)
+    assert account.paid() == [1]
+
+
 @pytest.mark.parametrize("reverses", [False, True])
 async def test_a_change_of_reverse_or_of_the_form_repeats_nothing(
     account: Account, form: dict, reverses

@@ -2,7 +2,8 @@
 
 A row's URL names the consumer and its source. The row has none of the consumer's settings: the process that
 delivers it uses those that it has then. A relay of release 0.10.0 or earlier can therefore neither deliver
-nor reverse it. The rows that such a release has stored have HTTP URLs, and are delivered in the same way.
+nor reverse it. The rows that such a release has stored have HTTP URLs. A function gets those too. A
+consumer with a URL calls the stored ones, which alone tell the sources of one name apart.
 
 Each row is inserted together with the barrier row of `process_once`, which discards duplicates. A reader
 always continues with the oldest record that is not acknowledged. So the rows of a key are inserted in the
@@ -35,7 +36,7 @@ from ..tables.definitions import BARRIER
 from ..transactions import new_gid
 from .destinations import PAYLOAD_BYTES_MAX
 from .leases import check_table
-from .names import as_name, consumer_url, with_consumer, without_consumer
+from .names import CONSUMER_SCHEME, as_name, consumer_url, with_consumer, without_consumer
 from .table import AttemptResult, Message, insert, insert_rows, markers, now_ms, with_metadata
 
 UNREADABLE_URL: Final = "unreadable://"
@@ -141,6 +142,8 @@ class Inbox(NamedTuple):
 
     def with_settings(self, message: Message) -> Message:
         """Return a message of this consumer with its present settings. Those that it lacks stay as stored."""
+        if self.url and not message.url.startswith(CONSUMER_SCHEME):
+            return message
         _, mark, metadata = message.check_back.partition("#")
         return message._replace(
             url=self.url or message.url,
