@@ -39,6 +39,8 @@ LOADS = {
     "distances": {
         "clients": ("writers", "revisions", "restricted user"),
         "client_delays_s": (0.0005, 0.0005, 0.02, 0.1),
+        "has_users": True,
+        "auto_join": False,
     },
     # The judge of transactions must allow an error of six seconds after a fault.
     "deadlines": {
@@ -71,10 +73,10 @@ LOADS = {
     "retries": {"clients": ("writers", "late retries"), "faults": (*PROCESSES, "resets"), "rest_s": 0.3},
     "watches": {"clients": ("writers", "watches"), "client_delays_s": [(), (0.0005,)], "rest_s": 0.3},
     "leases": {"clients": ("leases", "expiries", "bursts")},
-    "locks": {"clients": [("locks",), ("locks", "long locks"), ("lock services", "locks")]},
+    "locks": {"clients": ("locks", "long locks", "lock services")},
     "transactions": {"clients": [("sagas",), ("sagas", "messages"), ("two phases", "messages")]},
     "backlog": {
-        "clients": [("bulk", "leader reads"), ("writers", "leader reads")],
+        "clients": ("bulk", "writer", "leader reads"),
         "faults": [(*CUTS, "thin_links"), DISKS],
         "bytes_per_s": THIN_BYTES_PER_S,
         "is_degraded": [False, True],
@@ -83,7 +85,7 @@ LOADS = {
         "clients": ("acked writes", "writer"),
         "replaces": ["disk", "machine", "machine"],
         "auto_join": [False, True, True],
-        "has_target": [False, True, True],
+        "has_target": True,
         "is_degraded": False,
     },
 }
