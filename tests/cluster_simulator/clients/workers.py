@@ -119,6 +119,9 @@ class Candidate(_Simulated, soak.Candidate):
         self.expected = _Simulated.expected
         await super().work(client)
 
+    def patience_s(self):
+        return 1 + super().patience_s()  # also the deadline of its write, which may first change the members
+
     async def wait_for_turn(self, rpc, *arguments):
         rpc.token = await log_in(self.cluster, rpc.endpoint)
         self.expected = "DEADLINE_EXCEEDED"  # it gives up waiting
