@@ -80,11 +80,14 @@ class Servers:
         self._runs = count()
         self._ports = free_ports(2)
         self._cancelled: set[int] = set()
+        self._reset_at = 0.0
         self._connections: dict[str, Any] = {}
 
     async def serve_shop(self) -> web.AppRunner:
         async def cancel(request: web.Request) -> web.Response:
-            self._cancelled.add((await request.json())["number"])
+            order = await request.json()
+            if order["at"] >= self._reset_at:  # otherwise it is a late call of the previous run
+                self._cancelled.add(order["number"])
             return web.Response()
 
         app = web.Application()
@@ -98,7 +101,7 @@ class Servers:
         if next(self._runs):
             self._kafka.delete_topic("orders")
         self._kafka.create_topic("orders", partitions=8)
-        self._cancelled.clear()
+        self._cancelled, self._reset_at = set(), time.time()
         for name in ("shop", "account"):
             with psycopg.connect(self._postgres.url, autocommit=True) as connection:
                 connection.execute(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)".encode())
