@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator import coordinator
-from coordinator.errors import AlreadyDecided, Conflict, Forbidden, TooMany, Unavailable
+from coordinator.errors import AlreadyDecided, Conflict, Forbidden, StoreUnavailable, TooMany
 from coordinator.registrations import WRITE_BRANCHES_MAX
 from coordinator.scope import Scope
 from coordinator.storage import keys
@@ -101,7 +101,7 @@ async def test_none_succeeds_if_the_write_fails_or_a_decision_comes_first() -> N
     async with World() as world:
         await prepare(world)
         world.living.is_cut_off = True
-        assert await errors(*(register(world, n) for n in (1, 1, 2))) == [Unavailable] * 3
+        assert await errors(*(register(world, n) for n in (1, 1, 2))) == [StoreUnavailable] * 3
         world.living.is_cut_off = False
         aborting = asyncio.create_task(world.client.abort("g", "tcc", "no"))
         await asyncio.sleep(WRITE_S / 2)

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from coordinator.errors import Unavailable
+from coordinator.errors import StoreUnavailable
 from coordinator.transaction import Status
 from coordinator.workflows import Claimed, Worker
 from quorumlog._protocol.state import Run
@@ -72,7 +72,7 @@ async def test_every_claim_learns_that_the_outcome_of_their_write_is_unknown() -
         gids = await queued(world, 3, at_once=3)
         world.living.is_cut_off = True
         errors = await asyncio.gather(*(claim(world, gid) for gid in gids), return_exceptions=True)
-        assert [(type(each), each.applied) for each in errors] == [(Unavailable, "unknown")] * 3
+        assert [(type(each), each.applied) for each in errors] == [(StoreUnavailable, "unknown")] * 3
 
 
 @pytest.mark.parametrize(("idle_s", "started"), [(30, 0), (60, 2)])
