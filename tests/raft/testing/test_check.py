@@ -107,6 +107,16 @@ def test_the_ledger_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     run_until_counted(partial(checked, ledger.Ledger), *names, times=6)
 
 
+@pytest.mark.slow
+def test_a_correct_machine_passes_with_the_default_seeds() -> None:
+    def draw(random):
+        return random.choice(
+            [f"pay a{random.randrange(5)} {random.randrange(9)}", f"move a1 a2 {random.randrange(9)}"]
+        ).encode()
+
+    assert check(ledger.Ledger, draw, digest=digest, in_second_process=False)["snapshots_installed"]
+
+
 def test_a_seed_is_always_the_same_run() -> None:
     first, second = io.StringIO(), io.StringIO()
     for trace in (first, second):
