@@ -239,7 +239,8 @@ async def test_work_that_fails_after_its_call_is_logged(bank, tmp_path, caplog):
 
 
 @pytest.mark.parametrize("variable", ["http_proxy", "https_proxy", "grpc_proxy"])
-async def test_tries_use_only_a_proxy_that_is_meant_for_grpc(urls, monkeypatch, variable):
+@pytest.mark.parametrize("is_exempt", [False, True])
+async def test_tries_use_a_proxy_unless_their_host_is_exempt(urls, monkeypatch, variable, is_exempt):
     requests = []
 
     async def refuse(reader, writer):
@@ -247,13 +248,14 @@ async def test_tries_use_only_a_proxy_that_is_meant_for_grpc(urls, monkeypatch, 
         writer.close()
 
     async with Recorder().running() as recorder, await asyncio.start_server(refuse, "127.0.0.1") as proxy:
-        for name in ("grpc_proxy", "no_proxy", "no_grpc_proxy"):
+        for name in ("grpc_proxy", "https_proxy", "http_proxy", "no_proxy"):
             monkeypatch.delenv(name, raising=False)
+        monkeypatch.setenv("no_grpc_proxy", "127.0.0.1" if is_exempt else "other.example")
         monkeypatch.setenv(variable, f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
         with suppress(RollingBack):
             async with Coordinator(urls) as coordinator, coordinator.tcc() as tries:
                 await tries.call(recorder.url(), "", "")
-    assert (bool(requests), recorder.calls.qsize()) == ((True, 0) if variable == "grpc_proxy" else (False, 1))
+    assert (bool(requests), recorder.calls.qsize()) == ((False, 1) if is_exempt else (True, 0))
 
 
 async def test_an_initiator_with_protobuf_messages(bank, tmp_path, urls):

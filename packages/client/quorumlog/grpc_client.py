@@ -5,7 +5,6 @@ Programs with and without an event loop both use grpcio's blocking channels, and
 
 from __future__ import annotations
 
-import os
 import ssl
 from collections.abc import Mapping
 from concurrent.futures import Future
@@ -21,6 +20,8 @@ from .tracing import current_trace
 CHANNELS_MAX: Final = 100
 """Each channel holds a connection. At this limit, the pool is cleared."""
 
+_OPTIONS: Final = (("grpc.use_local_subchannel_pool", 1),)
+"""A new channel must not inherit the reconnect backoff of the one that it replaces."""
 _WAIT_MARGIN_S: Final = 5.0
 """grpcio enforces a call's deadline. As a fallback, waiting for the result times out this much later."""
 
@@ -87,16 +88,10 @@ class GrpcClient:
             return channel
         import grpc
 
-        options = (
-            # A new channel must not inherit the reconnect backoff of the one that it replaces.
-            ("grpc.use_local_subchannel_pool", 1),
-            # The library's HTTP calls ignore http_proxy and https_proxy. grpcio prefers grpc_proxy to both.
-            ("grpc.enable_http_proxy", int(bool(os.environ.get("grpc_proxy")))),  # noqa: SIM112 - grpcio's name
-        )
         if is_tls:
-            channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(_system_cas()), options)
+            channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(_system_cas()), _OPTIONS)
         else:
-            channel = grpc.insecure_channel(address, options)
+            channel = grpc.insecure_channel(address, _OPTIONS)
         if len(self._channels) >= CHANNELS_MAX:
             self._channels = {}
         self._channels[address, is_tls] = channel
