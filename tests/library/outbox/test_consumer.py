@@ -83,6 +83,7 @@ async def test_stored_messages_follow_the_present_settings(account: Account, for
     account.url, right = f"{account.url}/mistyped", account.url
     async with consuming(account, Reader(record(1), record(2, "refuse")), failures_max=10_000):
         await until(lambda: account.status().stuck)
+    assert account.status().stuck[0].url == outbox.find(account.connect)[0].url == f"{account.url}/pay"
     account.url = right
     await consume(account, **form)
     assert (account.paid(), list(account.reversals)) == ([1], [2])
@@ -127,7 +128,8 @@ async def test_two_topics_under_one_name_keep_their_own_handlers(account: Accoun
     account.payloads.clear()
     await consume(account, record(2, key=b"bob"), left=1, topic="refunds", reverses=False, **form)
     assert account.payloads == [[2, "pay"]]
-    assert outbox.find(account.connect, "m1", consumer="account")[0].url == "consumer://account/kafka/orders"
+    shown = "consumer://account/kafka/orders" if form else f"{account.url}/pay"
+    assert outbox.find(account.connect, "m1", consumer="account")[0].url == shown
 
 
 async def test_failures_are_logged_once_and_refusals_are_not(account: Account, form: dict, caplog) -> None:

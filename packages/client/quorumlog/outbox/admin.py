@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any, Final, NamedTuple, overload
 
-from .._protocol.redaction import redact, redact_url
+from .._protocol.redaction import redact
 from ..databases import AsyncSource, Database, Source
 from .table import (
     KEEP_S,
     now_ms,
     run_transaction,
+    shown_url,
 )
 
 STUCK_MAX: Final = 100
@@ -72,9 +73,9 @@ def status(connection: Source) -> Status | Awaitable[Status]:
         )
         # SQLite stores any bytes as text, and its driver would fail the whole query for one damaged row.
         texts = (
-            "CAST(message_key AS BLOB), CAST(url AS BLOB)"
+            "CAST(message_key AS BLOB), CAST(url AS BLOB), CAST(check_back AS BLOB)"
             if await _is_utf8_sqlite(database)
-            else "message_key, url"
+            else "message_key, url, check_back"
         )
         stuck = await database.select(
             f"SELECT id, {texts}, state, failures, reason,"  # noqa: S608 - names
@@ -83,8 +84,7 @@ def status(connection: Source) -> Status | Awaitable[Status]:
             " FROM quorumlog_outbox stuck WHERE is_open = 1 AND reason <> '' ORDER BY number LIMIT ?",
             STUCK_MAX,
         )
-        rows = [Stuck(*map(_readable, row)) for row in stuck]
-        rows = [row._replace(url=redact_url(row.url), reason=redact(row.reason)) for row in rows]
+        rows = [_stuck(*map(_readable, row)) for row in stuck]
         return Status(
             waiting,
             max(0, now_ms() - oldest) / 1000 if waiting else 0.0,
@@ -157,6 +157,12 @@ def drop(connection: Source, message_id: str) -> bool | Awaitable[bool]:
 
 async def _is_utf8_sqlite(database: Database) -> bool:
     return database.is_sqlite and await database.select("PRAGMA encoding") == [("UTF-8",)]
+
+
+def _stuck(
+    message_id: str, key: str, url: str, check_back: str, state: str, failures: int, reason: str, behind: int
+) -> Stuck:
+    return Stuck(message_id, key, shown_url(url, check_back), state, failures, redact(reason), behind)
 
 
 def _readable(value: Any) -> Any:

@@ -128,6 +128,7 @@ class Inbox(NamedTuple):
     def _details(self, record: Record, row: Columns) -> dict[str, str]:
         """Return the metadata that only some messages have. Headers are kept only for a function."""
         details = {"reversible": "1" * bool(self.reverse), "tombstone": "1" * (not record.body)}
+        details["url"] = self.url  # only for `shown_url`
         if not self.url:
             fields: dict[str, object] = {
                 "headers": {name: _text(each) for name, each in record.headers.items()}

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any, Final, NamedTuple, overload
 
-from .._protocol.redaction import redact, redact_url
+from .._protocol.redaction import redact
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, transact, use
 from ..outcomes import PAGE_MAX
 from .names import CONSUMER_SCHEME, check_consumer, with_consumer, without_consumer
 from .reversals import UNKNOWN
-from .table import ASKING, REVERSING, after_in_key, metadata_in
+from .table import ASKING, REVERSING, after_in_key, metadata_in, shown_url
 
 _PROCESSING_URLS: Final = ("http://", "https://", "topic://", CONSUMER_SCHEME)
 """Destinations that respond when the work is done. The others respond when they have stored the message."""
@@ -25,8 +25,8 @@ class MessageInfo(NamedTuple):
         id: Its id, for `retry` and `drop`. That is `ID@CONSUMER` for a message that a `Consumer` received.
         key: Its ordering key, or "".
         consumer: The name of the `Consumer` that received it, or "" for a message that this service added.
-        url: Its destination, with the values of its query masked. That of a received message names its
-            consumer and source, as in `consumer://NAME/kafka/TOPIC`.
+        url: Its destination, with the values of its query masked. For a received message, the participant's
+            URL when it was stored, or like `consumer://NAME/kafka/TOPIC` if its consumer had a function.
         state: "waiting"; "delivered" to a broker or to the cluster, which does not mean that it was
             processed; "processed"; "asking" whether it was processed; "reversing"; "reversed"; or "dropped".
         attempts: The attempts to deliver it whose result was recorded.
@@ -176,7 +176,8 @@ def _info(row: _Row) -> MessageInfo:
         if state != ASKING:
             cause = metadata.get("cause", UNKNOWN)
             reason = metadata.get("reason", "")
+    url = shown_url(row.url, row.check_back)
     return MessageInfo(
-        *(row.number, row.id, without_consumer(key) if consumer else key, consumer, redact_url(row.url)),
+        *(row.number, row.id, without_consumer(key) if consumer else key, consumer, url),
         *(state, int(metadata.get("attempts", attempts)), cause, redact(reason), row.created_unix_ms / 1000),
     )

@@ -9,6 +9,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar, overload
 from urllib.parse import parse_qsl, urlencode
 
+from .._protocol.redaction import redact_url
 from .._protocol.trace_context import TraceContext, read_trace, trace_fields
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, join, transact, use
@@ -18,6 +19,7 @@ from ..tables.definitions import OUTBOX
 from ..tracing import current_trace
 from ..transactions import new_gid, to_payload
 from .destinations import BROKERS, check_size, check_url
+from .names import CONSUMER_SCHEME
 
 Result = TypeVar("Result")
 
@@ -296,6 +298,11 @@ def with_metadata(check_back: str, fields: Mapping[str, str]) -> str:
     if not fields:
         return check_back
     return check_back.partition(_METADATA)[0] + _METADATA + urlencode({**metadata_in(check_back), **fields})
+
+
+def shown_url(url: str, check_back: str) -> str:
+    """Return the URL that queries show, given these columns: for a received message, its participant's."""
+    return redact_url(metadata_in(check_back).get("url", url) if url.startswith(CONSUMER_SCHEME) else url)
 
 
 def printable(reason: str) -> str:
