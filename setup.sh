@@ -4,7 +4,7 @@
 # to get only these, or add `--only-python` for none. `./setup.sh drivers` is `tests/install-servers drivers`.
 #
 # cluster.sh and tests/run call this script, so you need not. It returns at once if .venv is up to date. It also
-# takes over a .venv that uv has made. scripts/build-tools.sh provides the compilers, with or without root.
+# takes over a .venv that uv has made. tools/build-tools.sh provides the compilers, with or without root.
 # PYTHON=python3.13 ./setup.sh chooses the interpreter of a new .venv.
 #
 # macOS has bash 3.2, and neither flock nor the GNU tools. In that bash, `set -u` refuses an empty array.
@@ -16,11 +16,11 @@ venv=$top/.venv
 say() { printf 'setup: %s\n' "$*" >&2; }
 die() { say "$@"; exit 1; }
 usage() { die "usage: ./setup.sh [dev [--only-python | {browser,sql,fault-tools,curl}...] | drivers]"; }
-debian() { "$top/scripts/debian-packages" install "$@"; }
+debian() { "$top/tools/debian-packages" install "$@"; }
 is_macos() { [[ $(uname -s) == Darwin ]]; }
 can_make_venv() { "$1" -c 'import ensurepip, venv' 2>/dev/null; }
 
-source "$top/scripts/build-tools.sh"
+source "$top/tools/build-tools.sh"
 
 # Prints the interpreters that would do for a new .venv, the best first. That is the user's python3, except
 # for pyenv's, which is a quarter slower than the system's: distributions optimize theirs.

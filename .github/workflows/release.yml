@@ -24,7 +24,7 @@ jobs:
             3.11
             3.14
       - run: sudo apt-get update && sudo apt-get install --yes libleveldb-dev libnghttp2-dev
-      - run: ./release.sh --python python3.11 --python python3.14
+      - run: tools/release.sh --python python3.11 --python python3.14
         env:
           PYTHON: python3.11
       - name: Check that the tag names the version

@@ -15,7 +15,7 @@ from tests.support import ROOT
 
 
 def test_all_packages_with_common_names_are_listed():
-    packages = {path.parent.name for path in ROOT.glob("*/__init__.py")} - {"bench", "release", "tests"}
+    packages = {path.parent.name for path in ROOT.glob("*/__init__.py")} - {"bench", "tests"}
     assert {name for name in packages if not name.startswith("quorumlog")} == set(SERVER_PACKAGES)
 
 

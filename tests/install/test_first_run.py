@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from release.build import copy_sources
 from tests.support.ports import port_block
 from tests.support.servers.process import INSTALLED
+from tools.release.build import copy_sources
 
 pytestmark = pytest.mark.slow
 

@@ -37,15 +37,15 @@ class Tree:
 
     def __init__(self, top: Path) -> None:
         self.top = top
-        shutil.copytree(ROOT / "scripts", top / "scripts")
+        shutil.copytree(ROOT / "tools", top / "tools")
         for name in FILES.split():
             (top / name).parent.mkdir(exist_ok=True)
             shutil.copy(ROOT / name, top / name)
-        (top / "tools").mkdir()
+        (top / "bin").mkdir()
         for tool in TOOLS:
-            (top / "tools" / tool).symlink_to(shutil.which(tool))
-        self.add_program("tools/uname", 'if [ "$1" = -s ]; then echo Linux; else echo x86_64; fi')
-        self.add_program("tools/cc", "")
+            (top / "bin" / tool).symlink_to(shutil.which(tool))
+        self.add_program("bin/uname", 'if [ "$1" = -s ]; then echo Linux; else echo x86_64; fi')
+        self.add_program("bin/cc", "")
         venv.create(top / ".venv", symlinks=True)
         self.packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(top / ".venv")}))
         (self.packages / "pip.py").write_text(PIP)
@@ -60,7 +60,7 @@ class Tree:
         (self.top / name).write_text((self.top / name).read_text() + text)
 
     def run(self, *arguments: str, status: int = 0, **variables: str) -> str:
-        environment = {"PATH": str(self.top / "tools"), "BASH_COMPAT": "32", "CC": "cc", "CXX": "cc"}
+        environment = {"PATH": str(self.top / "bin"), "BASH_COMPAT": "32", "CC": "cc", "CXX": "cc"}
         environment |= {"HOME": str(self.top), **variables}
         options = {"cwd": self.top, "env": environment, "capture_output": True, "text": True}
         done = subprocess.run(["./setup.sh", *arguments], stdin=subprocess.DEVNULL, **options)
@@ -111,7 +111,7 @@ def test_an_environment_without_pip_gets_one(tree: Tree) -> None:
 
 
 def test_it_says_at_once_what_it_cannot_compile_and_retries_with_a_compiler(tree: Tree) -> None:
-    tree.add_program("tools/dnf", "")
+    tree.add_program("bin/dnf", "")
     before, _, after = tree.run(CC="missing").partition("installing quorumlog")
     assert "many times slower" in before and "dnf install gcc" in before
     assert "compiled quorumlog" not in after and "slower" not in after
@@ -121,12 +121,12 @@ def test_it_says_at_once_what_it_cannot_compile_and_retries_with_a_compiler(tree
 
 
 def test_it_retries_once_the_headers_are_installed(tree: Tree) -> None:
-    (tree.top / "tools/xargs").unlink()
-    tree.add_program("tools/xargs", f'exec {shutil.which("xargs")} --no-run-if-empty "$@"')  # as on macOS
-    tree.add_program("tools/cc", "exit 1")
+    (tree.top / "bin/xargs").unlink()
+    tree.add_program("bin/xargs", f'exec {shutil.which("xargs")} --no-run-if-empty "$@"')  # as on macOS
+    tree.add_program("bin/cc", "exit 1")
     assert "cannot be built here" in tree.run(BUILD_FAILS="1")
     assert tree.run() == ""
-    tree.add_program("tools/cc", "")
+    tree.add_program("bin/cc", "")
     assert "slower" not in tree.run() and tree.builds == 2
 
 
@@ -136,9 +136,9 @@ def test_it_says_that_a_build_has_failed(tree: Tree) -> None:
 
 def test_it_goes_on_if_the_build_tools_cannot_be_downloaded(tree: Tree) -> None:
     for tool in ("mkdir", "mktemp", "tail", "awk"):
-        (tree.top / "tools" / tool).symlink_to(shutil.which(tool))
-    tree.add_program("tools/dpkg-deb", "")
-    tree.add_program("tools/apt-get", "echo E: no network >&2; exit 100")
+        (tree.top / "bin" / tool).symlink_to(shutil.which(tool))
+    tree.add_program("bin/dpkg-deb", "")
+    tree.add_program("bin/apt-get", "echo E: no network >&2; exit 100")
     printed = tree.run(CC="missing")
     assert "E: no network" in printed and "apt-get install gcc" in printed and tree.builds == 1
     assert "delete .venv/installed-*" in printed and not any((tree.top / ".cache").iterdir())
@@ -148,19 +148,19 @@ def test_it_goes_on_if_the_build_tools_cannot_be_downloaded(tree: Tree) -> None:
 
 def test_it_prefers_the_users_python(tree: Tree) -> None:
     shutil.rmtree(tree.top / ".venv")
-    tree.add_program("tools/python3", f'[ "$2" != venv ] && exec {sys.executable} "$@"')
-    assert f"from {tree.top}/tools/python3; PYTHON=" in tree.run(status=1)
+    tree.add_program("bin/python3", f'[ "$2" != venv ] && exec {sys.executable} "$@"')
+    assert f"from {tree.top}/bin/python3; PYTHON=" in tree.run(status=1)
     printed = tree.run(status=1, PYTHON="python2")
     assert "3.11 to 3.14 is needed, and python2 is not" in printed and "uv python install 3.14" in printed
 
 
 def test_it_says_that_an_environment_keeps_its_python(tree: Tree) -> None:
-    tree.add_program("tools/other", "echo Python 3.99")
+    tree.add_program("bin/other", "echo Python 3.99")
     assert "PYTHON has no effect" in tree.run(PYTHON="other")
 
 
 def test_on_a_mac(tree: Tree) -> None:
-    tree.add_program("tools/uname", 'if [ "$1" = -s ]; then echo Darwin; else echo arm64; fi')
+    tree.add_program("bin/uname", 'if [ "$1" = -s ]; then echo Darwin; else echo arm64; fi')
     if sys.version_info < (3, 12):
         assert "on macOS, Python 3.12 or newer is needed" in tree.run(status=1)
     else:

@@ -10,13 +10,13 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from release import ReleaseError, contents
-from release import __main__ as command
-from release.__main__ import EXTENSIONS, main
-from release.commands import run
-from release.installed import SUITES, Installation
-from release.interpreters import Python, supported_versions
 from tests.support import ROOT
+from tools.release import ReleaseError, contents
+from tools.release import __main__ as command
+from tools.release.__main__ import EXTENSIONS, main
+from tools.release.commands import run
+from tools.release.installed import SUITES, Installation
+from tools.release.interpreters import Python, supported_versions
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="releases are built on Linux")
 
@@ -40,10 +40,11 @@ def test_a_wheel_needs_every_extension(tmp_path: Path) -> None:
 
 def test_a_bundled_library_needs_its_licence(tmp_path: Path) -> None:
     licenses = [
-        f"quorumlog.dist-info/licenses/licenses/{path.name}" for path in (ROOT / "licenses").iterdir()
+        f"quorumlog.dist-info/licenses/tools/licenses/{path.name}"
+        for path in (ROOT / "tools/licenses").iterdir()
     ]
     contents.require_licenses(wheel_with(tmp_path, NGHTTP2, *licenses))
-    with pytest.raises(ReleaseError, match=r"licenses/libnghttp2\.txt"):
+    with pytest.raises(ReleaseError, match=r"tools/licenses/libnghttp2\.txt"):
         contents.require_licenses(wheel_with(tmp_path, NGHTTP2, "quorumlog.dist-info/licenses/LICENSE"))
 
 

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from release import LIBRARY, build
 from tests.cli.helpers import quorumlog
 from tests.support import ROOT
 from tests.support.page_names import RELEASED_PAGE_NAMES
 from tests.support.ports import port_block
+from tools.release import LIBRARY, build
 
 
 def run(*command: str | Path, **options: Any) -> str:

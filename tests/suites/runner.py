@@ -18,13 +18,13 @@ from typing import Final
 from pytest import ExitCode
 
 from quorumlog_cli.console.format import columns
-from release import ReleaseError
 from tests.suites.changed import digest_of_inputs, git
 from tests.suites.results import Attempt, Results
 from tests.suites.table import SUITES, Suite
 from tests.support.builds import built
 from tests.support.cluster import netns
 from tests.support.releases import RELEASES
+from tools.release import ReleaseError
 
 RESULTS: Final = Path(".test-results")
 

@@ -106,7 +106,7 @@ SUITES: Final = {
     ),
     "install": Suite(
         tests="install/ release/ deploy/ support/ server/monitoring/test_alerts",
-        sources="deploy/ release/ release.sh scripts/",
+        sources="deploy/ tools/",
         needs="fault-tools promtool kubernetes minimal-debian",
         distribution="loadfile",
     ),

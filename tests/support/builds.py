@@ -8,9 +8,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from release import ReleaseError
-from release.commands import run
 from tests.support import ROOT
+from tools.release import ReleaseError
+from tools.release.commands import run
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "quorumlog-releases"
 

@@ -14,13 +14,13 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from release import ReleaseError
 from tests.compatibility.replays.comparison import CHECKOUT, changes_between, judge
 from tests.compatibility.replays.runs import NAMES, Member
 from tests.support import ROOT
 from tests.support.builds import built
 from tests.support.cluster.cluster import HANG_S, ClusterError
 from tests.support.releases import since
+from tools.release import ReleaseError
 
 RELEASES = {release.version: release for release in since("0.4.0")}
 VERSIONS = [*RELEASES, CHECKOUT]

@@ -7,10 +7,10 @@ import shutil
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from release import LIBRARY
-from release.commands import run
-from release.contents import names_in
-from release.interpreters import Python
+from tools.release import LIBRARY
+from tools.release.commands import run
+from tools.release.contents import names_in
+from tools.release.interpreters import Python
 
 SUITES = {
     "the README": ["tests/docs/test_pages.py::test_page[README.md]"],

@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
-from release import ReleaseError
+from tools.release import ReleaseError
 
 SHOWN_LINES_MAX = 40
 """Of the output of a failed command. The reason is usually at its end."""

@@ -7,8 +7,8 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
-from release import ReleaseError
-from release.commands import run
+from tools.release import ReleaseError
+from tools.release.commands import run
 
 _VERSION = re.compile(r"3\.\d+")
 

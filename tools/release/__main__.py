@@ -20,10 +20,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from release import LIBRARY, ROOT, ReleaseError, build, contents, interpreters
-from release.commands import run
-from release.installed import SUITES, Installation
-from release.interpreters import Python
+from tools.release import LIBRARY, ROOT, ReleaseError, build, contents, interpreters
+from tools.release.commands import run
+from tools.release.installed import SUITES, Installation
+from tools.release.interpreters import Python
 
 _PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
 VERSION = _PYPROJECT["project"]["version"]
@@ -32,8 +32,8 @@ EXTENSIONS = [module["name"] for module in _PYPROJECT["tool"]["setuptools"]["ext
 
 _EXAMPLES = f"""\
 examples:
-  ./release.sh
-  ./release.sh --python python{SUPPORTED[0]} --python /opt/python/bin/python{SUPPORTED[-1]}
+  tools/release.sh
+  tools/release.sh --python python{SUPPORTED[0]} --python /opt/python/bin/python{SUPPORTED[-1]}
 
 It needs Linux, a C compiler, the headers of nghttp2 and the git history.
 design/releasing.md has the whole procedure.

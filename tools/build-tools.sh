@@ -29,7 +29,7 @@ get_build_tools() {
     command -v apt-get >/dev/null || return 0
     # A Python from uv, pyenv or conda has its own headers, and apt may not know its version.
     [[ -e $(python_config INCLUDEPY)/Python.h ]] || set -- "$@" "python$(python_config VERSION)-dev"
-    "$top/scripts/debian-packages" install "$@" || unpack_build_tools "$@" ||
+    "$top/tools/debian-packages" install "$@" || unpack_build_tools "$@" ||
         say "could not get the build tools. To try that again, delete .venv/installed-*, and start again."
 }
 
@@ -38,7 +38,7 @@ unpack_build_tools() {
     mkdir -p "$cache" && tools=$(mktemp -d "$cache/quorumlog-build.XXXXXX") || return
     trap 'rm -rf "$tools"' EXIT
     say "downloading what this system lacks of $*, for this build only"
-    "$top/scripts/debian-packages" unpack "$tools" "$@" && use_unpacked_tools
+    "$top/tools/debian-packages" unpack "$tools" "$@" && use_unpacked_tools
 }
 
 # Makes pip compile and link with the packages in $tools, together with those of the system.

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from fnmatch import filter as matching
 from pathlib import Path
 
-from release import ReleaseError
+from tools.release import ReleaseError
 
 
 def names_in(wheel: Path) -> list[str]:
@@ -32,5 +32,7 @@ def require_licenses(wheel: Path) -> None:
     names = names_in(wheel)
     for path in matching(names, "*.libs/*.so*"):
         library = re.split(r"-[0-9a-f]{8}\b|\.so", Path(path).name)[0]  # auditwheel appends a hash
-        if not matching(names, f"*.dist-info/licenses/licenses/{library}.txt"):
-            raise ReleaseError(f"{wheel.name} contains {library}. Add its licence as licenses/{library}.txt")
+        if not matching(names, f"*.dist-info/licenses/tools/licenses/{library}.txt"):
+            raise ReleaseError(
+                f"{wheel.name} contains {library}. Add its licence as tools/licenses/{library}.txt"
+            )

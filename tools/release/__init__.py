@@ -1,4 +1,4 @@
-"""The command behind ./release.sh. design/releasing.md describes the whole procedure.
+"""The command behind tools/release.sh. design/releasing.md describes the whole procedure.
 
 __main__.py      the steps, in order
 interpreters.py  finds each Python, or installs it from conda-forge
@@ -10,7 +10,7 @@ commands.py      runs other programs
 
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 LIBRARY = Path("packages/client")
 """The directory of the second distribution, quorumlog-client."""
 
