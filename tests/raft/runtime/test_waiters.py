@@ -86,9 +86,32 @@ def test_a_lone_caller_gets_its_result_before_the_followers_hear_of_the_commit(t
             index = node.status().last_index + 1
             cluster.nodes[await cluster.a_follower()].propose_for(Waiter(), b"add x 1")
             await node._components.wait_applied(index)
-            waiter = Waiter(then=lambda: commits_sent_before_result.extend(commits_sent))
+            # On a connection with a watch, the answer is written in the next iteration of the event loop.
+            call_soon = asyncio.get_running_loop().call_soon
+            waiter = Waiter(then=lambda: call_soon(commits_sent_before_result.extend, commits_sent))
             node.propose_for(waiter, b"add x 1")
             await node._components.wait_applied(index + 1)
+            await asyncio.sleep(0)
             assert max(commits_sent_before_result) < index + 1 == max(commits_sent)
 
     run_virtually(scenario())
+
+
+def test_a_leader_sends_its_appends_before_it_prefetches_their_values(tmp_path: Path) -> None:
+    steps = []
+
+    def record(message) -> float:
+        if isinstance(message, AppendEntries) and message.entries:
+            steps.append("append")
+        return 0.01
+
+    async def scenario() -> None:
+        async with Cluster(tmp_path) as cluster:
+            node = cluster.nodes[await cluster.leader()]
+            await cluster.applied_everywhere()
+            cluster.network.fault = record
+            node._components.applier.prefetch = lambda entries: entries and steps.append("prefetch")
+            await node.propose(b"add x 1")
+
+    run_virtually(scenario())
+    assert steps == ["append", "append", "prefetch"]
