@@ -58,7 +58,8 @@ LATE_S = 0.003
 
 RECLAIM_BYTES_MIN = 2 * 1024 * 1024
 RECLAIM_SHARE = 8
-"""Reclaim space once the removed bytes reach LevelDB's size divided by this: it rewrites all tables."""
+"""Reclaiming rewrites all tables. So it waits until the removed bytes reach the size of the state, with its
+value files, divided by this, or else the size of the tables."""
 RECLAIM_SHARE_SHORT = 64
 """The same divisor once the garbage exceeds the room. `RECLAIM_BYTES_MIN` does not apply then."""
 COPIES = 2
@@ -455,7 +456,8 @@ class Sweeper:
         self._reclaim_if_requested()
         table_bytes = self._db.table_bytes()
         is_urgent = COPIES * self._removed_bytes > self._room_bytes and self._can_reclaim(table_bytes)
-        enough_bytes = max(RECLAIM_BYTES_MIN, table_bytes // RECLAIM_SHARE)
+        share_bytes = (table_bytes + self._db.files.size_bytes) // RECLAIM_SHARE
+        enough_bytes = max(RECLAIM_BYTES_MIN, min(share_bytes, table_bytes))
         if is_urgent or (self._removed_bytes >= enough_bytes and self._is_done()):
             self.reclaim_soon()
 

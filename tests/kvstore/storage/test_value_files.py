@@ -405,6 +405,19 @@ async def test_a_file_is_rewritten_once_that_pays(store, crash, garbage, is_thor
     assert data_records(store) == data_records(crash()) == before
 
 
+@pytest.mark.parametrize(("table_bytes", "enough_bytes"), [(1000, 1000), (30_000, 10_000)])
+def test_tables_are_rewritten_for_an_eighth_of_the_state_or_their_own_size(store, table_bytes, enough_bytes):
+    sweeper = store._sweeper
+    with (
+        patch("kvstore.storage.sweeper.RECLAIM_BYTES_MIN", 1),
+        patch.object(sweeper._db, "table_bytes", lambda: table_bytes),
+        patch.object(sweeper, "reclaim_soon") as reclaim,
+    ):
+        for sweeper._removed_bytes in enough_bytes - 100, enough_bytes + 100:
+            sweeper._maybe_reclaim()
+    assert reclaim.call_count == 1
+
+
 async def test_a_compaction_frees_large_values_that_small_ones_have_replaced(store, monkeypatch):
     monkeypatch.setattr(collector, "GARBAGE_BYTES_MIN", 9 * STORED_BYTES)
     store.start()
