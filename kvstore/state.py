@@ -69,7 +69,8 @@ from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
 from kvstore.results import DeferredDelete
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background, run_sliced
 from kvstore.snapshots import queries
-from kvstore.snapshots.backup import SnapshotHeader, backup_records, snapshot_pieces
+from kvstore.snapshots.background_hash import BackgroundHash
+from kvstore.snapshots.backup import SnapshotHeader, backup_records, snapshot_end, snapshot_pieces
 from kvstore.snapshots.records import gather_records, pack_records
 from kvstore.snapshots.shared_values import share_values
 from kvstore.snapshots.source import StateSource
@@ -465,11 +466,13 @@ class State(ABC):
                 time_ms,
             )
             pack = partial(self._pack_for_backup, view, self._db.files, awaited)
-            pieces = snapshot_pieces(header, records, has_footer=has_footer, pack=pack)
-            for piece in self._full_scan(view, pieces, BACKUP_ENDED):
+            digest = BackgroundHash()
+            for piece in self._full_scan(view, snapshot_pieces(header, records, pack), BACKUP_ENDED):
                 yield piece
+                await digest.update(piece)
                 if awaited:
                     await self.wait_repaired(awaited.pop())
+            yield snapshot_end(await digest.finish(), digest.size_bytes, has_footer=has_footer)
 
     def _pack_for_backup(
         self, view: SnapshotView, files: ValueFiles, awaited: list[ValueId], records: list[Record]

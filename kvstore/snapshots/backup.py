@@ -183,38 +183,36 @@ def backup_records(view: SnapshotView) -> Iterator[tuple[bytes, bytes] | None]:
 def snapshot_pieces(
     header: SnapshotHeader,
     records: Iterable[tuple[bytes, bytes] | None],
-    *,
-    has_footer: bool = False,
     pack: Callable[[list[Record]], Iterable[bytes]] = lambda batch: [pack_records(batch)],
 ) -> Generator[bytes, None, None]:
-    """Yield the backup in pieces: header, chunks, trailer with footer. `records` in ascending order of keys.
+    """Yield a backup in pieces, up to the SHA-256 of its trailer. `records` in ascending order of keys.
 
     None among the records is a yield point, and gives an empty piece. It does not affect the chunks.
 
-    `has_footer`: `etcdctl snapshot save` discards a file whose size is not 32 more than a multiple of 512.
     `pack` yields the payload for a batch of records, and may yield empty ones first to pause. The default
     does not read the values of stubs.
     """
     piece = _HEADER.pack(MAGIC, header.version, *header)
-    piece += _CRC.pack(crc32(piece))
-    digest, size_bytes = hashlib.sha256(piece), len(piece)
-    yield piece
+    yield piece + _CRC.pack(crc32(piece))
     count = 0
     for batch in _batches(records):
         count += len(batch)
         for payload in pack(batch):
-            piece = _chunk(payload) if payload else b""
-            digest.update(piece)
-            size_bytes += len(piece)
-            yield piece
-    end = _CHUNK.pack(0, 0) + _COUNT.pack(count)
-    digest.update(end)
-    tail = digest.digest()
+            yield _chunk(payload) if payload else b""
+    yield _CHUNK.pack(0, 0) + _COUNT.pack(count)
+
+
+def snapshot_end(digest: hashlib._Hash, size_bytes: int, *, has_footer: bool = False) -> bytes:
+    """Return what follows `snapshot_pieces`, given their SHA-256 and their size.
+
+    `has_footer`: `etcdctl snapshot save` discards a file whose size is not 32 more than a multiple of 512.
+    """
+    end = digest.digest()
     if has_footer:
-        tail += _padding(size_bytes + len(end) + len(tail))
-        digest.update(tail)
-        tail += digest.digest()
-    yield end + tail
+        end += _padding(size_bytes + len(end))
+        digest.update(end)
+        end += digest.digest()
+    return end
 
 
 def _batches(records: Iterable[Record | None]) -> Iterator[list[Record]]:

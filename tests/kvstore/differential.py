@@ -43,7 +43,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.results import DeferredDelete
 from kvstore.slices import Sliced, run_at_once
-from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, backup_records, snapshot_pieces
+from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, backup_records
 from kvstore.snapshots.etcd.export import export
 from kvstore.snapshots.restore import Base, restore_state
 from kvstore.storage import repair
@@ -53,7 +53,7 @@ from tests.kvstore.model import Model, assert_same
 from tests.kvstore.random_requests import ALL, Requests
 from tests.kvstore.transfer import data_records, install
 from tests.support.kvstore.files import copy_state
-from tests.support.kvstore.helpers import outcome
+from tests.support.kvstore.helpers import encode_backup, outcome
 from tests.support.kvstore.limits import OF_A_HISTORY, OF_A_MOMENT, draw, limits_restored
 from tests.support.kvstore.replicas import command_of
 from tests.support.kvstore.value_files import collect, with_value_files
@@ -420,7 +420,7 @@ class History:
         if model.revision == max(model.compacted, 1):
             bump = 0  # that revision may have no event left, and would then count as part of the gap
         header = SnapshotHeader(FORMAT, 1, 1, 1, 1, model.revision, model.compacted, 0)
-        data = b"".join(snapshot_pieces(header, records))
+        data = encode_backup(header, records)
         if model.revision % 2:
             exported = io.BytesIO()
             export(SnapshotReader(io.BytesIO(data), len(data)), exported)

@@ -43,6 +43,7 @@ from kvstore.store import Store, open_or_rebuild
 from raft import Command, NoQuorum
 from tests.kvstore.snapshots.backups import restored, taken
 from tests.support.kvstore.files import flip, tables
+from tests.support.kvstore.helpers import encode_backup
 from tests.support.kvstore.replicas import LocalReplica, LocalServer, command_of
 
 PATH = "/quorumlogpb.Maintenance/Snapshot"
@@ -153,9 +154,9 @@ async def test_large_deletes_are_in_it_whole_or_not_at_all(
 
 
 def test_skipped_records_make_no_step_long() -> None:
-    pieces = list(snapshot_pieces(SnapshotHeader(1, 1, 1, 1, 1, 1, -1, 0), [None] * 10_000))
-    assert pieces.count(b"") > 5
-    data = b"".join(pieces)
+    header, records = SnapshotHeader(1, 1, 1, 1, 1, 1, -1, 0), [None] * 10_000
+    assert list(snapshot_pieces(header, records)).count(b"") > 5
+    data = encode_backup(header, records)
     assert not list(SnapshotReader(io.BytesIO(data), len(data)).chunks())
 
 
@@ -233,10 +234,10 @@ async def test_a_cut_or_flipped_backup_is_not_restored(store: Store, tmp_path: P
 
 def test_foreign_records_and_formats_are_refused(tmp_path: Path) -> None:
     header = SnapshotHeader(1, 1, 1, 1, 1, 1, -1, 0)
-    forged = b"".join(snapshot_pieces(header, [(META_BASE, b"forged")]))
+    forged = encode_backup(header, [(META_BASE, b"forged")])
     with pytest.raises(SnapshotDamaged, match="no snapshot has"):
         restored(forged, tmp_path / "a")
-    newer = b"".join(snapshot_pieces(header._replace(state_format=99), []))
+    newer = encode_backup(header._replace(state_format=99), [])
     with pytest.raises(SnapshotVersionUnknown, match="format 99"):
         restored(newer, tmp_path / "b")
 

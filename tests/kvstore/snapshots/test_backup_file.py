@@ -25,13 +25,14 @@ from kvstore.snapshots.backup import (
 )
 from kvstore.snapshots.chunks import RECORD_BYTES_MAX
 from quorumlog_server.settings.flags import REQUEST_BYTES_MAX
+from tests.support.kvstore.helpers import encode_backup
 
 HEADER = SnapshotHeader(FORMAT, 0xC1, 0xA1, 77, 3, 42, -1, 1_790_000_000_000)
 SMALL = [(b"c" + bytes([i]), b"value" * i) for i in range(4)]
 
 
 def written(records: list[tuple[bytes, bytes]], header: SnapshotHeader = HEADER) -> bytes:
-    return b"".join(snapshot_pieces(header, records))
+    return encode_backup(header, records)
 
 
 def read(data: bytes) -> tuple[SnapshotReader, list[tuple[bytes, bytes]]]:
@@ -122,7 +123,7 @@ def test_what_follows_the_end_is_refused() -> None:
 
 
 def with_footer(records: list[tuple[bytes, bytes]]) -> bytes:
-    return b"".join(snapshot_pieces(HEADER, records, has_footer=True))
+    return encode_backup(HEADER, records, has_footer=True)
 
 
 def test_a_footer_of_any_length_leaves_the_backup_the_same() -> None:

@@ -20,14 +20,21 @@ from kvstore.snapshots.backup import (
     SnapshotHeader,
     SnapshotReader,
     SnapshotUnusable,
-    snapshot_pieces,
 )
 from kvstore.snapshots.etcd.export import export
 from kvstore.snapshots.records import pack_records
 from kvstore.snapshots.shared_values import EVENT_LATEST, SHARED_BYTES_MIN
 from tests.kvstore.snapshots.backups import restored
 from tests.kvstore.transfer import committed, data_records, install, pieces, records, taken
-from tests.support.kvstore.helpers import DELETE_ALL, DELETE_ALL_IN_TXN, begin, compact_request, fill, filled
+from tests.support.kvstore.helpers import (
+    DELETE_ALL,
+    DELETE_ALL_IN_TXN,
+    begin,
+    compact_request,
+    encode_backup,
+    fill,
+    filled,
+)
 
 NAMES = (b"before", b"replaced", b"live", b"deleted", b"shrunk", b"zero")
 
@@ -165,7 +172,7 @@ def test_invalid_marked_events_are_refused(store: Store) -> None:
     name, stored = keys.EVENT + keys.pack_revision(2, 0), keys.pack_header(2, 2, 1, 0)
     event = EVENT_LATEST + keys.put_event(b"k", stored)[1:]
     header = SnapshotHeader(5, 1, 1, 1, 1, 3, -1, 0)
-    assert (keys.LATEST + b"k", stored) in content(b"".join(snapshot_pieces(header, [(name, event)])))
+    assert (keys.LATEST + b"k", stored) in content(encode_backup(header, [(name, event)]))
     for record in (
         *((name, event[:length]) for length in (1, 5, 6, -1)),
         (name, EVENT_LATEST + keys.put_event(b"", stored)[1:]),
@@ -174,7 +181,7 @@ def test_invalid_marked_events_are_refused(store: Store) -> None:
         (keys.EVENT + keys.pack_revision(3, 0), event),
     ):
         with pytest.raises(SnapshotDamaged, match="marked as the latest"):
-            content(b"".join(snapshot_pieces(header, [record])))
+            content(encode_backup(header, [record]))
         with pytest.raises(ValueError, match="marked as the latest"):
             store.begin_restore().write(chunks.pack_chunk(b"", pack_records([record]), 5))
 
@@ -210,4 +217,4 @@ def test_a_backup_cannot_point_into_value_files(tmp_path: Path, state_format: in
     stub = stubs.make_stub(keys.pack_header(2, 2, 1, 0), stubs.POINTER.pack(1, 0, 2**31, 0))
     header = SnapshotHeader(state_format, 1, 1, 1, 1, 2, -1, 0)
     with pytest.raises(SnapshotUnusable, match="invalid version of a key"):
-        restored(b"".join(snapshot_pieces(header, [(keys.LATEST + b"k", stub)])), tmp_path / "copy")
+        restored(encode_backup(header, [(keys.LATEST + b"k", stub)]), tmp_path / "copy")

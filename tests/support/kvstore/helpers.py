@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import time
 from collections.abc import Callable
 from typing import Any
@@ -26,6 +27,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.slices import run_sliced
+from kvstore.snapshots.backup import snapshot_end, snapshot_pieces
 from kvstore.store import Store
 from raft import Command
 from tests.support.kvstore.replicas import command_of
@@ -40,6 +42,12 @@ def fill(store: Store, *requests: Any) -> list[object]:
     first = store.applied_index + 1
     commands = [Command(first + i, 1, command_of(request)) for i, request in enumerate(requests)]
     return list(store.apply(commands, commands[-1].index))
+
+
+def encode_backup(header, records, *, has_footer=False) -> bytes:
+    """Return a whole backup of these records."""
+    data = b"".join(snapshot_pieces(header, records))
+    return data + snapshot_end(hashlib.sha256(data), len(data), has_footer=has_footer)
 
 
 def outcome(call: Callable[[], Any]) -> Any:

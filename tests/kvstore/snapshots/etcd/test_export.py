@@ -11,14 +11,14 @@ import pytest
 from kvstore.mvcc import kept_deletes, keys
 from kvstore.pb import lease_pb2
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
-from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, SnapshotUnusable, snapshot_pieces
+from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, SnapshotUnusable
 from kvstore.snapshots.etcd import export as exporting
 from kvstore.snapshots.etcd.bolt_reader import BoltReader
 from kvstore.snapshots.etcd.export import Exported, export
 from kvstore.store import Store
 from tests.kvstore.snapshots.backups import taken
 from tests.support.kvstore.etcd_files import lease, put, read, sample, snapshot, user
-from tests.support.kvstore.helpers import compact_request, fill, sweep_all
+from tests.support.kvstore.helpers import compact_request, encode_backup, fill, sweep_all
 
 
 def exported(backup: bytes) -> tuple[Exported, bytes]:
@@ -28,7 +28,7 @@ def exported(backup: bytes) -> tuple[Exported, bytes]:
 
 def backup_of(records: dict[bytes, bytes], revision: int, compact_revision: int = -1) -> bytes:
     header = SnapshotHeader(keys.FORMAT, 1, 1, 1, 1, revision, compact_revision, 1)
-    return b"".join(snapshot_pieces(header, sorted(records.items())))
+    return encode_backup(header, sorted(records.items()))
 
 
 def random_write(random: Random) -> object:
