@@ -1,12 +1,14 @@
 """Batches lease renewals into one command of the log.
 
-While one command with renewals is in flight, further ones accumulate, and the next command takes them all. So
-a hundred thousand leases cost few entries, and a single renewal does not wait. A command may also be lost on
-its way to the leader. Then the next one is sent after `BATCH_WAIT_S_MAX`, so that this costs no other client
-its lease. Renewals overtake the writes that are queued at this member, so that overload seldom ends one.
+While few renewals are in flight, they are proposed as writes are: those of one iteration of the event loop
+together, in the next one. They overtake the writes that are queued at this member, so that overload seldom
+ends a lease.
 
-A batch of several renewals shows that the member is busy. It may then wait a few milliseconds for further
-renewals, and for those of other members, since leases last for seconds.
+Once many are in flight, further ones accumulate until the last command has ended, and the next command takes
+them all. So a hundred thousand leases cost few entries. Such a batch may also wait a few milliseconds for
+further renewals, and for those of other members, since leases last for seconds. A command may be lost on its
+way to the leader. Then the next one is sent after `BATCH_WAIT_S_MAX`, so that this costs no other client its
+lease.
 """
 
 from __future__ import annotations
@@ -26,12 +28,15 @@ from raft import RaftError
 LEASES_AT_ONCE_MAX: Final = 1000
 """How many leases a command renews. Applying it takes a few milliseconds."""
 
+FEW_RENEWALS: Final = 4
+"""While no more than this many are in flight, a renewal waits for no other."""
+
 LINGER_S: Final = 0.001
-"""The pause after a batch of several renewals. More are likely to follow, and a round of replication costs
-far more than a renewal in it."""
+"""The pause after a batch while many are in flight. More are likely to follow, and a round of replication
+costs far more than a renewal in it."""
 
 PATIENCE_S: Final = 0.005
-"""How long the leader may hold back a batch of several renewals, so that all members share a round."""
+"""How long the leader may hold back such a batch, so that all members share a round."""
 
 BATCH_WAIT_S_MAX: Final = 0.5
 """The longest that renewals wait for the previous command: a fraction of the shortest lease."""
@@ -58,6 +63,7 @@ class Renewals:
         """Set while the next command waits for the one in flight."""
         self._in_flight: set[asyncio.Task[None]] = set()
         """The commands in flight. Each ends after `timeout_s` at most, so there are few."""
+        self._renewals_in_flight = 0
 
     def begin(self, lease_id: int) -> asyncio.Future[Renewal]:
         """Renew a lease. The future may raise ApiError."""
@@ -76,35 +82,41 @@ class Renewals:
             task.add_done_callback(self._in_flight.discard)
 
     async def _run_batch(self) -> None:
-        """Renew the queued leases. The next batch begins when this one has ended, or is overdue."""
+        """Renew the queued leases. If many are in flight, the next batch begins only when this one has ended,
+        or is overdue."""
         batch = [each for each in self._waiting[:LEASES_AT_ONCE_MAX] if not each[1].done()]
         del self._waiting[:LEASES_AT_ONCE_MAX]
+        if not batch or self._renewals_in_flight + len(batch) <= FEW_RENEWALS:
+            self._begin_batch()
+            if batch:
+                await self._renew(batch, patience_s=0.0)
+            return
         timer = self._next_batch = asyncio.get_running_loop().call_later(BATCH_WAIT_S_MAX, self._begin_batch)
-        if batch:
-            await self._renew(batch)
-        if len(batch) > 1:
-            await asyncio.sleep(LINGER_S)
+        await self._renew(batch, PATIENCE_S)
+        await asyncio.sleep(LINGER_S)
         if self._next_batch is timer:
             timer.cancel()
             self._begin_batch()
 
-    async def _renew(self, batch: list[tuple[int, asyncio.Future[Renewal]]]) -> None:
+    async def _renew(self, batch: list[tuple[int, asyncio.Future[Renewal]]], patience_s: float) -> None:
         """Renew a batch of leases with one command, and resolve their futures."""
+        self._renewals_in_flight += len(batch)
         try:
-            renewed = await self._propose([lease_id for lease_id, _ in batch])
+            renewed = await self._propose([lease_id for lease_id, _ in batch], patience_s)
         except Exception as error:
             failure = error if isinstance(error, ApiError) else as_api_error("a renewal of leases", error)
             for _, future in batch:
                 if not future.done():  # its client may have gone
                     future.set_exception(_copy(failure))
             return
+        finally:
+            self._renewals_in_flight -= len(batch)
         for (_, future), ttl_s in zip(batch, renewed.ttls_s, strict=True):
             if not future.done():
                 future.set_result(Renewal(renewed.revision, ttl_s))
 
-    async def _propose(self, lease_ids: list[int]) -> Renewed:
+    async def _propose(self, lease_ids: list[int], patience_s: float) -> Renewed:
         command = LeaseCommand(renew=Leases(ids=lease_ids))
-        patience_s = PATIENCE_S if len(lease_ids) > 1 else 0.0
         try:
             result = await propose_own(
                 self._replica,

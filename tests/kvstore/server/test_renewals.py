@@ -11,7 +11,7 @@ from kvstore import Store
 from kvstore.errors import ApiError, Code
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
 from kvstore.results import Renewed
-from kvstore.server.renewals import Renewals
+from kvstore.server.renewals import FEW_RENEWALS, Renewals
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalReplica
 
@@ -19,6 +19,7 @@ from tests.support.kvstore.replicas import LocalReplica
 async def test_a_lost_command_delays_only_its_own_renewals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("kvstore.server.renewals.FEW_RENEWALS", 0)
     store = Store(str(tmp_path))
     fill(store, *(LeaseCommand(grant=LeaseGrant(id=lease_id, ttl_s=9)) for lease_id in (1, 2, 3)))
     replica = LocalReplica(store)
@@ -63,7 +64,7 @@ async def test_all_callers_hear_of_a_failure_that_nobody_foresaw(
     store.close()
 
 
-async def test_only_a_batch_of_several_may_wait_for_other_members(monkeypatch) -> None:
+async def test_only_a_batch_of_many_may_wait_for_other_members(monkeypatch) -> None:
     patience_s = []
 
     async def propose_own(replica, kind, command, **options):
@@ -73,19 +74,34 @@ async def test_only_a_batch_of_several_may_wait_for_other_members(monkeypatch) -
 
     monkeypatch.setattr("kvstore.server.renewals.propose_own", propose_own)
     batches = Renewals(None, lambda: 1.0)
-    await batches.begin(1)
-    await asyncio.gather(batches.begin(1), batches.begin(2))
-    assert patience_s[0] == 0 < patience_s[1]
+    for count in FEW_RENEWALS, FEW_RENEWALS, FEW_RENEWALS + 1:
+        await asyncio.gather(*map(batches.begin, range(count)))
+    assert patience_s[0] == patience_s[1] == 0 < patience_s[2]
 
 
-async def test_the_late_end_of_an_overdue_command_starts_no_further_one(monkeypatch) -> None:
-    results = []
+@pytest.fixture
+def results(monkeypatch):
+    """A future for each command that was proposed, with which the test ends it."""
+    futures = []
 
     async def propose_own(*_, **options):
-        results.append(asyncio.get_running_loop().create_future())
-        return await results[-1]
+        futures.append(asyncio.get_running_loop().create_future())
+        return await futures[-1]
 
     monkeypatch.setattr("kvstore.server.renewals.propose_own", propose_own)
+    return futures
+
+
+async def test_a_renewal_waits_for_no_other_while_few_are_in_flight(results) -> None:
+    renewals = Renewals(None, lambda: 1.0)
+    for lease_id in range(FEW_RENEWALS + 10):
+        renewals.begin(lease_id)
+        await asyncio.sleep(0)
+        assert len(results) == min(lease_id, FEW_RENEWALS) + 1
+
+
+async def test_the_late_end_of_an_overdue_command_starts_no_further_one(monkeypatch, results) -> None:
+    monkeypatch.setattr("kvstore.server.renewals.FEW_RENEWALS", 0)
     monkeypatch.setattr("kvstore.server.renewals.BATCH_WAIT_S_MAX", 0.001)
     renewals = Renewals(None, lambda: 1.0)
     overdue = renewals.begin(1)
@@ -97,7 +113,7 @@ async def test_the_late_end_of_an_overdue_command_starts_no_further_one(monkeypa
     queued = renewals.begin(3)
     results[0].set_result(Renewed(1, (10,)))
     await overdue
-    await asyncio.sleep(0)
+    await until(lambda: len(renewals._in_flight) == 1)
     assert len(results) == 2
     results[1].set_result(Renewed(1, (20,)))
     await until(lambda: len(results) == 3)
