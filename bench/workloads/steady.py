@@ -9,6 +9,7 @@ Exit status: as for `python -m bench.workloads`, except that failed requests are
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import os
 import re
@@ -26,6 +27,8 @@ from bench.workloads.catalog import Clients, Keys, Load
 from bench.workloads.growth import catch_up_s, disk_mib
 from bench.workloads.systems import System, fresh_system
 from quorumlog_cli.bench.cpu import cpu_s
+from quorumlog_cli.history.rpc import Rpc
+from tests.support.cluster.cluster import LocalCluster
 
 SCHEMA = "quorumlog-bench-steady/1"
 PHASES = "10:60,0:5,100:10,1000:20,1000+backup:15,1000+relist:10,3000:10,0:5,1000+join:20"
@@ -138,7 +141,15 @@ def _run_phase(system: System, ask: Callable[[str], str], phase: dict[str, Any])
         "anonymous_mib": memory_mib,
         "disk_mib": space_mib,
         "catch_up_s": joining.result() if joining else None,
+        "leader_reason": asyncio.run(_leader_reason(system.cluster)) if figures["elections"] else "",
     }
+
+
+async def _leader_reason(cluster: LocalCluster) -> str:
+    """Return why the present leader was elected; "" for etcd, which does not say."""
+    async with Rpc(cluster.members[await cluster.leader()].endpoint) as rpc:
+        reason: str = (await rpc.status()).leaderReason
+        return reason
 
 
 def _written_mib(directory: Path) -> float:

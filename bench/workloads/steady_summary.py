@@ -90,7 +90,8 @@ def _warnings(phase: dict[str, Any]) -> Iterator[str]:
         for error in figures["errors"]:
             yield f"{where} had {error['count']:,} error{'s' * (error['count'] > 1)} of {error['reason']}"
         if figures["elections"]:
-            yield f"{where} held an election"
+            reason = figures.get("leader_reason")
+            yield f"{where} held an election" + (f". The new leader leads because {reason}" if reason else "")
         if (backup := figures.get("backup")) and not backup["complete"]:
             yield f"{where} had sent {backup['mib']:,.0f} MiB of an unfinished backup"
 

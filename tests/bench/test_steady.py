@@ -93,14 +93,13 @@ def test_ratios_name_the_worst_phase_and_leave_out_idle_and_unfinished_ones():
 
 def test_a_phase_in_which_nothing_succeeds_is_the_worst_case():
     backup = {"mib": 30.0, "seconds": 2.0, "complete": False}
-    text = text_of(
-        "1+backup:1", (figures("get,0,0,1,busy", elections=1, backup=backup), figures("get,0,0,1,"))
-    )
+    ours = figures("get,0,0,1,busy", elections=1, leader_reason="the last one was slow", backup=backup)
+    text = text_of("1+backup:1", (ours, figures("get,0,0,1,")))
     assert "| completed/s | 0.00 | 0.00 | 1/s, backup |" in text
     assert "| 1/s, backup | 15.0 / - |" in text
     assert re.findall("WARNING: 1/s, backup: quorumlog (.*)", text) == [
         "had 1 error of get: busy",
-        "held an election",
+        "held an election. The new leader leads because the last one was slow",
         "had sent 30 MiB of an unfinished backup",
     ]
 
