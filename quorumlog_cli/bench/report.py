@@ -38,6 +38,22 @@ def introduction(settings: Settings, conditions: dict[str, Any]) -> list[str]:
     ]
 
 
+def first_round_heading(settings: Settings) -> str:
+    more = " The table of all rounds follows." if settings.rounds > 1 else ""
+    return f"Round 1 of {settings.rounds}.{more}"
+
+
+def first_result(settings: Settings, step: Step, result: Result) -> str:
+    """Return the line that is shown as soon as a step has been measured once."""
+    width = max(len(str(each)) for each in settings.steps)
+    figures = [f"{result.throughput_per_s:>7,.0f} requests/s"]
+    if result.latencies.count:
+        figures.append(f"p50 {result.p50_ms:,.1f} ms")
+    if result.errors:
+        figures.append(_plural(result.errors.total(), "error"))
+    return f"  {step!s:<{width}}  {', '.join(figures)}"
+
+
 def table(settings: Settings, rows: Sequence[Row]) -> Iterator[str]:
     """Yield the lines below HEADER. If there are several clusters or targets, each gets a heading."""
     for heading, group in groupby(rows, lambda row: row.step.heading):

@@ -76,12 +76,13 @@ async def _run(settings: Settings, parent: Path, chart_file: Path | None, output
     introduction = report.introduction(settings, conditions.report())
     setup_warnings = list(report.setup_warnings(conditions.report(), ngrpc.WHY_GRPCIO))
     show(*introduction, *report.warning_lines(setup_warnings), "")
-    rows = await _measure(settings, parent, on_started=lambda: show(report.HEADER))
+    rows = await _measure(settings, parent, show)
     final = conditions.report()
     run_warnings = list(report.run_warnings(settings, rows))
     warnings = setup_warnings + run_warnings
     caveats = report.caveats(rows, run_warnings)
-    show(*report.table(settings, rows), *report.differences(rows), "", *report.notes(settings), *caveats)
+    show("", report.HEADER, *report.table(settings, rows), *report.differences(rows))
+    show("", *report.notes(settings), *caveats)
     if output.is_json:
         output.json(report.as_json(settings, final, rows, warnings))
         output.flush()
@@ -96,8 +97,9 @@ async def _run(settings: Settings, parent: Path, chart_file: Path | None, output
     return Exit.OK if all(row.total.ok and not row.total.errors for row in rows) else Exit.REFUSED
 
 
-async def _measure(settings: Settings, parent: Path, on_started: Callable[[], None]) -> list[Row]:
-    """Run all rounds, with one cluster at a time. Call `on_started` when the first one serves requests."""
+async def _measure(settings: Settings, parent: Path, show: Callable[[str], None]) -> list[Row]:
+    """Run all rounds, with one cluster at a time. Show each result of the first round at once, since no row
+    of the table is complete before the last round."""
     steps = settings.steps
     results: list[list[Result]] = [[] for _ in steps]
     for round_index in range(settings.rounds):
@@ -107,10 +109,12 @@ async def _measure(settings: Settings, parent: Path, on_started: Callable[[], No
                 suite = Suite(settings, nodes)
                 await _with_progress(f"{at}: starting {topology}", suite.start(topology))
                 if not any(results):
-                    on_started()
+                    show(report.first_round_heading(settings))
                 for index in indices:
                     step = steps[index]
                     results[index].append(await _with_progress(f"{at}: {step}", suite.measure(step)))
+                    if round_index == 0:
+                        show(report.first_result(settings, step, results[index][0]))
     return [Row(step, rounds) for step, rounds in zip(steps, results, strict=True)]
 
 

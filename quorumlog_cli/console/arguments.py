@@ -100,14 +100,20 @@ class CommandParser(Parser):
                 hints.append(': the shell knows only straight quotes, "..."')
             if not any(arg.startswith("-") for arg in given):
                 hints.append(self._hint_for_words(given))
+            elif self._has_positionals and not self.takes_program and "--" not in (args or ()):
+                hints += [_DASH_HINT for arg in given if re.match("-[^-]", arg)]
             self.error(f"unrecognized arguments: {' '.join(given)}{next(filter(None, hints), '')}")
         return parsed, unknown
+
+    @property
+    def _has_positionals(self) -> bool:
+        return any(not action.option_strings for action in self._actions)
 
     def _hint_for_words(self, words: Sequence[str]) -> str:
         """Say where surplus words belong."""
         if self.takes_program:
             return ": write -- before a program, and quotes around a name with spaces"
-        if any(not action.option_strings for action in self._actions):
+        if self._has_positionals:
             return ": an argument with spaces needs quotes"
         return f": did you mean '--endpoints {words[0]}'?" if ":" in words[0] else ""
 
@@ -148,6 +154,7 @@ class CommandParser(Parser):
 
 
 _NEGATIVE_NUMBER = re.compile(r"-\d+(\.\d+)?")
+_DASH_HINT = ": write -- before an argument that begins with a dash"
 
 
 class OperationParser(CommandParser):

@@ -49,6 +49,12 @@ def test_the_nearest_command(typed: str, meant: str | None) -> None:
             "quorumlog status: unrecognized arguments: http://127.0.0.1:1: "
             "did you mean '--endpoints http://127.0.0.1:1'?",
         ),
+        (
+            "put k -Xmx2g",
+            "quorumlog put: unrecognized arguments: -Xmx2g: "
+            "write -- before an argument that begins with a dash",
+        ),
+        ("status -x", "quorumlog status: unrecognized arguments: -x"),
         ("start", "quorumlog: there is no command 'start': did you mean 'cluster start'?"),
         ("member rm n1", "quorumlog member: there is no command 'rm': did you mean 'remove'?"),
     ],

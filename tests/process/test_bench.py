@@ -61,8 +61,8 @@ async def bench(
 
 
 async def nodes_once_measuring(process: asyncio.subprocess.Process, directory: Path) -> list[int]:
-    """Wait for the header of the table, and return the process ids of the nodes."""
-    await process.stdout.readuntil(b"WORKLOAD")
+    """Wait for the heading of the first round, and return the process ids of the nodes."""
+    await process.stdout.readuntil(b"Round 1")
     return [int(file.read_text().split()[0]) for file in sorted(directory.glob("*/n*/pid"))]
 
 

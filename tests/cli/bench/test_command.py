@@ -244,8 +244,7 @@ def test_each_reason_to_distrust_the_figures_is_a_warning() -> None:
 
 
 def test_a_slow_build_is_reported_before_the_table(tmp_path: Path, monkeypatch, capsys) -> None:
-    async def measure(settings, parent, on_started):
-        on_started()
+    async def measure(settings, parent, show):
         return [row(result())]
 
     monkeypatch.setattr(run, "_measure", measure)
@@ -253,6 +252,30 @@ def test_a_slow_build_is_reported_before_the_table(tmp_path: Path, monkeypatch, 
     assert main(["bench", "--directory", str(tmp_path)]) == 0
     before, after = capsys.readouterr().out.split(report.HEADER)
     assert "WARNING: gRPC runs on grpcio" in before and "grpcio" not in after
+
+
+def test_each_row_is_printed_before_the_next_is_measured(tmp_path: Path, monkeypatch, capsys) -> None:
+    printed = []
+    results = iter([result(100), result(0, errors=1), result(), result()])
+
+    class Suite:
+        def __init__(self, *_) -> None: ...
+
+        async def start(self, topology: Topology) -> None: ...
+
+        async def measure(self, step: Step) -> Result:
+            printed.append(" ".join(capsys.readouterr().out.split()))
+            return next(results)
+
+    monkeypatch.setattr(run, "Suite", Suite)
+    main(["bench", "--directory", str(tmp_path), "--workload", "put", "--in-flight", "1,32", "--rounds", "2"])
+    assert printed[0].endswith("Round 1 of 2. The table of all rounds follows.")
+    assert printed[1:] == [
+        "3 nodes, put, 1 in flight 50 requests/s, p50 50.0 ms",
+        "3 nodes, put, 32 in flight 0 requests/s, 1 error",
+        "",
+    ]
+    assert report.HEADER in capsys.readouterr().out
 
 
 def test_the_data_goes_to_a_disk_if_there_is_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
