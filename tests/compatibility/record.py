@@ -22,6 +22,7 @@ from tests.compatibility.nodes import fixed_ports
 from tests.compatibility.scenarios import SCENARIOS, Scenario
 from tests.compatibility.surface import PARTS
 from tests.compatibility.surface.facts import recorded
+from tests.compatibility.surface.public import manual, public_facts
 from tests.compatibility.versions import PROJECTS, begin_next_version, version_of
 from tests.support import ROOT
 from tests.support.releases import RELEASES, Formats
@@ -39,6 +40,8 @@ def record_surface(data: Path) -> None:
     for part, describe in PARTS.items():
         earlier = {fact for release in RELEASES for fact in recorded(release, part)}
         facts = sorted(set(describe()) - earlier)
+        if part == "names":
+            facts = public_facts(facts, earlier, manual())
         (data / f"{part}.txt").write_text("".join(f"{fact}\n" for fact in facts), "utf-8")
         print(f"{part}: {len(facts)} new facts", flush=True)
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import argparse
 from functools import cache
+from pathlib import Path
 
 import pytest
 
 import ngrpc
+from tests.compatibility import record
 from tests.compatibility.surface import PARTS
 from tests.compatibility.surface.facts import broken, recorded
 from tests.compatibility.surface.flags import describe_parser
@@ -50,6 +52,29 @@ def test_nothing_is_broken(part: str, release: Release) -> None:
 )
 def test_which_changes_are_compatible(old: str, new: str, is_compatible: bool) -> None:
     assert (not list(broken([old], {new}))) == is_compatible
+
+
+@pytest.mark.parametrize(
+    ("fact", "is_recorded"),
+    [
+        ("raft.Shown", True),
+        ("raft.Shown.quoted(self, a)", True),
+        ("raft.Node.quoted", True),
+        ("raft.Node.stop(self, *, hard=..., more=...)", True),
+        ("raft.Hidden is caught as Shown", False),
+        ("raft.Hidden.quoted", False),
+        ("raft.Shown.prose", False),
+        ("raft.Node.quote", False),
+    ],
+)
+def test_a_new_name_is_recorded_only_if_the_manual_has_it(
+    fact: str, is_recorded: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(record, "manual", lambda: ["```python\nShown()\n```\nprose `x.quoted()` prose `y`"])
+    monkeypatch.setattr(record, "PARTS", {"names": lambda: [fact], "flags": lambda: ["x --new"]})
+    record.record_surface(tmp_path)
+    assert (tmp_path / "names.txt").read_text("utf-8").splitlines() == [fact] * is_recorded
+    assert (tmp_path / "flags.txt").read_text("utf-8") == "x --new\n"
 
 
 def test_how_a_command_is_described() -> None:

@@ -1,6 +1,7 @@
 """The public interfaces, each as a set of facts: lines of text that must remain true.
 
-A release's file has only the facts that no earlier release had.
+A release's file has only the facts that no earlier release had, and of new Python names only the
+public ones.
 """
 
 from __future__ import annotations
