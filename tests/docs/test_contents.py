@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from tests.style.rules import read_tree
 from tests.support import ROOT
 from tests.support.releases import RELEASES
@@ -17,6 +19,13 @@ def test_the_index_lists_every_page_once() -> None:
     pages = {path.relative_to(DOCS) for pattern in ("*.md", "*.json") for path in DOCS.rglob(pattern)}
     for_users = {page.as_posix() for page in pages if page.name != "README.md"}
     assert sorted(listed) == sorted(for_users)
+
+
+@pytest.mark.parametrize("name", ["workflow-api", "fault-testing", "failures"])
+def test_a_long_page_lists_its_sections(name: str) -> None:
+    page = (DOCS / "reference" / f"{name}.md").read_text("utf-8")
+    contents, sections = page.split("\n## Contents\n")[1].split("\n#", 1)
+    assert re.findall(r"\[(.+?)\]\(#", contents) == re.findall(r"(?m)^##+ (.+)", f"#{sections}")
 
 
 def test_the_error_messages_are_those_of_the_source() -> None:
