@@ -1,23 +1,71 @@
-"""The headline figures of both READMEs are those of docs/benchmarks.md, rounded."""
+"""Both READMEs say what their chart shows, and the figures of docs/benchmarks.md add up."""
 
 from __future__ import annotations
 
+import json
 import re
-from operator import truediv
 from statistics import median
 
 import pytest
 
+from bench.overview import RESULTS
 from tests.support import ROOT
 
+README_WORDS_MAX = 1200
 BENCH = (ROOT / "docs" / "benchmarks.md").read_text()
+CHART = json.loads(RESULTS.read_text("utf-8"))
+RATIOS = {
+    f"{group}: {label}": ratio for group, rows in CHART["ratios"].items() for label, ratio in rows.items()
+}
+TIE = 0.1
+"""The READMEs need not mention a ratio that is this close to 1."""
+
+SUBJECTS = {
+    "1,000 clients": ("throughput with 1,000 clients", "1,000 个客户端时的吞吐量"),
+    "at the leader": ("gets at the leader", "leader 上的 get"),
+    "long lists": ("long lists", "长列表查询"),
+    "one client": ("a single client's puts", "单个客户端的 put"),
+    "One machine.*(put|write) latency": ("write latency on one machine", "单机写入延迟"),
+    "One machine.*get latency": ("read latency on one machine", "单机读取延迟"),
+    "lease renewal": ("lease renewals", "续租"),
+    "backup": ("backups", "备份"),
+    "catch-up": ("a new member's catch-up", "新成员追赶"),
+    "Zones": ("latency across zones", "跨可用区延迟"),
+    "Regions": ("latency across regions", "跨地域延迟"),
+    "Failover": ("failover", "故障切换"),
+    "memory": ("memory", "内存占用"),
+    "disk space": ("disk space", "磁盘占用"),
+}
+"""A pattern for rows of the chart, and what each README calls them. Split one whose rows disagree."""
 
 
-def cells(row: str) -> list[str]:
-    """Return the figures in the first row that begins like this, without their ranges."""
-    found = re.search(rf"^\| {re.escape(row)} \| (\d[^|]* \| .*) \|$", BENCH, re.M)
-    assert found, row
-    return [cell.partition(" (")[0] for cell in found[1].split(" | ")]
+def section_on_speed(page: str) -> str:
+    return (ROOT / page).read_text("utf-8").split("(docs/images/overview.svg)")[1].split("\n## ")[0]
+
+
+def claims(page: str, system: str) -> str:
+    """Return the item of the list that says where this system is ahead."""
+    return " ".join(re.split(r"\n[*\n]", section_on_speed(page).split(f"* **{system} ")[1])[0].split())
+
+
+@pytest.mark.parametrize(("page", "language"), [("README.md", 0), ("README.zh.md", 1)])
+@pytest.mark.parametrize("row", RATIOS)
+def test_the_readme_says_who_is_ahead(page: str, language: int, row: str) -> None:
+    (subject,) = (names[language] for pattern, names in SUBJECTS.items() if re.search(pattern, row))
+    ratio = RATIOS[row]
+    winner, loser = ("quorumlog", "etcd") if ratio >= 1 else ("etcd", "quorumlog")
+    assert subject not in claims(page, loser), f"{loser} is not ahead: the ratio is {ratio}"
+    assert subject in claims(page, winner) or abs(ratio - 1) < TIE, f"{winner} is ahead, with {ratio}"
+
+
+@pytest.mark.parametrize("page", ["README.md", "README.zh.md"])
+def test_the_readme_has_the_peers_version_and_the_worst_ratio(page: str) -> None:
+    figures = re.findall(r"\d+(?:\.\d+)+", section_on_speed(page))
+    assert figures == [CHART["etcd"], f"{min(RATIOS.values()):.2f}"]
+
+
+def test_the_readme_is_short() -> None:
+    assert len((ROOT / "README.md").read_text("utf-8").split()) <= README_WORDS_MAX
 
 
 def ratios_of_workloads() -> list[float]:
@@ -25,48 +73,5 @@ def ratios_of_workloads() -> list[float]:
     return [float(row.split(" | ")[3].partition(" (")[0]) for row in rows]
 
 
-@pytest.mark.parametrize(("page", "heading"), [("README.md", "Speed"), ("README.zh.md", "性能")])
-def test_the_headlines(page: str, heading: str) -> None:
-    section = (ROOT / page).read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    _, *tables, _, prose = section.strip().split("\n\n")
-    distances = "0 ms, put", "0 ms, get", "30 ms, put", "30 ms, get", "30 ms, semi-sync put"
-    steady_loads = "50 requests per second", "500 requests per second", "median lease renewal, ms"
-    measured = [
-        *([cells(row)[1], cells(row)[-1]] for row in ("put", "get", "semi-sync put", "saga")),
-        *(cells(row)[:2] for row in steady_loads),
-        *(cells(row)[2].split(" / ") for row in distances),
-        *(cells(row)[0].split(" / ") for row in ("one machine", "round trip of 70 ms")),
-        [
-            str(median(ratios_of_workloads())),
-            cells("put-alone")[2],
-            str(min(ratios_of_workloads())),
-            str(truediv(*map(float, cells("the first 15 s of a backup, MiB/s")[1::-1]))),
-            str(truediv(*map(float, cells("a new member catches up, s")[:2]))),
-            str(truediv(*map(float, cells("resident memory, MiB")[:2]))),
-            str(truediv(*(float(cell.replace(",", "")) for cell in cells("disk space, MiB")[:2]))),
-            cells("workflow | 1")[-1],
-        ],
-    ]
-    lines = [line for table in tables for line in table.splitlines()[2:]]
-    rows = [re.findall(r"[\d.,]+", line.split(" | ", 1)[1]) for line in lines]
-    for texts, figures in zip([*rows, re.findall(r"\d+\.\d+", prose)], measured, strict=True):
-        for text, figure in zip(texts, figures, strict=True):
-            assert is_rounded(text, figure), f"{text}, but docs/benchmarks.md has {figure}"
-
-
 def test_the_median_of_the_workloads_follows_from_their_table() -> None:
     assert f"The median of their ratios is {median(ratios_of_workloads()):.2f}." in BENCH
-
-
-def is_rounded(text: str, figure: str) -> bool:
-    """Whether `text` is the figure, rounded at the last digit of `text` that is not 0."""
-    number, _, unit = figure.replace(",", "").partition(" ")
-    exact = float(number) / (1000 if unit == "ms" else 1)
-    text = text.replace(",", "")
-    decimals = len(text.partition(".")[2]) or len(text.rstrip("0")) - len(text)
-    return round(exact, decimals) == float(text)
-
-
-def test_a_figure_that_is_wrong_is_seen() -> None:
-    assert is_rounded("300", "318") and is_rounded("0.1", "94 ms") and is_rounded("1.9", "1.87")
-    assert not is_rounded("400", "318") and not is_rounded("0.2", "94 ms") and not is_rounded("1.8", "1.87")

@@ -58,6 +58,7 @@ def test_the_shop_of_the_readme(tmp_path: Path) -> None:
 def test_the_quick_start_without_a_compiler(tmp_path: Path) -> None:
     commands = Page.read("README.md").commands()
     last = next(index for index, each in enumerate(commands) if each.line.startswith("./cluster.sh bench"))
+    commands[last] = commands[last]._replace(shown="")  # a brief run has other rows
     with reading(tmp_path) as reader:
         for module in reader.clone.glob("[!.]*/**/*.so"):
             module.unlink()

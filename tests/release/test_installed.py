@@ -87,7 +87,7 @@ for name in sys.argv[1:]:
 @pytest.mark.slow
 def test_a_wheel_brings_the_pytest_fixture(tmp_path: Path, environment: Path) -> None:
     run(environment / "bin/pip", "install", "--no-compile", "-c", ROOT / "constraints.txt", "pytest")
-    example = (ROOT / "README.md").read_text().partition("# test_partition.py\n")[2].partition("```")[0]
+    example = (ROOT / "docs/tour.md").read_text().partition("# test_partition.py\n")[2].partition("```")[0]
     (tmp_path / "test_partition.py").write_text(example)
     assert "1 passed" in run(environment / "bin/pytest", "-W", "error", cwd=tmp_path)
 
