@@ -65,7 +65,7 @@ from raft.runtime.membership.members import (
     logged_membership,
 )
 from raft.runtime.membership.role_changes import RoleChange
-from raft.runtime.node import Node, NodeStatus
+from raft.runtime.node import Node
 from raft.runtime.offline_log import LoggedCommand, ReplayedLog, logged_commands, replay_log
 from raft.runtime.snapshots.queries import QueriesUnsupported, QueryFailed
 from raft.runtime.state_machine import (
@@ -79,6 +79,7 @@ from raft.runtime.state_machine import (
     StateMachine,
 )
 from raft.runtime.stats import NodeStats
+from raft.runtime.status import NodeStatus
 from raft.semisync.health import AckHealth
 from raft.semisync.leader_acks import LeaderAck, LeaderAckRefused, WriteFate
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet

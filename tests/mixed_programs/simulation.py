@@ -215,8 +215,8 @@ class Simulation(Cluster):
         node = self.nodes.pop(node_id, None)
         if node is None:
             return
-        if node._fatal is not None:
-            raise Violation(f"member {node_id} has stopped by itself: {node._fatal!r}")
+        if node._shutdown.fatal is not None:
+            raise Violation(f"member {node_id} has stopped by itself: {node._shutdown.fatal!r}")
         if kills or self.random.random() < 0.5:
             self._disks[node_id].kill()
             node._driver.on_fatal(Killed("the process was killed"))

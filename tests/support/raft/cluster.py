@@ -56,7 +56,7 @@ async def stop_all(*nodes: Node) -> None:
         pass
 
     for node in nodes:
-        node._hand_over = to_nobody
+        node._shutdown._hand_over = to_nobody
     await asyncio.gather(*(node.stop() for node in nodes))
 
 
