@@ -26,7 +26,7 @@ def run(work: Coroutine[Any, Any, T]) -> T:
 def abandon(store: Store) -> None:
     """Close a store without a flush. Its files are never opened again. The store may already be closed."""
     store._sweeper.stop()
-    store._removals.shutdown(wait=True)
+    store._old_states.removals.shutdown(wait=True)
     store._database.close()
 
 

@@ -40,7 +40,7 @@ def slots(store: Store) -> list[str]:
 
 
 async def until_removed(store: Store) -> None:
-    await until(lambda: not store._replaced)
+    await until(lambda: not store._old_states.replaced)
     assert slots(store) == [os.path.basename(store._database.slot)]
 
 
@@ -68,7 +68,7 @@ async def test_a_read_under_way_ends_on_the_state_that_it_began_on(store: Store,
         reader = SnapshotReader(file, len(data))
         assert sum(key.startswith(LATEST) for chunk in reader.chunks() for key, _ in chunk) == 20_000
     assert len([first, *chunks]) == len(pieces(source)) > 3
-    assert store._replaced
+    assert store._old_states.replaced
     source.close()  # the last that held it
     await until_removed(store)
 
@@ -212,7 +212,7 @@ async def test_a_piece_of_the_old_state_that_is_being_rewritten_is_waited_for(
     fill(other, *(PutRequest(key=b"k") for _ in range(40)))
     install(store, other)
     await asyncio.sleep(0.05)
-    assert store._replaced and not old.level_db.closed
+    assert store._old_states.replaced and not old.level_db.closed
     go_on.set()
     await until_removed(store)
     assert closed == [False] and old.level_db.closed
@@ -439,7 +439,7 @@ async def test_an_old_state_that_cannot_be_removed_waits_for_the_next_start(
     monkeypatch.setattr("kvstore.storage.slots.remove_slot", refuse)
     fill(other, PutRequest(key=b"k"))
     install(store, other)
-    await until(lambda: not store._replaced)
+    await until(lambda: not store._old_states.replaced)
     monkeypatch.undo()
     assert slots(store) == ["slot-000001", "slot-000002"]
     store.close()

@@ -97,7 +97,7 @@ def test_at_each_step_of_a_switch(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     crashes.copy("committed")
     first_new = len(crashes.steps) - 1
     store.restore(sink, 50)
-    store._removals.shutdown(wait=True)
+    store._old_states.removals.shutdown(wait=True)
     crashes.copy("restored")
     assert sorted(os.listdir(store._path)) == ["active", "slot-000002"]
     fill(store, PutRequest(key=b"after"))
