@@ -6,11 +6,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import ceil
 
+from ngrpc.extensions import load
 from raft.common.origin import ORIGIN_BYTES
 from raft.core.config import Config
 from raft.core.entry_codec import ENTRY_DATA_BYTES_MAX
 from raft.core.errors import ConfigError
 from raft.core.types import NO_NODE, NodeId
+from raft.storage import record
 from raft.storage.directory import InitialMember
 from raft.storage.log_store import LogOptions
 from raft.transport.address import address_of
@@ -28,6 +30,8 @@ LOG_STALL_TICKS_MIN = 4
 """Twice the number of ticks that the core gets after a process pause, so that a write which completed during
 the pause is noticed before it counts as a stall."""
 
+_batches = load("raft._log_batch", version=1) or record
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
@@ -41,7 +45,7 @@ class NodeConfig:
             members refuse peers with another one. By default it is derived from the ids and URLs of
             `members`.
         cluster_token: For raft.bootstrap: as the leader, admit empty members that name this token. Those that
-            name the founders' token, or none, are admitted too. Others are refused.
+            name the initial members' token, or none, are admitted too. Others are refused.
         members: The cluster's initial members by id, with names and URLs (http://host:port); see
             `members_at`. Stored when the data directory is created; later the ids must be the same. This
             member is among them, unless it joined later. New URLs are tried besides the stored ones, so that
@@ -50,8 +54,8 @@ class NodeConfig:
             all. Unsafe: members with wiped disks could then bootstrap it again, and acknowledged writes would
             be lost (raft.runtime.membership.first_vote).
         detects_second_cluster: Whether to stop with SecondCluster if an unknown member with this cluster id
-            expects another member, or another data directory, at this address. For founders that began empty.
-            Without TLS, whoever reaches the peer port can claim that.
+            expects another member, or another data directory, at this address. For initial members that
+            began empty. Without TLS, whoever reaches the peer port can claim that.
         name: This member's display name. By default the one in `members`.
         peer_urls: Where the other members reach this one. By default the URLs in `members`, or else those
             that the cluster has stored.
@@ -247,7 +251,7 @@ class NodeConfig:
 
     def log_options(self) -> LogOptions:
         """The log's settings. Raises ConfigError."""
-        return LogOptions(segment_bytes=self.log_segment_bytes)
+        return LogOptions(segment_bytes=self.log_segment_bytes, encode_batch=_batches.encode_batch)
 
     def core_config(self, run_id: int) -> Config:
         """The core's settings. Raises ConfigError."""
