@@ -87,6 +87,9 @@ REQUIRE_TRY: Final = "require_try"
 
 KEEP_S: Final = 90 * 24 * 3600
 
+FIRST_CALL: Final = "01"
+"""Internal: the `barrier_id` of a request's first use of its barrier."""
+
 _COMPENSATES: Final = {"compensate": "action", "cancel": "try", "rollback": "action"}
 _EXCLUDES: Final = {"confirm": "cancel", "cancel": "confirm"}
 _REFUSED: Final = "refused"
@@ -572,6 +575,15 @@ class Barrier:
             f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){suffix}",
             *(*self._key(op), kind + self._hashes, *row, created_unix_s),
         )
+
+
+def first_call_row(
+    gid: str, trans_type: str, branch_id: str, op: str, reason: str, answer: str | None = None
+) -> dict[str, str | int]:
+    """Internal: return the columns that record an outcome, for callers that insert many rows at once."""
+    key = {"gid": gid, "branch_id": branch_id, "op": op, "barrier_id": FIRST_CALL}
+    outcome = {"trans_type": trans_type, "reason": reason, "answer": json.dumps(answer)}
+    return {**key, **outcome, "created_unix_s": int(time.time())}
 
 
 def _identity_in(trans_type: str) -> Identity:

@@ -46,7 +46,7 @@ Leases expire by the relays' clocks. Clock skew can only cause an early retry, w
 
 from .admin import Status, Stuck, drop, retry, status
 from .consumer import Consumer
-from .consuming import process_once
+from .deduplication import process_once
 from .inbox import ReceivedMessage
 from .queries import MessageInfo, find
 from .relay import Relay

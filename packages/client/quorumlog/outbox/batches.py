@@ -19,7 +19,6 @@ with an ordinary `Barrier`:
 
 from __future__ import annotations
 
-import json
 import time
 import traceback
 from collections import deque
@@ -30,12 +29,12 @@ from pathlib import PurePath
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from .._protocol.redaction import redact
-from ..barrier import _REFUSED, _UNFINISHED, Barrier
+from ..barrier import _REFUSED, _UNFINISHED, Barrier, first_call_row
 from ..databases import Database, WrongUse, transact
 from ..errors import Refused
 from ..tables.definitions import BARRIER
 from ..transactions import new_gid
-from .table import ASKING, REASON_CHARACTERS_MAX, AttemptResult, Message, insert_rows, markers, now_ms
+from .table import ASKING, REASON_CHARACTERS_MAX, AttemptResult, Message, insert_rows, markers
 
 MESSAGES_MAX: Final = 60
 """Each takes a savepoint, and a transaction with more than 64 slows down all sessions of PostgreSQL."""
@@ -188,10 +187,7 @@ class Batch:
 
 
 def _row(message: Message, reason: str, answer: str | None = None) -> dict[str, str | int]:
-    branch_id, op = message.branch
-    key = {"gid": message.id, "branch_id": branch_id, "op": op, "barrier_id": "01"}
-    outcome = {"trans_type": "msg", "reason": reason, "answer": json.dumps(answer)}
-    return {**key, **outcome, "created_unix_s": now_ms() // 1000}
+    return first_call_row(message.id, "msg", *message.branch, reason, answer)
 
 
 def result_of(error: Exception) -> AttemptResult:

@@ -29,7 +29,7 @@ from itertools import groupby
 from typing import Final, NamedTuple, TypeAlias
 
 from .._protocol.trace_context import read_trace, trace_fields
-from ..barrier import Barrier
+from ..barrier import FIRST_CALL, Barrier, first_call_row
 from ..databases import Database
 from ..outcomes import STORED
 from ..tables.definitions import BARRIER
@@ -37,7 +37,7 @@ from ..transactions import new_gid
 from .destinations import PAYLOAD_BYTES_MAX
 from .leases import check_table
 from .names import CONSUMER_SCHEME, as_name, consumer_url, with_consumer, without_consumer
-from .table import AttemptResult, Message, insert, insert_rows, markers, now_ms, with_metadata
+from .table import AttemptResult, Message, insert, insert_rows, markers, with_metadata
 
 UNREADABLE_URL: Final = "unreadable://"
 """The URL of a record that cannot be delivered."""
@@ -162,20 +162,18 @@ class Inbox(NamedTuple):
     async def store(self, entries: Sequence[Entry], database: Database) -> None:
         """Insert the entries that are not duplicates, in the caller's transaction."""
         await database.limit_lock_waits()
-        key = {"branch_id": self.name, "op": "action", "barrier_id": "01"}
         new: dict[str, Entry] = {}
         for entry in entries:
             new.setdefault(entry.message_id, entry)
         for (message_id,) in await database.select(
             f"SELECT gid FROM dtm_barrier WHERE gid IN ({markers(new)})"  # noqa: S608 - markers
             " AND branch_id = ? AND op = ? AND barrier_id = ?",
-            *(*new, *key.values()),
+            *(*new, self.name, "action", FIRST_CALL),
         ):
             del new[message_id]
             await Barrier(message_id, STORED, self.name, "action").rewrite(database)  # a standby may lack it
-        done: Columns = {"trans_type": STORED, "reason": "action", "answer": "null"}
-        done["created_unix_s"] = now_ms() // 1000
-        await insert_rows(database, BARRIER.name, [{"gid": gid, **key, **done} for gid in new])
+        done = [first_call_row(gid, STORED, self.name, "action", reason="action") for gid in new]
+        await insert_rows(database, BARRIER.name, done)
         rows = [row for entry in new.values() for row in entry.rows]
         for is_small, run in groupby(rows, lambda row: len(str(row["payload"])) <= _SMALL_PAYLOAD_BYTES):
             for statement in [list(run)] if is_small else [[row] for row in run]:

@@ -185,7 +185,7 @@ class Attempts:
                     self.execution.withdraw_attempt(operation, attempts)
                 break
             except Halted as error:
-                # An operator can complete only a step or a compensation that the story has.
+                # An operator can complete only a step or a compensation that the history has.
                 if isinstance(error, ResultLost) or self.is_undo:
                     self._report(error, began, None)
                 raise
