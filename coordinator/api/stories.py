@@ -1,4 +1,4 @@
-"""The endpoint for a workflow's story (`coordinator.workflows.story`). The OpenAPI file has its fields."""
+"""The endpoint for a workflow's history (`coordinator.workflows.story`). The OpenAPI file has its fields."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Stories:
 
 
 class _View:
-    """Turns the parts of a story into JSON. Every value passes through `_value`, `_text` or `_traceback`."""
+    """Turns a workflow's history into JSON. Every value passes through `_value`, `_text` or `_traceback`."""
 
     def __init__(self, found: Inspection) -> None:
         self._found = found

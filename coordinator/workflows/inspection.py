@@ -20,7 +20,7 @@ from quorumlog._protocol.state import Run
 
 
 class Inspection(NamedTuple):
-    """A workflow with its story. Values are as they are stored, and "" if there are none."""
+    """A workflow with its history. Values are as they are stored, and "" if there are none."""
 
     transaction: Transaction
     story: Story

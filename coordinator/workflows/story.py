@@ -1,4 +1,4 @@
-"""The story of a workflow: its steps as people see them, derived from its records by a pure function.
+"""The history of a workflow: its steps as people see them, derived from its records by a pure function.
 
 The journal is written for replays. A wait has no entry for its end there, its timeout is a step of its own,
 and a step may have no entry before its outcome. `tell` ends the waits as a replay does (`replay.py` in the
@@ -109,7 +109,7 @@ class Story(NamedTuple):
 
 
 def tell(records: Records, deadlines: Mapping[str, int], now: int, *, has_ended: bool) -> Story:
-    """Return a workflow's story. `deadlines` are those of its running timers, in Unix time like `now`."""
+    """Return a workflow's history. `deadlines` are those of its running timers, in Unix time like `now`."""
     reader = _Reader(deadlines)
     for outcome in records.outcomes:
         reader.read_outcome(outcome, now)

@@ -147,8 +147,8 @@ async def _carry_over(context: ApiContext, request: PublishRequest) -> bool:
 
 
 async def adopt_newest_format(context: ApiContext) -> None:
-    """Switch a new cluster to the newest storage format. The last founder to publish its attributes finds
-    that it is new. In any other, remind the operator if authentication is slower than it could be.
+    """Switch a new cluster to the newest storage format. The last initial member to publish its attributes
+    finds that it is new. In any other, remind the operator if authentication is slower than it could be.
 
     Run it after `publish_member`. It returns when done, or raises Stopping.
     """

@@ -11,12 +11,12 @@ is committed, or the states would differ.
                 reserve space, so that those in flight fit (kvstore.server.room)
 
 A member whose disk is much fuller than those of a majority of the voters holds up nothing: it publishes its
-room in a field that limits no write. Once it is short, it publishes that in the same way, and then *steps
-aside* (ADR 0043). The log orders these records, so a majority never steps aside.
+room in a field that limits no write. Once it is short, it publishes that in the same way, and then *stops
+serving* (ADR 0043). The log orders these records, so a majority never stops serving.
 
 Garbage refuses no write (ADR 0039). The store learns how much room is left, and collects accordingly. The
 quota counts only what is in use. On a disk, writes wait for the collection (kvstore.server.room), and no
-shortage begins meanwhile. But no write waits for a member that can step aside. So that one does so all the
+shortage begins meanwhile. But no write waits for a member that can stop serving. So that one does so all the
 same, once half of its reserve is gone.
 
 Whatever frees space continues: deletes, compactions, and transactions of the coordinator that have begun.
@@ -97,7 +97,7 @@ class SpaceLimits(NamedTuple):
         return max(room_bytes, NO_ROOM) if self.reserve_bytes and room_bytes < plenty_bytes else 0
 
     def can_step_aside(self, room_bytes: float, others: Iterable[float], voters: int) -> bool:
-        """Whether a member with this much room should step aside rather than hold up writes. `others`: the
+        """Whether a member with this much room should stop serving rather than hold up writes. `others`: the
         room of each other voter that can go on without it.
 
         A majority must have more room, by so much that their disks are not even nearly full when this one is
@@ -151,7 +151,7 @@ class SpaceWatch:
         self._make_way = make_way
         self._step_aside = step_aside
         self._steps_aside = False
-        """Whether this member would step aside, rather than hold up writes."""
+        """Whether this member would stop serving, rather than hold up writes."""
         self._is_tight = False
         self._is_critical = False
         self._own = Shortage.NONE
@@ -272,7 +272,7 @@ class SpaceWatch:
         return self._limits.can_step_aside(self._room.room_bytes + garbage_bytes, rooms, len(voters))
 
     def _is_time_to_step_aside(self) -> bool:
-        """Whether this member is short, can step aside, and has said so in the log."""
+        """Whether this member is short, can stop serving, and has said so in the log."""
         if not (self._own is Shortage.DISK and self._steps_aside):
             return False
         own = self._all_published().get(self._context.replica.node_id)

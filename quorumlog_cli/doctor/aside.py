@@ -1,4 +1,4 @@
-"""Finds members that have stepped aside, or had to before."""
+"""Finds members that have stopped serving, or had to before."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ADVICE: Mapping[Cause, tuple[str, Section]] = {
 
 
 def reported_cause(metrics: str) -> Cause | None:
-    """Return why a member has stepped aside, by its metrics; None if it has not."""
+    """Return why a member has stopped serving, by its metrics; None if it has not."""
     reported = {each.labels["cause"] for each in samples(metrics, ASIDE_METRIC, "cause") if each.value}
     return next((cause for cause in Cause if cause.value in reported), None)
 

@@ -35,7 +35,7 @@ _ANSWER_BYTES_MAX: Final = 4 << 20
 FAILING_MAX: Final = 10
 """The most failing services to report. If more fail, they probably have a common cause."""
 ASIDE_TIMEOUT_S: Final = 2.0
-"""How long a member that serves no gRPC may take to say that it has stepped aside."""
+"""How long a member that serves no gRPC may take to say that it has stopped serving."""
 _TLS: Final = "https://"
 _SERIES: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{.*\})? (\S+)")
 

@@ -52,7 +52,7 @@ class Observation:
     unserved: Sequence[Unserved] | None = None
     """None if it reports nothing about workers: it runs no coordinator, or an earlier release."""
     aside: Cause | None = None
-    """Why it has stepped aside, if it has. It then has no status."""
+    """Why it has stopped serving, if it has. It then has no status."""
     outsiders: Mapping[OutsiderKind, Sequence[str]] = field(default_factory=dict)
     """The addresses of the copies, and of the members of other clusters, that it has met lately."""
     authorities_left_s: Mapping[Authority, float] = field(default_factory=dict)

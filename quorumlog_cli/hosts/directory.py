@@ -1,6 +1,6 @@
 """The directory with the folders of a cluster. Only its owner can read anything in it.
 
-    ca/             the CAs with their keys, and cluster.json: the founders, the tokens, and the options
+    ca/             the CAs with their keys, and cluster.json: the initial members, tokens and options
     hosts/NAME/     what a host needs: its certificate and key, settings, the unit, and install.sh
     clients/NAME/   what a client needs: its certificate and key, and its variables
 
@@ -271,7 +271,7 @@ def _hosts_with_folder(directory: Path, cluster: _Cluster) -> list[Host]:
 
 
 def _members(cluster: _Cluster, present: Sequence[Host], new: Sequence[Host]) -> list[Host]:
-    """Return all hosts. A founder counts even without a folder, unless another host has taken its place."""
+    """Return all hosts. An initial member counts even without a folder, unless a host has replaced it."""
     for old, host in product(present, new):
         if old.name == host.name and old != host:
             raise DirectoryError(

@@ -133,7 +133,7 @@ class CoordinatorClient:
         return self._ask("GET", _path(gid) + "?payloads=true" * with_payloads, wants="gid")
 
     def story(self, gid: str, query: Query) -> Json:
-        """Return the story of a workflow. Raises AskError."""
+        """Return the history of a workflow. Raises AskError."""
         return self._ask("GET", f"{_path(gid)}/story?{urlencode(list(query))}", wants="steps")
 
     def transactions(self, query: Query) -> Json:

@@ -1,4 +1,4 @@
-"""Describes the story of a workflow: its call, its waits, its steps and their failures.
+"""Describes the history of a workflow: its call, its waits, its steps and their failures.
 
 These are pure functions of the coordinator's JSON and its time. See `Story` in the OpenAPI file.
 """

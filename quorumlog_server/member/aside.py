@@ -1,4 +1,4 @@
-"""Stepping aside: a member that lacks space stops, and starts again by itself (ADR 0043).
+"""A member that lacks space stops serving, and starts again by itself (ADR 0043).
 
 It stops as on a signal, so it hands over leadership, and is down to the others and to an ack policy. The
 process stays, and answers only probes: those of monitors, and those that tell it from a copy. It writes
@@ -73,7 +73,7 @@ class SteppedAside(Exception):
 
 
 class Step(Enum):
-    """What a member that has stepped aside does next."""
+    """What a member that has stopped serving does next."""
 
     WAIT = auto()
     RETURN = auto()
@@ -82,7 +82,7 @@ class Step(Enum):
 
 
 class Own(NamedTuple):
-    """What a member that has stepped aside knows of itself."""
+    """What a member that has stopped serving knows of itself."""
 
     node_id: int
     last_index: int

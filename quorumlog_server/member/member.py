@@ -1,7 +1,7 @@
 """A member of a cluster, which runs until it is stopped. parts.py has the order of its start.
 
-A member *steps aside* by stopping as usual. It starts again in the same process, once it has room (aside.py)
-or a new data directory (rejoin.py).
+A member that *stops serving* shuts down as usual. It starts again in the same process, once it has room
+(aside.py) or a new data directory (rejoin.py).
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Member:
 
     @contextmanager
     def _answering_only_probes(self, cause: Cause) -> Iterator[None]:
-        """During the block, tell probes on the client and metrics ports why this member has stepped aside."""
+        """During the block, tell probes on the client and metrics ports why this member does not serve."""
         config = self._config
         tls = None if config.client_tls is None else server_credentials(*config.client_tls)
         urls = (*config.listen_client_urls, *config.listen_metrics_urls)
@@ -98,7 +98,7 @@ class Member:
                 await self._stay_aside(cause)
 
     async def _stay_aside(self, cause: Cause) -> None:
-        """Say why this member has stepped aside, and wait until it should return (aside.py)."""
+        """Say why this member has stopped serving, and wait until it should return (aside.py)."""
         logger.warning(
             "this member has stepped aside: %s. It returns by itself when it has room, or when the others "
             "need it. What to do: remove other files from the disk of %s, or enlarge it",

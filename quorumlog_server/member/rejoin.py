@@ -90,7 +90,7 @@ async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> Non
             [address_of(url) for url in config.listen_peer_urls],
             [address_of(url) for url in config.advertise_peer_urls],
             cluster_id=owner.identity.cluster_id,
-            node_id=NO_NODE,  # no founder may count it as empty
+            node_id=NO_NODE,  # no initial member may count it as empty
             on_dialled=rejoining.learn,
             text=set_aside.WAITS_TO_REJOIN,
         ):

@@ -1,4 +1,4 @@
-"""What a member says while it has stepped aside (quorumlog_server.member.member), and afterwards.
+"""What a member says while it has stopped serving (quorumlog_server.member.member), and afterwards.
 
 Its client ports then speak only HTTP/1.1. So gRPC clients find it down, and send it nothing: etcd's would not
 retry a write that it refused. Probes, monitors and `quorumlog doctor` still learn why.
@@ -25,7 +25,7 @@ STEPS_METRIC: Final = "quorumlog_steps_aside"
 
 
 class Cause(Enum):
-    """Why a member steps aside. The values are labels of a metric."""
+    """Why a member stops serving. The values are labels of a metric."""
 
     FULL_DISK = "full_disk"
     NO_ROOM_FOR_SNAPSHOT = "no_room_for_snapshot"
@@ -45,11 +45,11 @@ class AsideStatus:
     """Lasts as long as the process."""
 
     cause: Cause | None = None
-    """None unless the member has stepped aside now."""
+    """None while the member serves."""
     reason: str = ""
     """What probes are told."""
     steps: int = 0
-    """How often it has stepped aside."""
+    """How often it has stopped serving."""
     states_discarded: int = 0
     is_state_discarded: bool = False
     """Whether the state was discarded to make room, and no snapshot has replaced it yet. It must not be
@@ -57,7 +57,7 @@ class AsideStatus:
 
     @contextmanager
     def lasting(self, cause: Cause) -> Iterator[None]:
-        """Count the member as having stepped aside during the block."""
+        """Count the member as having stopped serving during the block."""
         self.cause, self.reason = cause, f"this member has stepped aside: {cause.text}"
         self.steps += 1
         try:
@@ -88,7 +88,7 @@ class AsideStatus:
         ]
 
     async def answer(self, request: Request) -> Response:
-        """Answer any request to a member that has stepped aside."""
+        """Answer any request to a member that has stopped serving."""
         if request.path != "/metrics":
             return await answer_unready(request, self.reason)
         from quorumlog_server.monitoring.metrics import as_text

@@ -1,4 +1,4 @@
-"""Answers probes while a member does not serve: it starts, stops, or has stepped aside."""
+"""Answers probes while a member starts, shuts down, or has stopped serving."""
 
 from __future__ import annotations
 

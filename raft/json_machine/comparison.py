@@ -1,4 +1,4 @@
-"""Members that run a JsonMachine exchange votes and digests, and one that differs steps aside (ADR 0041).
+"""Members that run a JsonMachine exchange votes and digests, and one that differs stops serving (ADR 0041).
 
 A StateReport is complete in itself, so any may be lost. Votes go to the leader at once, and the leader's
 vote and decisions go to all. Besides, each member reports to all others in every tick in which it has news,

@@ -2,7 +2,7 @@
 
 A state that came by a snapshot has its sender's faults. So it is no evidence against another member until the
 two have had equal digests: only a later difference is the work of its own program. Once it has matched every
-voter, it counts against any member, like the state of a founder.
+voter, it counts against any member, like the state of an initial member.
 
 A voter with another digest *disputes* this state. That lasts, also while it is down, until their digests
 match, a majority that counts against it shares this state, or it has given up its state or its vote.

@@ -63,5 +63,5 @@ class CheckedMachine(ABC):
 
     @abstractmethod
     def discard_initial_state(self, *, is_new: bool = True) -> None:
-        """Prepare to get another member's state unless one is saved, since this member is not a founder.
+        """Prepare to get another member's state unless one is saved, since this is not an initial member.
         `is_new`: its log is empty. For the runtime only."""

@@ -211,7 +211,7 @@ class ClusterDescription:
     application: bytes
     """Application-defined data about the cluster, opaque to the library."""
     is_founding: bool = False
-    """Whether the answering member is a founder that has neither a term nor an entry yet."""
+    """Whether the answering member is an initial member that has neither a term nor an entry yet."""
     leader: NodeId = field(default=NO_NODE, compare=False)
     """The leader, as far as the answering member knows. Releases before 0.7.0 name none."""
     applied_index: int = field(default=0, compare=False)

@@ -24,7 +24,7 @@ reaches the peer port and knows the cluster's id can
 A refusal by an unlisted peer is not fatal to this member, because anybody could send one. There is one
 exception. A member that knows no other may be the first one of a cluster that has grown, with a wiped disk.
 Only unlisted peers can tell it that it is not the member they know, or is of another founding. It then stops.
-So does any founder with `detects_second_cluster`, since all founders may have lost their disks.
+So does any initial member with `detects_second_cluster`, since all initial members may have lost their disks.
 """
 
 from __future__ import annotations

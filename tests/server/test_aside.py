@@ -1,4 +1,4 @@
-"""A member that lacks space steps aside, and returns by itself.
+"""A member that lacks space stops serving, and returns by itself.
 
 tests/process/test_sick_members.py does the same on a disk that another program really fills.
 """

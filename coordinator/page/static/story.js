@@ -1,4 +1,4 @@
-// The story of a workflow: its values, what it waits for, and its steps with their failed attempts.
+// The history of a workflow: its values, what it waits for, and its steps with their failed attempts.
 
 import { get, pathOf } from "./api.js";
 import { $, badge, code, counted, disclosure, fill, fillFacts, fillTable, joined, link, make, minor, urgent } from "./dom.js";

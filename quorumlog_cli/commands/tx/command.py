@@ -497,7 +497,7 @@ def run_show(args: argparse.Namespace) -> Exit:
         if query or transaction["type"] == "workflow":
             try:
                 transaction = {**transaction, "story": client.story(args.gid, query)}
-            except UnknownTransaction:  # also the answer of a node whose release has no stories
+            except UnknownTransaction:  # also the answer of a node whose release has no histories
                 if query:
                     raise
         if output.is_json:

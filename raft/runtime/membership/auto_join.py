@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 LISTEN_S: Final = 2.0
-"""With auto-join, a founder first listens for this long. Members that are not listed dial it every second."""
+"""With auto-join, an initial member first listens for this long. Unlisted members dial it every second."""
 
 ADDRESSES_MAX: Final = 256
 """No more addresses are learned beyond this, since peers are untrusted."""
@@ -84,7 +84,7 @@ class Discovery:
 
     async def step(self) -> Place | Decision:
         """Ask all peers once. ASK_LEADER in the result has the leader's reason for not admitting this member.
-        WAIT has no reason while a founder only listens."""
+        WAIT has no reason while an initial member only listens."""
         answers = await self._ask_all(self._peers.describe)
         decision = join_rules.decide(self._own, answers)
         if isinstance(decision, Place) or not (self._own.auto_join or decision.step is Step.WAIT):

@@ -220,8 +220,8 @@ def _decide_by_settings(own: EmptyMember, answers: Answers) -> Place | Decision:
             ):
                 who = f"member {member.node_id:x} of cluster {cluster.cluster_id:x}"
                 return Decision(Step.REFUSE_USED_ID, f"{who} was started before, with another data directory")
-            # A late founder. It adopts another list only from a cluster that has begun. The founders of a
-            # restored cluster must be restored too.
+            # A late initial member. It adopts another list only from a cluster that has begun. The initial
+            # members of a restored cluster must be restored too.
             is_late = is_founder and member.node_id not in started and not cluster.application
             if is_late and (not cluster.is_founding or (is_own and not own.may_found)):
                 return Place(cluster, member.node_id)
@@ -444,23 +444,24 @@ def _joined_by_itself(member: MemberInfo) -> bool:
 
 
 def founder_id(peer_urls: Iterable[str], token: str) -> NodeId:
-    """Return the id of the founder with these peer URLs in the cluster with this token. Ids are stored, so
-    this formula can never change."""
+    """Return the id of the initial member with these peer URLs in the cluster with this token. Ids are
+    stored, so this formula can never change."""
     text = ",".join(sorted(peer_urls)) + token
     return int.from_bytes(hashlib.sha1(text.encode(), usedforsecurity=False).digest()[:8]) or 1
 
 
 def token_digest(token: str, cluster: ClusterDescription) -> int:
-    """Return the id that the first founder of `cluster` would have with `token`, or 0 for no token. It can be
-    compared with the real id, and reveals no more than that does."""
+    """Return the id that the first initial member of `cluster` would have with `token`, or 0 for no token.
+    It can be compared with the real id, and reveals no more than that does."""
     first = min(cluster.initial, key=lambda each: each.node_id, default=None)
     return founder_id(first.peer_urls, token) if token and first else 0
 
 
 def check_token(request: JoinRequest, cluster: ClusterDescription, own_token: str) -> None:
-    """Raise NotYet if the sender names a token that is neither the founders' nor the leader's `own_token`.
+    """Raise NotYet if the sender names a token that is neither the initial one nor the leader's `own_token`.
 
-    A restore gives the founders new ids, and may not know the token. So there only the leader's can refuse.
+    A restore gives the initial members new ids, and may not know the token. So there only the leader's can
+    refuse.
     """
     accepted = {0, token_digest(own_token, cluster), *(each.node_id for each in cluster.initial)}
     if request.token_digest not in accepted and (own_token or not cluster.application):

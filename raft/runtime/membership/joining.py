@@ -204,7 +204,7 @@ def _is_same_cluster(cluster: ClusterDescription, directory: DataDirectory) -> b
     founders = {member.node_id for member in cluster.initial}
     if cluster.cluster_id != own.cluster_id or founders != directory.members.keys():
         return False
-    if cluster.is_founding:  # it may be a founder that has lost its disk, and waits for the others
+    if cluster.is_founding:  # it may be an initial member that has lost its disk, and waits for the others
         return True
     known = {**directory.incarnations, own.node_id: own.incarnation}
     started = [member for member in cluster.members if member.incarnation and member.node_id in known]

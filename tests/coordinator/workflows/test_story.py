@@ -1,4 +1,4 @@
-"""The stories of workflows without a journal. tests/library/workflows/test_story.py has the others."""
+"""The histories of workflows without a journal. tests/library/workflows/test_story.py has the others."""
 
 from __future__ import annotations
 

@@ -387,7 +387,7 @@ def has_garbage(trio: Trio, monkeypatch: pytest.MonkeyPatch, garbage_bytes: int)
 @pytest.mark.parametrize("is_freed", [True, False])
 async def test_a_write_waits_for_the_collection_on_another_member(trio: Trio, monkeypatch, is_freed) -> None:
     writer = trio.members[1]
-    trio.connected = {1, 3}  # so that member 3 cannot step aside
+    trio.connected = {1, 3}  # so that member 3 cannot stop serving
     trio.members[3].space = FULL
     has_garbage(trio, monkeypatch, 100)
     await trio.look(3)

@@ -1,4 +1,4 @@
-"""Asks a coordinator for the story of a workflow."""
+"""Asks a coordinator for the history of a workflow."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The story of a workflow, from a real worker to the API and the text of `tx show`."""
+"""The history of a workflow, from a real worker to the API and the text of `tx show`."""
 
 from __future__ import annotations
 

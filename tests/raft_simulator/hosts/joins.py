@@ -57,7 +57,7 @@ class JoinSimulation:
     """Runs one seed."""
 
     SIZES: tuple[tuple[int, int], ...] = ((3, 3), (3, 5), (3, 5), (5, 5), (1, 3))
-    """The numbers of founders and of hosts."""
+    """The numbers of initial members and of hosts."""
     target_voters = 0
 
     def __init__(self, seed: int) -> None:
