@@ -51,12 +51,14 @@ class BoltReader:
         if self.used_bytes > size_bytes:
             raise SnapshotDamaged(size_bytes, f"it is truncated: its pages need {self.used_bytes} bytes")
 
+    def buckets(self) -> Iterator[tuple[bytes, Iterator[Entry]]]:
+        """Yield the name of each bucket, with its entries in the order of their keys."""
+        for entry in self._entries(self._page(self._meta.root_page, 0)):
+            yield entry.key, self._entries(self._root_of(entry))
+
     def bucket(self, name: bytes) -> Iterator[Entry] | None:
         """Return the entries of a bucket in the order of their keys; None if there is no such bucket."""
-        for entry in self._entries(self._page(self._meta.root_page, 0)):
-            if entry.key == name:
-                return self._entries(self._root_of(entry))
-        return None
+        return next((entries for each, entries in self.buckets() if each == name), None)
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         self._file.seek(offset)

@@ -8,6 +8,7 @@ after an election. Members and alarms are left out, as they are from our own bac
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from itertools import islice
 from typing import BinaryIO, Final
@@ -29,7 +30,6 @@ from kvstore.snapshots.backup import (
     SnapshotHeader,
     SnapshotSummary,
     SnapshotUnusable,
-    SnapshotVersionUnknown,
 )
 from kvstore.snapshots.etcd import schema, users
 from kvstore.snapshots.etcd.bolt_reader import BoltReader, Entry
@@ -75,8 +75,8 @@ class EtcdReader:
         if self._bolt.bucket(schema.KEY) is None or self._bolt.bucket(schema.META) is None:
             raise SnapshotUnusable("it is a bbolt database, but not one of etcd")
         meta = self._settings(schema.META)
-        if (version := meta.get(schema.STORAGE_VERSION)) and not version.value.startswith(b"3."):
-            raise SnapshotVersionUnknown("it is from a release of etcd that this program does not know")
+        self._check_version(meta.get(schema.STORAGE_VERSION))
+        self._check_names()
         self._auth = users.from_etcd(
             self._settings(schema.AUTH),
             self._bucket(schema.USERS),
@@ -144,6 +144,29 @@ class EtcdReader:
         if hash_bytes and file.read(DIGEST_BYTES) != digest:
             raise SnapshotDamaged(end, "the SHA-256 of the file is wrong")
         return digest
+
+    def _check_version(self, version: Entry | None) -> None:
+        """A later 3.x is read if it holds nothing unknown. etcd leaves the entry empty while it upgrades."""
+        if version is None or not version.value:
+            return
+        what = f"the storage version {schema.quoted(version.value)}"
+        if not (match := re.match(rb"3\.(\d{1,9})", version.value)):
+            raise schema.unknown(what)
+        if int(match[1]) > schema.NEWEST_MINOR:
+            self._warnings.append(
+                f"{what} is newer than etcd 3.{schema.NEWEST_MINOR}, the last release that was tested. The "
+                "file holds nothing unknown, but compare the keys after the move"
+            )
+
+    def _check_names(self) -> None:
+        """Refuse buckets and settings that the conversion would drop."""
+        for name, entries in self._bolt.buckets():
+            if name not in schema.BUCKETS and next(entries, None):
+                raise schema.unknown(f"the bucket {schema.quoted(name)}")
+        for name, known in schema.SETTINGS.items():
+            for entry in self._bucket(name):
+                if entry.key not in known:
+                    raise schema.unknown(f"the setting {schema.quoted(entry.key)}")
 
     def _bucket(self, name: bytes) -> Iterator[Entry]:
         return self._bolt.bucket(name) or iter(())

@@ -6,6 +6,7 @@
                  for a delete
     meta         scheduledCompactRev, finishedCompactRev    a revision, in the same form
                  consistent_index, term                     the last applied entry of the log
+                 confState                                  the members, as JSON
                  storageVersion (from 3.6 on)               text, such as 3.6.0
     lease        the id                                     leasepb.Lease
     auth         authEnabled, authRevision                  one byte; a number
@@ -14,6 +15,8 @@
     alarm        etcdserverpb.AlarmMember                   nothing
 
 Numbers have 8 bytes, big endian. The other buckets describe the members, which every restore replaces.
+
+That is all there is from 3.4 to 3.7. A snapshot that holds more is refused, since we would drop it.
 
 The current revision is not stored. It is the largest of 1, that of the last change, and the compact revision.
 """
@@ -25,10 +28,14 @@ from struct import Struct
 from typing import BinaryIO, Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
+from google.protobuf.unknown_fields import UnknownFieldSet
 
-from kvstore.snapshots.backup import SnapshotDamaged
+from kvstore.snapshots.backup import SnapshotDamaged, SnapshotVersionUnknown
 from kvstore.snapshots.etcd.bolt_reader import Entry
 from kvstore.snapshots.progress import OnProgress
+
+NEWEST_MINOR: Final = 7
+"""etcd 3.7 is the newest release whose schema this is known to be."""
 
 KEY: Final = b"key"
 META: Final = b"meta"
@@ -46,6 +53,18 @@ APPLIED_TERM: Final = b"term"
 STORAGE_VERSION: Final = b"storageVersion"
 AUTH_ENABLED: Final = b"authEnabled"
 AUTH_REVISION: Final = b"authRevision"
+SETTINGS: Final = {
+    META: (
+        SCHEDULED_COMPACTION,
+        FINISHED_COMPACTION,
+        APPLIED_INDEX,
+        APPLIED_TERM,
+        STORAGE_VERSION,
+        b"confState",
+    ),
+    AUTH: (AUTH_ENABLED, AUTH_REVISION),
+}
+"""The keys of the two buckets of settings."""
 
 NUMBER: Final = Struct(">Q")
 DELETE_MARK: Final = b"t"
@@ -86,11 +105,32 @@ def number_of(entry: Entry | None) -> int:
 
 
 def parse(kind: type[M], data: bytes, offset: int) -> M:
-    """Raises SnapshotDamaged, with `offset`."""
+    """Raises SnapshotDamaged and SnapshotVersionUnknown, with `offset`."""
     try:
-        return kind.FromString(data)
+        message = kind.FromString(data)
     except DecodeError:
         raise SnapshotDamaged(offset, f"a {kind.__name__} cannot be parsed") from None
+    check_fields(message, offset)
+    return message
+
+
+def check_fields(message: Message, offset: int) -> None:
+    """Raise SnapshotVersionUnknown if `message` has an unknown field. Nested messages are not checked."""
+    if fields := UnknownFieldSet(message):
+        raise unknown(f"field {fields[0].field_number} of the {type(message).__name__} at byte {offset}")
+
+
+def unknown(what: str) -> SnapshotVersionUnknown:
+    """Return the refusal of a snapshot that has more than this schema."""
+    return SnapshotVersionUnknown(
+        f"it cannot be read whole: {what} is unknown to this program, which reads snapshots of etcd 3.4 to "
+        f"3.{NEWEST_MINOR}. Use a newer quorumlog, or save the snapshot with one of these releases"
+    )
+
+
+def quoted(name: bytes) -> str:
+    """Return the start of a name from the file, for a message."""
+    return repr(name[:40].decode(errors="replace"))
 
 
 def sha256_of(file: BinaryIO, size_bytes: int, on_progress: OnProgress) -> bytes:

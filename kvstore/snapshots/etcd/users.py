@@ -74,6 +74,7 @@ def _etcd_user(user: User) -> auth_pb2.User:
 
 def _user(entry: Entry, known_roles: Container[str], revision: int, warn: Warn) -> User:
     found = schema.parse(auth_pb2.User, entry.value, entry.offset)
+    schema.check_fields(found.options, entry.offset)
     name = _name(entry, found.name)
     password_hash = b"" if found.options.no_password else found.password
     if password_hash and not is_valid_hash(password_hash):
@@ -90,6 +91,8 @@ def _user(entry: Entry, known_roles: Container[str], revision: int, warn: Warn) 
 def _role(entry: Entry, warn: Warn) -> Role:
     """etcd may have several permissions for the same keys, and grants their union."""
     found = schema.parse(auth_pb2.Role, entry.value, entry.offset)
+    for each in found.keyPermission:
+        schema.check_fields(each, entry.offset)
     name = _name(entry, found.name)
     effective = list(filter(_grants_something, found.keyPermission))
     if len(effective) < len(found.keyPermission):

@@ -37,6 +37,9 @@ from tests.support.kvstore.etcd_files import (
 )
 from tests.support.kvstore.helpers import ask, compact_request, everything, fill, sweep_all
 
+FIELD_15 = b"\x78\x01"
+"""A protobuf field that no record of etcd has."""
+
 
 @contextmanager
 def restored(data: bytes, path: Path) -> Iterator[Store]:
@@ -161,7 +164,6 @@ def test_warnings() -> None:
         ({"key": put(2, b"")}, "revision 2 is invalid"),
         ({"key": put(2**62, b"a")}, "a revision is invalid"),
         ({"key": {revision(2): b"\xff"}}, "KeyValue cannot be parsed"),
-        ({"meta": {b"storageVersion": b"4.0.0"}}, "does not know"),
         ({"lease": lease(7, 0)}, "a lease is invalid"),
         ({"auth": {b"authEnabled": b"\x03"}}, "whether authentication is enabled"),
         ({"authUsers": user(b"slow", password=HASH.replace(b"04", b"15"))}, "'slow' .* cost of 4 to 14"),
@@ -174,6 +176,41 @@ def test_warnings() -> None:
 def test_what_a_member_could_not_serve_is_refused(buckets: dict[str, Bucket], reason: str) -> None:
     with pytest.raises(SnapshotUnusable, match=reason):
         read(snapshot(**buckets))
+
+
+def with_field_15(bucket: Bucket) -> Bucket:
+    return {name: value + FIELD_15 for name, value in bucket.items()}
+
+
+@pytest.mark.parametrize(
+    ("buckets", "what"),
+    [
+        ({"meta": {b"storageVersion": b"4.0.0"}}, "the storage version '4.0.0'"),
+        ({"quotas": {b"app": b"1"}}, "the bucket 'quotas'"),
+        ({"meta": {b"compression": b"zstd"}}, "the setting 'compression'"),
+        ({"auth": {b"denyByDefault": b"\x01"}}, "the setting 'denyByDefault'"),
+        ({"key": with_field_15(put(2, b"a"))}, "field 15 of the KeyValue"),
+        ({"lease": with_field_15(lease(7))}, "field 15 of the Lease"),
+        ({"authUsers": with_field_15(user(b"app"))}, "field 15 of the User "),
+        ({"authUsers": {b"a": b"\x0a\x01a\x22\x02" + FIELD_15}}, "field 15 of the UserAddOptions"),
+        ({"authRoles": with_field_15(role(b"app"))}, "field 15 of the Role"),
+        ({"authRoles": role(b"app", Permission.FromString(FIELD_15))}, "field 15 of the Permission"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_snapshot_that_cannot_be_read_whole_is_refused(buckets: dict[str, Bucket], what: str) -> None:
+    with pytest.raises(SnapshotUnusable, match=f"cannot be read whole: {what}.* etcd 3.4 to 3.7"):
+        read(snapshot(**buckets))
+
+
+@pytest.mark.parametrize(
+    ("version", "is_newer"), [(b"", False), (b"3.7.0", False), (b"3.8.0", True), (b"3.10.0", True)]
+)
+def test_a_snapshot_with_nothing_unknown_is_read(version: bytes, is_newer: bool) -> None:
+    meta = {b"storageVersion": version, b"confState": b"{}"}
+    summary, records = read(snapshot(key=put(2, b"a"), meta=meta, members={b"1": b"{}"}, empty={}))
+    assert records == read(snapshot(key=put(2, b"a")))[1]
+    assert ["newer than etcd 3.7" in each for each in summary.warnings] == [True] * is_newer
 
 
 def test_a_database_of_another_program_is_refused() -> None:
