@@ -27,6 +27,9 @@ PROGRESS_S: Final = 1.0
 """The interval between progress requests while a watch is stale. Not every server answers each one, and etcd
 3.5.1 answers too early, before it has sent all events."""
 
+PROBE_ID: Final = 1
+"""The id of a watch that is created and cancelled only to get a response. The real watch has the id 0."""
+
 
 @dataclass(frozen=True, slots=True)
 class WatchEvent:
@@ -86,7 +89,7 @@ async def watch(
         progress_notify=True,  # so that after a long silence the next revision is not compacted
     )
     events: list[WatchEvent] = []
-    gap = _Gap(wanted.key)
+    gap = _Gap(wanted)
 
     def next_request() -> rpc_pb2.WatchRequest:
         events.clear()  # the fragments of an incomplete revision, which is sent again
@@ -99,6 +102,10 @@ async def watch(
                 if tell_stale and not gap.is_open:
                     gap.is_open = True
                     yield _notice("STALE", wanted.start_revision - 1)
+                continue
+            if response.watch_id == PROBE_ID:
+                if gap.is_closed_by(wanted.start_revision - 1):
+                    yield _notice("CURRENT", wanted.start_revision - 1)
                 continue
             raise_if_canceled(response)
             if response.created:
@@ -123,22 +130,31 @@ async def watch(
 class _Gap:
     """The period from the failure of a stream until the next stream has caught up."""
 
-    def __init__(self, key: bytes) -> None:
-        """`key`: the first key of the watch, which the user is therefore permitted to read."""
-        self._key = key or b"\0"
+    def __init__(self, wanted: rpc_pb2.WatchCreateRequest) -> None:
+        """`wanted`: the watch, whose start advances. The user is permitted to read its first key."""
+        self._wanted = wanted
+        self._key = wanted.key or b"\0"
         self.is_open = False
         self._needed = 0
         """The revision that the watch must reach to have caught up."""
 
     async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest, None]:
         """While there is a gap, send progress requests. Before each, a linearizable read finds the latest
-        acknowledged revision, and shows that the member has a majority."""
-        read = rpc_pb2.RangeRequest(key=self._key, count_only=True)
+        acknowledged revision, and shows that the member has a majority.
+
+        From 3.5.22 on, etcd ignores them until the store has reached the start of the watch, which takes a
+        write. Then nothing is missing, and a probe provides the response at which the watch can say so.
+        """
+        read, was_ignored = rpc_pb2.RangeRequest(key=self._key, count_only=True), False
         while self.is_open:
             with suppress(ClientError):
                 found = await connection.call(wire.RANGE, read, Deadline(PROGRESS_S), wire.REQUIRE_LEADER)
                 self._needed = found.header.revision
                 yield rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
+                if was_ignored and 0 < self._needed < self._wanted.start_revision:
+                    yield rpc_pb2.WatchRequest(create_request={"key": self._key, "watch_id": PROBE_ID})
+                    yield rpc_pb2.WatchRequest(cancel_request={"watch_id": PROBE_ID})
+                was_ignored = True
             await asyncio.sleep(PROGRESS_S)
 
     def is_closed_by(self, revision: int) -> bool:

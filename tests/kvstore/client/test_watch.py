@@ -9,6 +9,8 @@ from contextlib import aclosing
 import pytest
 
 from kvstore.client import Client, HistoryCompacted, Put, RequestRefused, SyncClient, Txn, Unavailable
+from kvstore.watch.hub import WatchHub
+from tests.support.cluster.cluster import HANG_S
 from tests.support.endpoints import refusing_endpoint
 from tests.support.relay import Relay
 
@@ -134,6 +136,24 @@ async def test_a_watch_is_current_when_it_has_told_what_was_missing(ours: str, k
             assert kinds == ["PUT"] * 300 + ["CURRENT"]
             await writer.put(key)
             assert (await anext(events)).revision == last + 1
+
+
+async def test_a_watch_that_missed_nothing_is_current_without_a_progress_notification(
+    ours: str, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """From 3.5.22 on, etcd sends none to a watch that starts after the current revision."""
+    monkeypatch.setattr(WatchHub, "request_progress", lambda *_: None)
+    monkeypatch.setattr("kvstore.client.watch.PROGRESS_S", 0.1)
+    async with Client(ours) as writer, Relay(int(ours.rpartition(":")[2])) as relay, asyncio.timeout(HANG_S):
+        start = (await writer.put(key, "first")).header.revision
+        async with Client(f"127.0.0.1:{relay.port}") as client:
+            events = client.watch(key, start_revision=start, tell_stale=True)
+            await anext(events)
+            relay.tear()
+            assert [(await anext(events)).kind for _ in range(2)] == ["STALE", "CURRENT"]
+            for value in (b"second", b"third"):
+                await writer.put(key, value)
+                assert (await anext(events)).kv.value == value
 
 
 async def test_closing_the_client_ends_its_watches(endpoint: str, key: str) -> None:
