@@ -7,6 +7,9 @@
 # takes over a .venv that uv has made. tools/build-tools.sh provides the compilers, with or without root.
 # PYTHON=python3.13 ./setup.sh chooses the interpreter of a new .venv.
 #
+# Read it from `main`, at the end. Each installation records its `facts`, and the next call compares them. If one no
+# longer holds, `install` runs pip again, but compiles this package only if its sources have changed.
+#
 # macOS has bash 3.2, and neither flock nor the GNU tools. In that bash, `set -u` refuses an empty array.
 set -euo pipefail
 
@@ -75,15 +78,18 @@ must_compile_plyvel() {
     [[ -e $(site_packages)/plyvel.libs ]] || ! pip_install --no-index --no-deps plyvel &>/dev/null
 }
 
-# install_plyvel REQUIREMENTS MUST_COMPILE
 install_plyvel() {
-    if $2; then
+    local requirement=$1 must_compile=$2
+    if $must_compile; then
         # What pip builds may name libraries in .venv, so it must not reach other environments through pip's cache.
-        can_compile_plyvel && pip_install --no-deps --force-reinstall --no-binary=plyvel ${tools:+--no-cache-dir} -r /dev/stdin <<<"$1" && return
+        if can_compile_plyvel; then
+            pip_install --no-deps --force-reinstall --no-binary=plyvel ${tools:+--no-cache-dir} \
+                -r /dev/stdin <<<"$requirement" && return
+        fi
         say "plyvel was not compiled, and its wheel, if there is one, takes more processor time. Use Python 3.12 or newer," \
             "or install a C++ compiler and LevelDB's headers (Debian: g++ libleveldb-dev). Then delete .venv, and start again." 2>&3
     fi
-    pip_install --no-deps -r /dev/stdin <<<"$1"
+    pip_install --no-deps -r /dev/stdin <<<"$requirement"
 }
 
 # warn_of_missing_modules ADVICE...
@@ -125,13 +131,14 @@ PYTHON
 
 # all_hold FACTS : whether there are some, and all of them are still true.
 all_hold() {
-    local now
-    [[ -n $1 ]] && now=$(facts 2>/dev/null) && ! grep -qvxF -e "$now" <<<"$1"
+    local recorded=$1 now
+    [[ -n $recorded ]] && now=$(facts 2>/dev/null) && ! grep -qvxF -e "$now" <<<"$recorded"
 }
 
+# Whether a group of packages is installed and up to date. The group dev includes runtime.
 is_current() {
     local group
-    for group in "$@"; do
+    for group in "$1" dev; do
         all_hold "$(cat "$venv/installed-$group" 2>/dev/null)" && return
     done
     return 1
@@ -196,16 +203,15 @@ task() {
     "${@:2}" && say "  $1 ($SECONDS s)" 2>&3
 }
 
-# install_all GROUP IS_STALE MUST_COMPILE_PLYVEL : installs plyvel, this package if it is stale, and the other
-# packages, all at the same time.
+# Installs plyvel, this package if it is stale, and the other packages of the group, all at the same time.
 install_all() {
-    local needed job jobs=() status=0
-    needed=$(requirements "$1")
-    if $2; then
+    local group=$1 is_stale=$2 compiles_plyvel=$3 needed job jobs=() status=0
+    needed=$(requirements "$group")
+    if $is_stale; then
         task "installed quorumlog" pip_install --no-deps --config-settings editable_mode=compat -e "$top" &
         jobs+=($!)
     fi
-    task "installed LevelDB" install_plyvel "$(grep ^plyvel <<<"$needed")" "$3" &
+    task "installed LevelDB" install_plyvel "$(grep ^plyvel <<<"$needed")" "$compiles_plyvel" &
     jobs+=($!)
     grep -v ^plyvel <<<"$needed" | task "installed the Python packages" pip_install -r /dev/stdin || status=1
     for job in "${jobs[@]}"; do wait "$job" || status=1; done
@@ -214,35 +220,37 @@ install_all() {
     printf '%s\n' "$top/packages/client" >"$(site_packages)/quorumlog-library.pth"
 }
 
-# build GROUP IS_STALE : gets the build tools, and installs everything. It is a subshell, which the tools end with.
+# Gets the build tools, and installs everything. It is a subshell, so that their settings end with it.
 build() (
-    packages="" compiles_plyvel=false out=""
-    ! must_compile_plyvel || compiles_plyvel=true
-    ! $2 || can_compile_modules || packages="gcc libc6-dev libnghttp2-dev"
-    ! $compiles_plyvel || can_compile_plyvel || packages+=" g++ libleveldb-dev"
+    group=$1 is_stale=$2 packages="" compiles_plyvel=false out=""
+    if must_compile_plyvel; then compiles_plyvel=true; fi
+    if $is_stale && ! can_compile_modules; then packages="gcc libc6-dev libnghttp2-dev"; fi
+    if $compiles_plyvel && ! can_compile_plyvel; then packages+=" g++ libleveldb-dev"; fi
     # shellcheck disable=SC2086 # these are several words
-    [[ -z $packages ]] || get_build_tools $packages
-    ! $2 || can_compile_modules || warn_of_missing_modules "They cannot be built here. $(build_tools_advice) Then start again."
-    say "installing quorumlog ($1) into .venv; the first time takes a minute or two"
+    if [[ -n $packages ]]; then get_build_tools $packages; fi
+    if $is_stale && ! can_compile_modules; then
+        warn_of_missing_modules "They cannot be built here. $(build_tools_advice) Then start again."
+    fi
+    say "installing quorumlog ($group) into .venv; the first time takes a minute or two"
     rm -f "$venv"/installed-*
     exec 3>&2
-    if ! out=$(install_all "$1" "$2" "$compiles_plyvel" 2>&1); then
+    if ! out=$(install_all "$group" "$is_stale" "$compiles_plyvel" 2>&1); then
         printf '%s\n' "$out" >&2
         die "pip could not install what pyproject.toml and constraints.txt name; its message is above."
     fi
     # pip leaves out the modules that it cannot compile, without a word.
-    if $2 && [[ $(facts) == *uncompiled* ]] && can_compile_modules; then
+    if $is_stale && [[ $(facts) == *uncompiled* ]] && can_compile_modules; then
         warn_of_missing_modules "Their build has failed. $(build_tools_advice) If you have those packages," \
             "\`.venv/bin/pip wheel -v --no-deps -w build .\` shows the error. Then delete .venv/installed-*, and start again."
     fi
 )
 
 install() {
-    local is_stale=true
+    local group=$1 is_stale=true
     ensure_venv
-    ! is_built || is_stale=false
-    build "$1" "$is_stale"
-    facts >"$venv/installed-$1"
+    if is_built; then is_stale=false; fi
+    build "$group" "$is_stale"
+    facts >"$venv/installed-$group"
 }
 
 # Installs the system packages for tests.
@@ -256,16 +264,17 @@ install_test_tools() {
 }
 
 main() {
-    case $1 in
-        runtime) set -- runtime dev ;; # either of them is enough
-        dev) [[ ${2:-} == --only-python ]] || install_test_tools "${@:2}"; set -- dev ;;
+    local group=$1
+    case $group in
+        runtime) ;;
+        dev) [[ ${2:-} == --only-python ]] || install_test_tools "${@:2}" ;;
         drivers) "$top/tests/install-servers" drivers; exec "$venv/bin/pip" show --quiet mysqlclient ;; # or fails
         *) usage ;;
     esac
     warn_of_another_python
-    is_current "$@" && return
+    is_current "$group" && return
     lock # if two callers come at once, the second finds the work done
-    is_current "$@" || install "$1"
+    is_current "$group" || install "$group"
 }
 
 main "${@:-runtime}"
