@@ -380,8 +380,6 @@ class State(ABC):
 
         def work(view: SnapshotView) -> Sliced[tuple[int, int, int]]:
             check_revision(view, revision)
-            if 0 < revision <= view.compact_revision:  # etcd 3.5 refuses the bound too; a read does not
-                raise COMPACTED.error()
             hashing = hash_revisions(view, revision or view.revision)
             found = yield from self._full_scan(view, hashing, HASH_ENDED)
             return found, view.revision, view.compact_revision

@@ -18,7 +18,6 @@ from kvstore.commands import CommandKind
 from kvstore.errors import (
     AUTH_FAILED,
     AUTH_NOT_ENABLED,
-    LEARNER_UNSUPPORTED,
     NO_LEADER,
     PERMISSION_DENIED,
     ROLE_NOT_FOUND,
@@ -40,6 +39,7 @@ from kvstore.server.command_kinds import started_members
 from kvstore.server.context import ApiContext, logged_if_applied
 from kvstore.server.propagation import wait_propagated
 from kvstore.server.storage_format import began_with_checked_commands
+from kvstore.server.version import learner_refusal
 from raft import RaftError
 
 logger = logging.getLogger(__name__)
@@ -96,7 +96,7 @@ class AuthService:
         """
         context = self._context
         if context.replica.is_learner and not context.store.auth.is_enabled:
-            raise LEARNER_UNSUPPORTED.error()
+            raise learner_refusal(call)
         is_current = await context.access.catch_up()
         try:
             return await self._log_in(request, call)

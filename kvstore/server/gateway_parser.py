@@ -136,6 +136,8 @@ def _converter_of(field: Any) -> Callable[[Any], object]:
 def _bytes(value: object) -> bytes:
     if isinstance(value, str) and value.isascii():
         text = value.encode().translate(_FROM_URL_SAFE, b"\r\n")  # the command `base64` wraps long lines
+        if not text.endswith(b"="):  # padding is optional from etcd 3.6 on
+            text += b"=" * (-len(text) % 4)
         if len(text) % 4 == 0 and not text.endswith(b"==="):
             with suppress(ValueError):
                 return a2b_base64(text, strict_mode=True)

@@ -157,9 +157,10 @@ class MaintenanceService:
         store = self._context.store
         await self._context.wait_for_revision(request.revision, call)
         found, revision, compact_revision = await store.hash_revisions(request.revision)
-        return self._context.with_header(
-            HashKVResponse(hash=found, compact_revision=compact_revision), revision
+        response = HashKVResponse(
+            hash=found, compact_revision=compact_revision, hash_revision=request.revision or revision
         )
+        return self._context.with_header(response, revision)
 
     async def defragment(self, request: DefragmentRequest, call: Call) -> DefragmentResponse:
         self._context.admit(call)

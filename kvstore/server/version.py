@@ -7,9 +7,11 @@ published.
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
-from kvstore.errors import ApiError
+from kvstore.errors import LEARNER_UNSUPPORTED, ApiError, Code
+from kvstore.server.calls import Call
 from kvstore.server.command_kinds import Member
 from kvstore.storage.errors import StateError
 
@@ -19,6 +21,18 @@ ETCD_PATCH: Final = 24
 changelog that a client can observe, and add it to the list in tests/kvstore/server/test_version.py."""
 FIRST_ETCD_PATCH: Final = 1
 """Reported by the releases that publish none."""
+
+
+def learner_refusal(call: Call) -> ApiError:
+    """Return the error for a call that a learner does not serve.
+
+    etcd 3.6 changed its code. The Go client tries another member only if it gets the code of its own version.
+    """
+    error = LEARNER_UNSUPPORTED.error()
+    match = re.match(r"(\d{1,9})\.(\d{1,9})", call.metadata("client-api-version") or "")
+    if match and (int(match[1]), int(match[2])) >= (3, 6):
+        error.code = Code.FAILED_PRECONDITION
+    return error
 
 
 def etcd_version(member: Member) -> str:

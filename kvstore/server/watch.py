@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from kvstore.auth.permissions import Permissions
-from kvstore.errors import COMPACTED, PERMISSION_DENIED, TOO_MANY_WATCHES, ApiError
+from kvstore.errors import COMPACTED, LEARNER_UNSUPPORTED, PERMISSION_DENIED, TOO_MANY_WATCHES, ApiError
 from kvstore.mvcc.keys import Span, request_span
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.server.access import reconnect_error
@@ -61,6 +61,8 @@ class WatchService:
         gateway does."""
         if call.metadata("hasleader") == "true" and not self._context.replica.leader:
             await self._await_leader()
+        if self._context.replica.is_learner:  # with the code of etcd 3.6, the Go client would not reconnect
+            raise LEARNER_UNSUPPORTED.error()
         self._context.admit(call)
         permissions = self._context.access.permissions(call, may_have_expired=True)
         stream = self._hub.open(self._writer_for(call))

@@ -25,7 +25,7 @@ from tests.support.cluster.cluster import (
     HANG_S,
     LocalCluster,
     command_of,
-    program,
+    etcd_tool,
     run,
     wait_until,
 )
@@ -263,7 +263,7 @@ async def test_after_a_restore_of_etcd_it_exits_and_starts_paused(etcd: LocalClu
         await until_it_says(f"http://{cluster.endpoints[0]}/metrics", "\nquorumlog_store_available 0")
         etcd.wipe(0)
         status, _, errors = await run(
-            *(program("etcdutl"), "snapshot", "restore", snapshot, "--data-dir", str(member.data_dir)),
+            *(etcd_tool("etcdutl"), "snapshot", "restore", snapshot, "--data-dir", str(member.data_dir)),
             *("--name", member.name, "--initial-cluster", f"{member.name}={member.peer_url}"),
             *("--initial-advertise-peer-urls", member.peer_url, "--initial-cluster-token", "restored"),
         )

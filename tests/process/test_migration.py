@@ -14,9 +14,9 @@ from kvstore.client import Client, HistoryCompacted, PermissionDenied, Put, Requ
 from quorumlog import Run, Workflows
 from tests.process.conftest import MakeCluster
 from tests.soak import in_flight
-from tests.support.cluster.cluster import HANG_S, LocalCluster, etcd_version
+from tests.support.cluster.cluster import HANG_S, LocalCluster, etcd_tool, etcd_version
 from tests.support.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
-from tests.support.cluster.migration import QUORUMLOG, etcd_tool, move, must, restore, save
+from tests.support.cluster.migration import QUORUMLOG, move, must, restore, save
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 

@@ -1,19 +1,29 @@
-"""A real etcd 3.5.1 with one member, and etcdctl. quorumlog has the same protocol, so etcd shows the right
-answers."""
+"""A real etcd with one member, and etcdctl. quorumlog has the same protocol, so etcd shows the right answers.
+
+It is 3.5.1, unless QUORUMLOG_TEST_ETCD names another, as in tests/interop/test_etcd_releases.py.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.cluster import ETCD_VARIABLE, LocalCluster, Member, program
+from tests.support.cluster.cluster import ETCD_VARIABLE, LocalCluster, Member, etcd_tool, etcd_version
 from tests.support.servers.process import INSTALLED
 
-ETCDCTL = program("etcdctl")
+ETCDCTL = etcd_tool("etcdctl")
+
+
+@cache
+def etcd_release() -> tuple[int, ...]:
+    """Return the version of the etcd that tests compare with, such as (3, 5, 1)."""
+    return tuple(map(int, etcd_version().split(".")))
 
 
 @contextmanager
@@ -27,11 +37,11 @@ def running_etcd(directory: Path) -> Iterator[Member]:
 
 @contextmanager
 def running_installed_etcd(directory: Path) -> Iterator[Member]:
-    """The same with the etcd of tests/install-servers. Skips the test if that is missing.
+    """The same with Debian's etcd in place of 3.5.1. Skips the test if that is missing.
 
     3.5.1 can crash if it commits while a watch catches up, since it reads the events without their lock.
     """
-    path = Path(INSTALLED, "bin", "etcd")
+    path = Path(os.environ.get(ETCD_VARIABLE) or f"{INSTALLED}/bin/etcd")
     if not path.exists():
         pytest.skip("etcd is not installed")
     with ExitStack() as stack:

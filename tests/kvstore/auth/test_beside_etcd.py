@@ -1,4 +1,4 @@
-"""A real etcd 3.5.1 and our server get the same requests about users and roles, and give the same answers."""
+"""A real etcd and our server get the same requests about users and roles, and give the same answers."""
 
 from __future__ import annotations
 

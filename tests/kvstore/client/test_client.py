@@ -28,6 +28,7 @@ from kvstore.client import (
     Unavailable,
     prefix_range,
 )
+from tests.support.cluster.cluster import etcd_version
 from tests.support.endpoints import (
     Script,
     ScriptedServer,
@@ -139,7 +140,7 @@ async def test_cluster_requests(etcd: str) -> None:
         async with Client([etcd, dead]) as client:
             answers = await client.status_all()
             status, error = answers[etcd], answers[dead]
-            assert isinstance(status, MemberStatus) and status.is_leader and status.version == "3.5.1"
+            assert isinstance(status, MemberStatus) and status.is_leader and status.version == etcd_version()
             assert isinstance(error, NoConnection) and error.message == "connection refused"
             (member,) = (await client.member_list()).members
             assert member.member_id == status.header.member_id

@@ -92,7 +92,7 @@ async def test_members_hash_alike_however_far_each_has_removed(store: Store, tmp
         others[1].sweep_slice()
     assert not store.is_swept and not others[0].is_swept
     assert records(store) > records(others[0]) > records(others[1])
-    for revision in (0, bound + 1, bound + 7, store.revision):
+    for revision in (0, bound, bound + 1, bound + 7, store.revision):
         found = [await each.hash_revisions(revision) for each in (store, *others)]
         assert found[0] == found[1] == found[2]
         assert found[0][2] == bound

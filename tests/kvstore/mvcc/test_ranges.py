@@ -185,7 +185,7 @@ async def test_reads_of_compacted_and_future_revisions_are_refused(store: Store)
     with pytest.raises(ApiError, match="mvcc: required revision is a future revision"):
         await ask(store, RangeRequest(key=b"a", revision=11))
     with pytest.raises(ApiError, match="compacted"):
-        await store.hash_revisions(5)
+        await store.hash_revisions(4)
 
 
 async def test_hashes_tell_states_apart(store: Store) -> None:

@@ -1,4 +1,4 @@
-"""Alarms: compared with a real etcd 3.5.1, and where they are stored."""
+"""Alarms: compared with a real etcd, and where they are stored."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def comparable(reply):
     if isinstance(reply, AlarmResponse):
         return reply.header.revision, sorted((each.memberID, each.alarm) for each in reply.alarms)
     if hasattr(reply, "errors"):
-        return sorted(line for line in reply.errors if "alarm:" in line)
+        return sorted(line.split() for line in reply.errors if "alarm:" in line)  # 3.7 varies the spaces
     return reply.header.revision
 
 

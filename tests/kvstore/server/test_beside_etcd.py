@@ -1,4 +1,4 @@
-"""A real etcd 3.5.1 and our server get the same requests and give the same answers.
+"""A real etcd and our server get the same requests and give the same answers.
 
 Both keep their state over all examples, so a later example meets what earlier ones left. Some answers are
 left out or compared loosely: where etcd leaves the order open (equal sort values), and where we differ on
@@ -8,7 +8,7 @@ purpose. These are in `test_differs_*`, each with its reason.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any
 
 import grpc
@@ -35,6 +35,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from tests.kvstore import strategies
 from tests.kvstore.server.pair import Pair
+from tests.support.etcd import etcd_release
 from tests.support.kvstore.rpc import Failure
 
 TWINS = settings(phases=[Phase.explicit, Phase.generate], database=None)
@@ -198,7 +199,7 @@ def test_members_and_status_and_hashes(pair: Pair) -> None:
         assert answer.header.revision == 0 and answer.header.raft_term
         assert len(answer.members) == 1 and answer.members[0].ID == answer.header.member_id
     ours, theirs = pair.call("Maintenance/Status", StatusRequest())
-    assert (ours.version, theirs.version) == ("3.5.24", "3.5.1")
+    assert ours.version == "3.5.24"
     assert ours.header.revision == theirs.header.revision
     for answer in (ours, theirs):
         assert answer.leader == answer.header.member_id and answer.raftTerm == answer.header.raft_term
@@ -209,6 +210,7 @@ def test_members_and_status_and_hashes(pair: Pair) -> None:
         assert ours.hash and theirs.hash
     ours, theirs = pair.call("Maintenance/HashKV", HashKVRequest())
     assert ours.compact_revision == theirs.compact_revision
+    assert etcd_release() < (3, 6) or ours.hash_revision == theirs.hash_revision
 
 
 def history(pair: Pair) -> int:
@@ -230,7 +232,22 @@ def test_differs_a_token_is_ignored_while_authentication_is_disabled(pair: Pair)
     """As from etcd 3.5.10 on. Clients that never log in again keep working after `auth disable`."""
     for method, request in (("KV/Range", RangeRequest(key=b"k")), ("Auth/AuthStatus", AuthStatusRequest())):
         ours, theirs = pair.call(method, request, metadata=(("token", "old"),))
-        assert ours == pair.ours.call(method, request) and theirs.message == "etcdserver: invalid auth token"
+        assert ours == pair.ours.call(method, request)
+        assert isinstance(theirs, Failure) == (etcd_release() < (3, 5, 10))
+
+
+def compare_hashes(pair: Pair, revision: int, bounds: Container[int]) -> None:
+    """`bounds`: the revisions at which the history may have been compacted."""
+    ours, theirs = pair.call("Maintenance/HashKV", HashKVRequest(revision=revision))
+    if etcd_release() >= (3, 5, 5) and revision in bounds and not isinstance(theirs, Failure):
+        # etcd remembers the hash that it computed during the compaction, even after later ones.
+        assert isinstance(ours, Failure) or ours.compact_revision >= theirs.compact_revision
+    elif isinstance(ours, Failure):
+        assert isinstance(theirs, Failure) and ours[:2] == theirs[:2], revision
+    elif etcd_release() < (3, 6) and 0 < revision == ours.compact_revision:
+        assert theirs.message.endswith("required revision has been compacted")
+    else:
+        assert ours.compact_revision == theirs.compact_revision, revision
 
 
 @pytest.mark.parametrize("physical", [False, True])
@@ -249,12 +266,7 @@ def test_compaction(pair: Pair, physical: bool) -> None:
             pair.same("KV/Range", RangeRequest(key=b"h3", revision=revision))
             pair.same("KV/Txn", TxnRequest(success=[get(b"h1", revision=revision)]))
             pair.same("KV/Txn", TxnRequest(success=[put(b"h6"), get(b"h1", revision=revision)]))
-            ours, theirs = pair.call("Maintenance/HashKV", HashKVRequest(revision=revision))
-            assert isinstance(ours, Failure) == isinstance(theirs, Failure), (bound, revision)
-            if isinstance(ours, Failure):
-                assert ours[:2] == theirs[:2]
-            else:
-                assert ours.compact_revision == theirs.compact_revision
+            compare_hashes(pair, revision, (0, *bounds))
     now = history(pair)  # the deleted keys come back, their versions begin anew
     pair.same("KV/Compact", CompactionRequest(revision=now, physical=physical))
     assert pair.same("KV/Range", RangeRequest(key=b"h", range_end=b"i", revision=now)).count
@@ -282,7 +294,7 @@ def test_differs_an_unknown_sort_is_refused(pair: Pair) -> None:
     """etcd 3.5 ignores it; 3.6 has this text. Guessing an order would help nobody."""
     ours, theirs = pair.call("KV/Range", RangeRequest(key=b"x", sort_order=7))  # type: ignore[arg-type]
     assert ours[:2] == (grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: invalid sort option")
-    assert not isinstance(theirs, Failure)
+    assert theirs[:2] == ours[:2] if etcd_release() >= (3, 6) else not isinstance(theirs, Failure)
 
 
 def test_differs_an_unknown_comparison_is_refused(pair: Pair) -> None:

@@ -393,6 +393,30 @@ AUTH_METHODS = (
 )
 
 
+@pytest.mark.parametrize(
+    ("version", "code"),
+    [
+        ("3.5", "UNAVAILABLE"),
+        ("3.6", "FAILED_PRECONDITION"),
+        ("3.10.1", "FAILED_PRECONDITION"),
+        ("new", "UNAVAILABLE"),
+    ],
+)
+def test_a_learner_refuses_with_the_code_that_makes_a_go_client_try_another_member(
+    three: LocalServer, client: Client, version: str, code: str
+) -> None:
+    three.replica.is_learner = True
+    for method, request, expected in (
+        ("KV/Put", PutRequest(key=b"k"), code),
+        ("KV/Range", RangeRequest(key=b"k"), code),
+        ("KV/RangeStream", RangeRequest(key=b"k"), code),
+        ("Auth/Authenticate", AuthenticateRequest(name="ada"), code),
+        ("Watch/Watch", b"", "UNAVAILABLE"),
+    ):
+        answer = client.call(method, request, metadata=(("client-api-version", version),))
+        assert told(answer) == (expected, "rpc not supported for learner"), method
+
+
 def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) -> None:
     client.call("KV/Put", PutRequest(key=b"k", value=b"v"))
     three.replica.is_learner = True

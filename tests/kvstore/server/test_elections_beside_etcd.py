@@ -1,4 +1,4 @@
-"""The services Lock and Election: a real etcd 3.5.1 and our server get the same requests and give the same
+"""The services Lock and Election: a real etcd and our server get the same requests and give the same
 answers."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The JSON gateway, compared with that of a real etcd 3.5.1."""
+"""The JSON gateway, compared with that of a real etcd."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvstore.pb.rpc_pb2 import TxnResponse
 from kvstore.server import build_methods, gateway_json
 from kvstore.server.gateway import ROUTES
 from tests.kvstore.gateway import comparable, post, requested
-from tests.support.etcd import running_etcd
+from tests.support.etcd import etcd_release, running_etcd
 from tests.support.kvstore.replicas import LocalServer
 
 
@@ -36,6 +36,8 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, int]]
 
 def same(ports: tuple[int, int], path: str, body):
     ours, theirs = (post(port, path, body) for port in ports)
+    if etcd_release() >= (3, 6) and ours[0] != 200:  # its errors no longer repeat the message as `error`
+        assert ours[1][0].pop("error") == ours[1][0]["message"]
     assert ours == theirs, (path, body)
     return ours
 
@@ -49,7 +51,7 @@ OPERATIONS = {
 CONVERSATION = [
     (200, "kv/put", {"key": A, "value": V}),
     (200, "kv/put", {"key": A, "prevKv": True, "unknown": [1], "value": None}),
-    (200, "kv/put", {"key": "+/8=", "value": "\n".join([V[:4], V[4:]])}),
+    (200, "kv/put", {"key": "+/8=", "value": f"{V[:4]}\r\n{V[4:]}\r\n"}),  # 3.7 needs a multiple of 4 bytes
     (200, "kv/range", {"key": "AA==", "range_end": "AA==", "sort_order": "DESCEND", "sort_target": 0}),
     (200, "kv/range", {"key": b64("missing"), "limit": "1"}),
     (400, "kv/range", {"key": A, "revision": 1000}),
@@ -97,14 +99,13 @@ def test_a_watch_stays_open_and_sends_a_line_for_each_response(ports) -> None:
 @pytest.mark.parametrize(
     ("path", "body"),
     [
-        ("kv/put", {"key": "foo"}),
+        ("kv/put", {"key": "hello"}),
         ("kv/put", {"key": "a b!"}),
         ("kv/put", {"key": 1}),
         ("kv/put", {"key": A, "lease": "x"}),
         ("kv/put", {"key": A, "lease": 2**64}),
         ("kv/put", '{"key": '),
         ("kv/put", "[]"),
-        ("kv/txn", {"compare": [{"key": A, "result": "SMALLER"}]}),
         ("kv/txn", {"success": [[]]}),
         ("kv/txn", {"success": {}}),
     ],
@@ -113,6 +114,18 @@ def test_bad_json_is_refused_as_by_etcd(ports, path, body) -> None:
     for port in ports:
         status, (error,) = post(port, path, body)
         assert (status, error["code"]) == (400, 3)
+
+
+def test_differs_a_misspelt_enum_is_refused(ports) -> None:
+    """From 3.6 on, etcd takes it for the default, and so compares with EQUAL."""
+    statuses = [post(port, "kv/txn", {"compare": [{"key": A, "result": "SMALLER"}]})[0] for port in ports]
+    assert statuses == [400, 200 if etcd_release() >= (3, 6) else 400]
+
+
+def test_differs_base64_needs_no_padding(ports) -> None:
+    """As from etcd 3.6 on."""
+    statuses = [post(port, "kv/range", {"key": A.rstrip("=")})[0] for port in ports]
+    assert statuses == [200, 200 if etcd_release() >= (3, 6) else 400]
 
 
 @pytest.mark.parametrize(

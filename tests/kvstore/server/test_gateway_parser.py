@@ -52,11 +52,18 @@ def test_both_alphabets_of_base64() -> None:
     assert parse(b'{"key":"+/8="} {"key":"-_8="}', PutRequest) == [b"\n\x02\xfb\xff"] * 2
 
 
+def test_base64_needs_no_padding() -> None:
+    """As from etcd 3.6 on."""
+    assert parse(b'{"key":"YQ"} {"key":"-_8"}', PutRequest) == [b"\n\x01a", b"\n\x02\xfb\xff"]
+
+
 @pytest.mark.parametrize(
     ("request_type", "body", "reason"),
     [
         (PutRequest, '{"key":1234}', "key must be encoded in base64"),
         (PutRequest, '{"key":"YWJj===="}', "key must be encoded in base64"),
+        (PutRequest, '{"key":"YWJjY"}', "key must be encoded in base64"),
+        (PutRequest, '{"key":"YQ="}', "key must be encoded in base64"),
         (PutRequest, '{"lease":1.5}', "lease must be an integer"),
         (PutRequest, '{"lease":true}', "lease must be an integer"),
         (PutRequest, '{"lease":NaN}', "lease must be an integer"),

@@ -1,4 +1,4 @@
-"""Leases: a real etcd 3.5.1 and our server get the same requests and give the same answers."""
+"""Leases: a real etcd and our server get the same requests and give the same answers."""
 
 from __future__ import annotations
 

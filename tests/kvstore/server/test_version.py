@@ -45,8 +45,7 @@ that a client can observe, from etcd's CHANGELOG-3.5.md. quorumlog has each, unl
             a defragmentation does not damage a snapshot that is installed meanwhile
     3.5.24  a watch from a negative revision is refused
 
-Some comparing tests fail if QUORUMLOG_TEST_ETCD names Debian's 3.5.16. Its HashKV of an old revision can name
-an earlier compact_revision, its JSON gateway has other errors, and two tests expect 3.5.1.
+tests/interop/test_etcd_releases.py runs the comparing tests with etcd 3.6 and 3.7 too.
 """
 
 from __future__ import annotations
@@ -66,6 +65,8 @@ from kvstore.pb.rpc_pb2 import (
     CompactionRequest,
     DefragmentRequest,
     DeleteRangeRequest,
+    HashKVRequest,
+    HashKVResponse,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
     LeaseRevokeRequest,
@@ -113,6 +114,15 @@ async def test_no_member_reports_what_another_lacks(store: Store) -> None:
     assert etcd_version(context) == "3.5.24"
     store.is_lost = True
     assert etcd_version(context) == "3.5.1"
+
+
+async def test_hashkv_names_its_revision_and_accepts_the_compact_one(store: Store) -> None:
+    """As from etcd 3.6 on."""
+    fill(store, PutRequest(key=b"a"), PutRequest(key=b"a"), CompactionRequest(revision=2))
+    context = ApiContext(store, LocalReplica(store))
+    for asked, hashed in ((0, 3), (2, 2)):
+        reply = await ask(context, "Maintenance/HashKV", HashKVRequest(revision=asked))
+        assert HashKVResponse.FromString(reply).hash_revision == hashed
 
 
 async def test_a_member_without_a_majority_reports_no_time_to_live(store: Store) -> None:

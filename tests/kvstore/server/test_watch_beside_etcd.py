@@ -1,4 +1,4 @@
-"""Watches of a real etcd 3.5.1 and of our server tell the same.
+"""Watches of a real etcd and of our server tell the same.
 
 Each scenario runs on both. They get the same writes, so their revisions stay equal. A reply may hold more or
 fewer revisions here than there, so `Told` compares what each watch was told, and checks that no revision was

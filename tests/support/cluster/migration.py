@@ -7,7 +7,7 @@ from pathlib import Path
 
 import aiohttp
 
-from tests.support.cluster.cluster import ClusterError, LocalCluster, command_of, program, run, wait_until
+from tests.support.cluster.cluster import ClusterError, LocalCluster, command_of, etcd_tool, run, wait_until
 
 QUORUMLOG = command_of("quorumlog")[0]
 
@@ -15,12 +15,6 @@ _RESTORE_FLAGS = (
     *("--name", "--data-dir", "--initial-advertise-peer-urls"),
     *("--initial-cluster", "--initial-cluster-token"),
 )
-
-
-def etcd_tool(name: str) -> str:
-    """Return etcdctl or etcdutl of the etcd that the tests run. In 3.4, etcdctl does the work of both."""
-    beside = (Path(command_of("etcd")[0]).with_name(each) for each in (name, "etcdctl"))
-    return next((str(tool) for tool in beside if tool.exists()), program(name))
 
 
 async def must(*command: str | Path) -> str:
