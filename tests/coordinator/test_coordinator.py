@@ -40,7 +40,6 @@ from tests.support.coordinator.world import (
     tcc_branch,
     virtually,
 )
-from tests.support.virtual_loop import run_virtually
 
 # --- duplicate and contradicting requests -------------------------------------------------------------------
 
@@ -731,53 +730,48 @@ async def test_a_transaction_starts_at_once_wherever_it_was_submitted() -> None:
 
 
 @pytest.mark.parametrize("index", [keys.status_prefix(Status.SUBMITTED), keys.ATTENTION])
-def test_changes_during_a_read_are_not_lost(index: str) -> None:
+@virtually
+async def test_changes_during_a_read_are_not_lost(index: str) -> None:
     """A long range takes some time, and returns the store as it was at the beginning."""
+    async with World(nodes=2) as world:
+        leader, other = world.nodes
+        world.participants.answers["action"] = [Result.BAD_ANSWER] * 7 + [Result.DONE]
+        await leader.coordinator.submit(saga(steps=1, retry_interval_s=1))
+        await asyncio.sleep(60)
+        assert other.coordinator.state().attention
+        read, is_over = other.range, asyncio.Event()
 
-    async def main() -> None:
-        async with World(nodes=2) as world:
-            leader, other = world.nodes
-            world.participants.answers["action"] = [Result.BAD_ANSWER] * 7 + [Result.DONE]
-            await leader.coordinator.submit(saga(steps=1, retry_interval_s=1))
-            await asyncio.sleep(60)
-            assert other.coordinator.state().attention
-            read, is_over = other.range, asyncio.Event()
+        async def read_slowly(start: str, end: str, *, limit: int = 0) -> list:
+            found = await read(start, end, limit=limit)
+            if start == index:
+                await is_over.wait()
+            return found
 
-            async def read_slowly(start: str, end: str, *, limit: int = 0) -> list:
-                found = await read(start, end, limit=limit)
-                if start == index:
-                    await is_over.wait()
-                return found
-
-            other.range = read_slowly
-            other.coordinator._receive(None)  # as after a snapshot
-            await leader.coordinator.wait("g", 3600)
-            is_over.set()
-            await asyncio.sleep(1)
-            state = other.coordinator.state()
-        assert (state.unfinished, state.attention) == (0, 0)
-
-    run_virtually(main())
+        other.range = read_slowly
+        other.coordinator._receive(None)  # as after a snapshot
+        await leader.coordinator.wait("g", 3600)
+        is_over.set()
+        await asyncio.sleep(1)
+        state = other.coordinator.state()
+    assert (state.unfinished, state.attention) == (0, 0)
 
 
-def test_a_node_that_could_not_read_tries_again() -> None:
-    async def main() -> None:
-        async with World(nodes=2) as world:
-            leader, other = world.nodes
-            world.participants.answers["action"] = [Result.ONGOING]
-            await leader.coordinator.submit(saga())
-            await asyncio.sleep(1)  # from now on it pauses, and the store sends no changes
-            other.coordinator._timers._stored.clear()
-            other.coordinator._timers._next.clear()
-            read = other.range
+@virtually
+async def test_a_node_that_could_not_read_tries_again() -> None:
+    async with World(nodes=2) as world:
+        leader, other = world.nodes
+        world.participants.answers["action"] = [Result.ONGOING]
+        await leader.coordinator.submit(saga())
+        await asyncio.sleep(1)  # from now on it pauses, and the store sends no changes
+        other.coordinator._timers._stored.clear()
+        other.coordinator._timers._next.clear()
+        read = other.range
 
-            async def fail_once(start: str, end: str, **_) -> list:
-                other.range = read
-                raise KVUnavailable("the state was replaced", may_be_applied=False)
+        async def fail_once(start: str, end: str, **_) -> list:
+            other.range = read
+            raise KVUnavailable("the state was replaced", may_be_applied=False)
 
-            other.range = fail_once
-            other.coordinator._receive(None)
-            await asyncio.sleep(2)
-            assert other.coordinator.state().unfinished == 1
-
-    run_virtually(main())
+        other.range = fail_once
+        other.coordinator._receive(None)
+        await asyncio.sleep(2)
+        assert other.coordinator.state().unfinished == 1

@@ -1,5 +1,20 @@
 """The event loop on virtual time, as tests of all layers use it."""
 
+import functools
+import inspect
+
 from quorumlog.testing.virtual_loop import VirtualLoop, now_ns, run_virtually
 
-__all__ = ["VirtualLoop", "now_ns", "run_virtually"]
+__all__ = ["VirtualLoop", "now_ns", "run_virtually", "virtually"]
+
+
+def virtually(test):
+    """Run an asynchronous test on virtual time."""
+
+    @functools.wraps(test)
+    def run(*args, **kwargs) -> None:
+        run_virtually(test(*args, **kwargs))
+
+    run.__signature__ = inspect.signature(test)  # the fixtures of the test
+    del run.__wrapped__  # otherwise, pytest-asyncio would run it on its own loop
+    return run

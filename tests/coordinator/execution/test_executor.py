@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.storage.kv import Item
 from coordinator.transaction import Result
-from tests.support.coordinator.world import Node, World, message, saga
+from tests.support.coordinator.world import Node, World, message, saga, virtually
 from tests.support.virtual_loop import run_virtually
 
 
@@ -74,19 +74,16 @@ def test_an_executor_yields_while_it_starts_many_transactions() -> None:
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_call_that_ends_after_its_transaction_is_recorded(is_killed: bool) -> None:
+@virtually
+async def test_a_call_that_ends_after_its_transaction_is_recorded(is_killed: bool) -> None:
     """A transaction may end during a call. The timeline still shows how that call ended."""
-
-    async def main() -> None:
-        async with World(nodes=2) as world:
-            await world.client.prepare(message(timeout_to_fail_s=2))
-            await world.until("call begins")
-            world.kill_at = "call is done" if is_killed else None
-            await world.client.abort("g", "msg", "")
-            await asyncio.sleep(60)
-            transaction = await world.client.get("g")
-            timeline = await world.client.timeline("g")
-        assert [attempt.result for attempt in timeline] == [Result.LOST if is_killed else Result.DONE]
-        assert not list(transaction.running())
-
-    run_virtually(main())
+    async with World(nodes=2) as world:
+        await world.client.prepare(message(timeout_to_fail_s=2))
+        await world.until("call begins")
+        world.kill_at = "call is done" if is_killed else None
+        await world.client.abort("g", "msg", "")
+        await asyncio.sleep(60)
+        transaction = await world.client.get("g")
+        timeline = await world.client.timeline("g")
+    assert [attempt.result for attempt in timeline] == [Result.LOST if is_killed else Result.DONE]
+    assert not list(transaction.running())

@@ -20,6 +20,7 @@ from tests.support.coordinator.world import (
     saga,
     tcc,
     tcc_branch,
+    virtually,
     xa,
     xa_branch,
 )
@@ -146,27 +147,25 @@ def test_one_write_creates_a_transaction_and_records_its_first_calls() -> None:
     assert work[:3] == ["write begins", "call begins", "call is done"]
 
 
-def test_what_is_stopped_before_its_executor_knows_calls_nobody() -> None:
-    async def main() -> None:
-        async with World(nodes=2) as world:
-            await world.client.prepare(tcc())
-            await world.client.register("g", "tcc", tcc_branch(1))
-            executor, is_stopped = world.nodes[0], asyncio.Event()
-            read = executor.get
+@virtually
+async def test_what_is_stopped_before_its_executor_knows_calls_nobody() -> None:
+    async with World(nodes=2) as world:
+        await world.client.prepare(tcc())
+        await world.client.register("g", "tcc", tcc_branch(1))
+        executor, is_stopped = world.nodes[0], asyncio.Event()
+        read = executor.get
 
-            async def read_late(key: str) -> Item | None:
-                await is_stopped.wait()
-                return await read(key)
+        async def read_late(key: str) -> Item | None:
+            await is_stopped.wait()
+            return await read(key)
 
-            executor.get = read_late
-            other = world.nodes[1].coordinator
-            await other.submit(tcc())
-            await other.stop("g", "somebody")
-            is_stopped.set()
-            await asyncio.sleep(10)
-            assert not world.participants.count("g")
-
-    run_virtually(main())
+        executor.get = read_late
+        other = world.nodes[1].coordinator
+        await other.submit(tcc())
+        await other.stop("g", "somebody")
+        is_stopped.set()
+        await asyncio.sleep(10)
+        assert not world.participants.count("g")
 
 
 def test_new_transactions_do_not_wait_for_the_calls_of_a_dead_leader() -> None:
@@ -186,18 +185,16 @@ def test_new_transactions_do_not_wait_for_the_calls_of_a_dead_leader() -> None:
     assert run_virtually(main()) < 1
 
 
-def test_the_transactions_of_a_dead_executor_go_on_within_two_seconds() -> None:
-    async def main() -> None:
-        async with World(nodes=3) as world:
-            await world.client.submit(saga("earlier"))
-            await world.finished("earlier")
-            world.kill_at = "call is done"
-            await world.client.submit(saga(steps=1, request_timeout_s=7))
-            await world.finished("g", 2)
-            lost, done = await world.client.timeline("g")
-        assert (lost.result, done.result) == (Result.LOST, Result.DONE)
-
-    run_virtually(main())
+@virtually
+async def test_the_transactions_of_a_dead_executor_go_on_within_two_seconds() -> None:
+    async with World(nodes=3) as world:
+        await world.client.submit(saga("earlier"))
+        await world.finished("earlier")
+        world.kill_at = "call is done"
+        await world.client.submit(saga(steps=1, request_timeout_s=7))
+        await world.finished("g", 2)
+        lost, done = await world.client.timeline("g")
+    assert (lost.result, done.result) == (Result.LOST, Result.DONE)
 
 
 @pytest.mark.parametrize("is_only_late", [False, True])

@@ -14,7 +14,7 @@ from coordinator.participants.admission import CONCURRENT_CALLS_MAX
 from coordinator.storage import records
 from coordinator.storage.kv import Write
 from coordinator.transaction import Branch, Call, CallStatus, Result, Status, Transaction
-from tests.support.coordinator.world import World, message, saga, saga_at
+from tests.support.coordinator.world import World, message, saga, saga_at, virtually
 from tests.support.virtual_loop import run_virtually
 
 STEPS = 20
@@ -129,15 +129,13 @@ def test_calls_that_are_retried_or_go_elsewhere_do_not_wait_behind_many_others()
 
 
 @pytest.mark.parametrize("event", range(20, 140, 23))
-def test_another_node_finds_the_settled_calls_in_the_store(event: int) -> None:
-    async def run() -> None:
-        async with World(2) as world:
-            world.kill_at = event
-            await world.client.submit(rolled_back(world, STEPS))
-            finished = await world.finished("g")
-            assert world.nodes[0].is_dead
-            statuses = Counter(call.status for call in finished.calls.values())
-            assert statuses == {CallStatus.SUCCEED: 2 * STEPS - 1, CallStatus.FAILED: 1}
-            assert len(world.participants.calls) <= 2 * STEPS + 2  # only those of the last write are repeated
-
-    run_virtually(run())
+@virtually
+async def test_another_node_finds_the_settled_calls_in_the_store(event: int) -> None:
+    async with World(2) as world:
+        world.kill_at = event
+        await world.client.submit(rolled_back(world, STEPS))
+        finished = await world.finished("g")
+        assert world.nodes[0].is_dead
+        statuses = Counter(call.status for call in finished.calls.values())
+        assert statuses == {CallStatus.SUCCEED: 2 * STEPS - 1, CallStatus.FAILED: 1}
+        assert len(world.participants.calls) <= 2 * STEPS + 2  # only those of the last write are repeated

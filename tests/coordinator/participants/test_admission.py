@@ -14,7 +14,7 @@ from coordinator.participants.circuit_breaker import INITIAL_BACKOFF_S
 from coordinator.participants.concurrency_limit import INITIAL_LIMIT
 from coordinator.participants.throttle import INTERVAL_S, LOOP_LAG_S_MAX
 from coordinator.transaction import Result
-from tests.support.virtual_loop import run_virtually
+from tests.support.virtual_loop import run_virtually, virtually
 
 PAY = "http://pay/in"
 OTHER_ROUTE = "http://PAY:80/out?x=1"
@@ -297,96 +297,88 @@ def test_a_free_slot_goes_to_another_route_if_its_own_needs_none(admission):
     assert dequeued == ["a"]
 
 
-def test_one_queued_transaction_probes_and_then_the_others_follow():
-    async def main():
-        loop = asyncio.get_running_loop()
-        admission = Admission(now=loop.time, jitter=lambda: 0)
-        dequeued = record_dequeued(admission)
-        fail(admission, 5)
-        for gid in ("a", "b", "c", "d"):
-            admission.admit(gid, [PAY])
-        await asyncio.sleep(0.9)
-        assert dequeued == []
-        await asyncio.sleep(0.2)
-        assert dequeued == ["a"]
-        [probe] = admission.admit("a", [PAY])
-        probe.release(answer(), 3)
-        await asyncio.sleep(0.02)
-        assert dequeued == ["a", "b", "c"]
-
-    run_virtually(main())
+@virtually
+async def test_one_queued_transaction_probes_and_then_the_others_follow():
+    loop = asyncio.get_running_loop()
+    admission = Admission(now=loop.time, jitter=lambda: 0)
+    dequeued = record_dequeued(admission)
+    fail(admission, 5)
+    for gid in ("a", "b", "c", "d"):
+        admission.admit(gid, [PAY])
+    await asyncio.sleep(0.9)
+    assert dequeued == []
+    await asyncio.sleep(0.2)
+    assert dequeued == ["a"]
+    [probe] = admission.admit("a", [PAY])
+    probe.release(answer(), 3)
+    await asyncio.sleep(0.02)
+    assert dequeued == ["a", "b", "c"]
 
 
-def test_decisions_come_first_because_others_may_fail_until_then():
-    async def main():
-        admission = Admission(now=asyncio.get_running_loop().time, jitter=lambda: 0)
-        dequeued = record_dequeued(admission)
-        fail(admission, 5)
-        for gid in ("a", "b", "given up"):
-            admission.admit(gid, [PAY])
-        for gid in ("commits", "is gone"):
-            admission.admit(gid, [PAY], are_decisions=True)
-        admission.admit("is gone", ())
-        await asyncio.sleep(1.1)
-        assert dequeued == ["commits"]
-        [probe] = admission.admit("commits", [PAY], are_decisions=True)
-        probe.release(answer(), 3)
-        await asyncio.sleep(0.1)
-        assert dequeued == ["commits", "a", "b"]
-
-    run_virtually(main())
+@virtually
+async def test_decisions_come_first_because_others_may_fail_until_then():
+    admission = Admission(now=asyncio.get_running_loop().time, jitter=lambda: 0)
+    dequeued = record_dequeued(admission)
+    fail(admission, 5)
+    for gid in ("a", "b", "given up"):
+        admission.admit(gid, [PAY])
+    for gid in ("commits", "is gone"):
+        admission.admit(gid, [PAY], are_decisions=True)
+    admission.admit("is gone", ())
+    await asyncio.sleep(1.1)
+    assert dequeued == ["commits"]
+    [probe] = admission.admit("commits", [PAY], are_decisions=True)
+    probe.release(answer(), 3)
+    await asyncio.sleep(0.1)
+    assert dequeued == ["commits", "a", "b"]
 
 
-def test_the_backlog_behind_an_open_breaker_is_throttled():
-    async def main():
-        loop = asyncio.get_running_loop()
-        admission = Admission(now=loop.time, jitter=lambda: 0)
-        dequeued = record_dequeued(admission)
-        for url in (PAY, ELSEWHERE):
-            warm_up(admission, url)
-            fail(admission, 5, url)
-            for number in range(40):
-                admission.admit(f"{url} {number}", [url])
-        await asyncio.sleep(1)
-        answered, steps = 0, []
-        for _ in range(50):
-            await asyncio.sleep(INTERVAL_S / 2)
-            before = answered
-            while answered < len(dequeued):
-                gid = dequeued[answered]
-                [slot] = admission.admit(gid, [gid.split()[0]])
-                slot.release(answer(), 3)
-                answered += 1
-            steps.append(answered - before)
-        assert answered == 80
-        assert max(steps) < 15
-        assert len({gid.split()[0] for gid in dequeued[:20]}) == 2, "both queues move"
-
-    run_virtually(main())
-
-
-def test_the_queue_shrinks_though_others_join_it_and_this_process_is_busy():
-    async def main():
-        loop, looks = asyncio.get_running_loop(), itertools.count()
-        admission = Admission(now=lambda: loop.time() + next(looks) * 2 * LOOP_LAG_S_MAX, jitter=lambda: 0)
-
-        def resume(gid):
-            [slot] = admission.admit(gid, [PAY])
-            if slot is not None:
-                loop.call_later(0.001, slot.release, answer(), 3)
-
-        admission.on_dequeue = lambda gid: loop.call_soon(resume, gid)
-        warm_up(admission)
-        fail(admission, 5)
+@virtually
+async def test_the_backlog_behind_an_open_breaker_is_throttled():
+    loop = asyncio.get_running_loop()
+    admission = Admission(now=loop.time, jitter=lambda: 0)
+    dequeued = record_dequeued(admission)
+    for url in (PAY, ELSEWHERE):
+        warm_up(admission, url)
+        fail(admission, 5, url)
         for number in range(40):
-            resume(f"waited {number}")
-        await asyncio.sleep(INITIAL_BACKOFF_S)
-        for number in range(200):
-            resume(f"new {number}")
-            await asyncio.sleep(INTERVAL_S / 2)
-        assert admission.waiting == 0
+            admission.admit(f"{url} {number}", [url])
+    await asyncio.sleep(1)
+    answered, steps = 0, []
+    for _ in range(50):
+        await asyncio.sleep(INTERVAL_S / 2)
+        before = answered
+        while answered < len(dequeued):
+            gid = dequeued[answered]
+            [slot] = admission.admit(gid, [gid.split()[0]])
+            slot.release(answer(), 3)
+            answered += 1
+        steps.append(answered - before)
+    assert answered == 80
+    assert max(steps) < 15
+    assert len({gid.split()[0] for gid in dequeued[:20]}) == 2, "both queues move"
 
-    run_virtually(main())
+
+@virtually
+async def test_the_queue_shrinks_though_others_join_it_and_this_process_is_busy():
+    loop, looks = asyncio.get_running_loop(), itertools.count()
+    admission = Admission(now=lambda: loop.time() + next(looks) * 2 * LOOP_LAG_S_MAX, jitter=lambda: 0)
+
+    def resume(gid):
+        [slot] = admission.admit(gid, [PAY])
+        if slot is not None:
+            loop.call_later(0.001, slot.release, answer(), 3)
+
+    admission.on_dequeue = lambda gid: loop.call_soon(resume, gid)
+    warm_up(admission)
+    fail(admission, 5)
+    for number in range(40):
+        resume(f"waited {number}")
+    await asyncio.sleep(INITIAL_BACKOFF_S)
+    for number in range(200):
+        resume(f"new {number}")
+        await asyncio.sleep(INTERVAL_S / 2)
+    assert admission.waiting == 0
 
 
 def test_the_reported_state_of_an_open_breaker(admission, clock):

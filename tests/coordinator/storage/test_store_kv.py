@@ -22,9 +22,9 @@ from coordinator.storage.store_kv import (
 )
 from kvstore import CommandKind, Store, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest, TxnResponse
-from quorumlog.testing.virtual_loop import run_virtually
 from raft import OutcomeUnknown, Overloaded
 from tests.support.kvstore.replicas import LocalReplica
+from tests.support.virtual_loop import virtually
 
 DONE = TxnResponse(succeeded=True)
 
@@ -51,116 +51,100 @@ class Log:
         return asyncio.ensure_future(asyncio.sleep(takes_s, DONE))
 
 
-def test_writes_during_a_group_form_the_next_group() -> None:
-    async def main() -> None:
-        log = Log()
-        kv = StoreKV(Mock(Store), log)
+@virtually
+async def test_writes_during_a_group_form_the_next_group() -> None:
+    log = Log()
+    kv = StoreKV(Mock(Store), log)
 
-        async def write(at_s: float) -> None:
-            await asyncio.sleep(at_s)
-            await kv.write(Write())
+    async def write(at_s: float) -> None:
+        await asyncio.sleep(at_s)
+        await kv.write(Write())
 
-        await asyncio.gather(*(write(at_s) for at_s in (0, 0.001, 0.004, 0.009)))
-        assert log.came_at == [0, 0.01, 0.01, 0.01]
-
-    run_virtually(main())
+    await asyncio.gather(*(write(at_s) for at_s in (0, 0.001, 0.004, 0.009)))
+    assert log.came_at == [0, 0.01, 0.01, 0.01]
 
 
-def test_a_group_is_sent_when_it_is_as_large_as_the_last_one_or_has_waited_as_long() -> None:
-    async def main() -> None:
-        log = Log()
-        kv = StoreKV(Mock(Store), log)
+@virtually
+async def test_a_group_is_sent_when_it_is_as_large_as_the_last_one_or_has_waited_as_long() -> None:
+    log = Log()
+    kv = StoreKV(Mock(Store), log)
 
-        async def write(at_s: float) -> None:
-            await asyncio.sleep(at_s)
-            await kv.write(Write())
+    async def write(at_s: float) -> None:
+        await asyncio.sleep(at_s)
+        await kv.write(Write())
 
-        await asyncio.gather(*(write(at_s) for at_s in (0, 0, 0, 0.011, 0.012, 0.013, 0.024)))
-        assert log.came_at == [0, 0, 0, 0.013, 0.013, 0.013, 0.033]
-
-    run_virtually(main())
+    await asyncio.gather(*(write(at_s) for at_s in (0, 0, 0, 0.011, 0.012, 0.013, 0.024)))
+    assert log.came_at == [0, 0, 0, 0.013, 0.013, 0.013, 0.033]
 
 
 @pytest.mark.parametrize(("callers", "last_groups"), [(4, [2, 2]), (10, [10, 10]), (40, [20, 20])])
-def test_two_small_groups_that_alternate_are_merged(callers, last_groups) -> None:
-    async def main() -> None:
-        log = Log()
-        kv = StoreKV(Mock(Store), log)
+@virtually
+async def test_two_small_groups_that_alternate_are_merged(callers, last_groups) -> None:
+    log = Log()
+    kv = StoreKV(Mock(Store), log)
 
-        async def keep_writing(first_s: float) -> None:
-            await asyncio.sleep(first_s)
-            for _ in range(3 * MERGE_INTERVAL_GROUPS):
-                await kv.write(Write())
-                await asyncio.sleep(0.002)
-
-        await asyncio.gather(*map(keep_writing, [0, 0.005] * (callers // 2)))
-        assert [*Counter(log.came_at).values()][2 * MERGE_INTERVAL_GROUPS :][:2] == last_groups
-
-    run_virtually(main())
-
-
-def test_independent_writes_lose_little_by_attempts_to_merge() -> None:
-    async def main() -> None:
-        kv = StoreKV(Mock(Store), Log(takes_s=0.01))
-
-        async def write(at_s: float) -> float:
-            await asyncio.sleep(at_s)
+    async def keep_writing(first_s: float) -> None:
+        await asyncio.sleep(first_s)
+        for _ in range(3 * MERGE_INTERVAL_GROUPS):
             await kv.write(Write())
-            return asyncio.get_running_loop().time() - at_s
+            await asyncio.sleep(0.002)
 
-        took_s = await asyncio.gather(*(write(0.0021 * number) for number in range(500)))
-        assert mean(took_s) < 0.017  # half a round to wait, and one to be carried out
-
-    run_virtually(main())
+    await asyncio.gather(*map(keep_writing, [0, 0.005] * (callers // 2)))
+    assert [*Counter(log.came_at).values()][2 * MERGE_INTERVAL_GROUPS :][:2] == last_groups
 
 
-def test_the_next_group_does_not_wait_for_another_periodic_write() -> None:
-    async def main() -> None:
-        log = Log()
-        kv = StoreKV(Mock(Store), log)
-        await asyncio.gather(*map(kv.write, [Write(), Write(), Write(is_periodic=True)]))
-        await asyncio.sleep(0.001)
-        await asyncio.gather(*map(kv.write, [Write(), Write()]))
-        assert log.came_at == [0, 0, 0, 0.011, 0.011]
+@virtually
+async def test_independent_writes_lose_little_by_attempts_to_merge() -> None:
+    kv = StoreKV(Mock(Store), Log(takes_s=0.01))
 
-    run_virtually(main())
+    async def write(at_s: float) -> float:
+        await asyncio.sleep(at_s)
+        await kv.write(Write())
+        return asyncio.get_running_loop().time() - at_s
+
+    took_s = await asyncio.gather(*(write(0.0021 * number) for number in range(500)))
+    assert mean(took_s) < 0.017  # half a round to wait, and one to be carried out
+
+
+@virtually
+async def test_the_next_group_does_not_wait_for_another_periodic_write() -> None:
+    log = Log()
+    kv = StoreKV(Mock(Store), log)
+    await asyncio.gather(*map(kv.write, [Write(), Write(), Write(is_periodic=True)]))
+    await asyncio.sleep(0.001)
+    await asyncio.gather(*map(kv.write, [Write(), Write()]))
+    assert log.came_at == [0, 0, 0, 0.011, 0.011]
 
 
 @pytest.mark.parametrize(("writes", "patience_s"), [(1, 0), (2, 0), (5, 0.01), (500, 0.02)])
-def test_only_a_group_of_several_writes_waits_for_other_nodes(writes: int, patience_s: float) -> None:
-    async def main() -> None:
-        log = Log()
-        await asyncio.gather(*map(StoreKV(Mock(Store), log).write, [Write()] * writes))
-        assert log.patience_s == patience_s
-
-    run_virtually(main())
+@virtually
+async def test_only_a_group_of_several_writes_waits_for_other_nodes(writes: int, patience_s: float) -> None:
+    log = Log()
+    await asyncio.gather(*map(StoreKV(Mock(Store), log).write, [Write()] * writes))
+    assert log.patience_s == patience_s
 
 
-def test_a_write_that_got_lost_holds_up_nobody_for_long() -> None:
-    async def main() -> None:
-        log = Log()
-        log.takes_s.append(4.0)
-        kv = StoreKV(Mock(Store), log)
-        lost = asyncio.create_task(kv.write(Write()))
-        await asyncio.sleep(0.001)
-        await kv.write(Write())
-        assert log.came_at[1] <= 0.001 + GROUP_WAIT_S_MAX
-        await lost
-
-    run_virtually(main())
+@virtually
+async def test_a_write_that_got_lost_holds_up_nobody_for_long() -> None:
+    log = Log()
+    log.takes_s.append(4.0)
+    kv = StoreKV(Mock(Store), log)
+    lost = asyncio.create_task(kv.write(Write()))
+    await asyncio.sleep(0.001)
+    await kv.write(Write())
+    assert log.came_at[1] <= 0.001 + GROUP_WAIT_S_MAX
+    await lost
 
 
-def test_a_refusal_concerns_only_its_write_and_the_next_group_follows() -> None:
-    async def main() -> None:
-        log = Log()
-        log.faults.append(Overloaded("too much"))
-        kv = StoreKV(Mock(Store), log)
-        refused, *_ = await asyncio.gather(kv.write(Write()), kv.write(Write()), return_exceptions=True)
-        assert isinstance(refused, KVUnavailable) and not refused.may_be_applied
-        await kv.write(Write())
-        assert log.came_at == [0, 0, 0.02]
-
-    run_virtually(main())
+@virtually
+async def test_a_refusal_concerns_only_its_write_and_the_next_group_follows() -> None:
+    log = Log()
+    log.faults.append(Overloaded("too much"))
+    kv = StoreKV(Mock(Store), log)
+    refused, *_ = await asyncio.gather(kv.write(Write()), kv.write(Write()), return_exceptions=True)
+    assert isinstance(refused, KVUnavailable) and not refused.may_be_applied
+    await kv.write(Write())
+    assert log.came_at == [0, 0, 0.02]
 
 
 # -- writes that share an entry ----------------------------------------------------------------------------

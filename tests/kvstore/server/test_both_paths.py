@@ -21,7 +21,7 @@ from tests.support.kvstore.auth import ENABLE, PASSWORD, USERS, revoke
 from tests.support.kvstore.channel import Channel, Server
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import GENERAL_PATH, LocalReplica
-from tests.support.virtual_loop import run_virtually
+from tests.support.virtual_loop import run_virtually, virtually
 
 pytestmark = pytest.mark.skipif(
     ngrpc.WHY_GRPCIO is not None or accelerated.routines is None, reason="the fast path needs the extensions"
@@ -241,33 +241,28 @@ def test_the_log_gets_only_batches_that_all_members_know(tmp_path, metadata, use
     assert entries == {"PUTS": 1, "PUT": 64, "TXN": 128, "DELETE_RANGE": 64}
 
 
-def test_a_batch_has_only_writes_that_were_checked_at_one_revision(tmp_path):
-    async def run():
-        with closing(Member(tmp_path)) as member:
-            current, data = member.store.auth.revision, REQUESTS["put"].SerializeToString()
-            waiters = {each: asyncio.Future() for each in (None, *map(Precondition, (current - 1, current)))}
-            for precondition, waiter in waiters.items():
-                member.context.write_batches.propose(
-                    Write(CommandKind.PUTS, CommandKind.PUT, data, b"", precondition, 1, waiter)
-                )
-            results = await asyncio.gather(*waiters.values(), return_exceptions=True)
-            assert list(map(was_skipped, results)) == [False, True, False]
-
-    run_virtually(run())
-
-
-def test_users_share_an_entry_but_not_their_permissions(tmp_path):
-    writes = [("ada", b"a/2"), ("ada", b"b/1"), ("all", b"b/2"), ("nobody", b"a/3"), ("ada", b"w/1")]
-
-    async def run():
-        with closing(Member(tmp_path)) as member:
-            logins = {name: await member.log_in(name) for name, _ in writes}
-            answers, entries = await member.entries_for(
-                member.call(update(key, or_get=True), logins[name]) for name, key in writes
+@virtually
+async def test_a_batch_has_only_writes_that_were_checked_at_one_revision(tmp_path):
+    with closing(Member(tmp_path)) as member:
+        current, data = member.store.auth.revision, REQUESTS["put"].SerializeToString()
+        waiters = {each: asyncio.Future() for each in (None, *map(Precondition, (current - 1, current)))}
+        for precondition, waiter in waiters.items():
+            member.context.write_batches.propose(
+                Write(CommandKind.PUTS, CommandKind.PUT, data, b"", precondition, 1, waiter)
             )
-            denied = "PERMISSION_DENIED"
-            assert [code for code, *_ in answers] == ["OK", denied, "OK", denied, denied]
-            assert [key for _, key in writes if member.store.get_nowait(key)] == [b"a/2", b"b/2"]
-            assert entries == {"WRITES": 1}
+        results = await asyncio.gather(*waiters.values(), return_exceptions=True)
+        assert list(map(was_skipped, results)) == [False, True, False]
 
-    run_virtually(run())
+
+@virtually
+async def test_users_share_an_entry_but_not_their_permissions(tmp_path):
+    writes = [("ada", b"a/2"), ("ada", b"b/1"), ("all", b"b/2"), ("nobody", b"a/3"), ("ada", b"w/1")]
+    with closing(Member(tmp_path)) as member:
+        logins = {name: await member.log_in(name) for name, _ in writes}
+        answers, entries = await member.entries_for(
+            member.call(update(key, or_get=True), logins[name]) for name, key in writes
+        )
+        denied = "PERMISSION_DENIED"
+        assert [code for code, *_ in answers] == ["OK", denied, "OK", denied, denied]
+        assert [key for _, key in writes if member.store.get_nowait(key)] == [b"a/2", b"b/2"]
+        assert entries == {"WRITES": 1}

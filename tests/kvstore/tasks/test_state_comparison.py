@@ -17,7 +17,7 @@ from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.server.differences import differences
 from kvstore.store import open_or_rebuild
 from raft import Command
-from tests.support.virtual_loop import run_virtually
+from tests.support.virtual_loop import virtually
 
 PERIOD_S = 60
 
@@ -143,25 +143,23 @@ class Cluster:
         return [known.compared for known in self.stores[0].published_members().values()]
 
 
-def test_equal_states_are_compared_as_long_as_there_are_writes(tmp_path) -> None:
-    async def main() -> None:
-        cluster = Cluster(str(tmp_path))
-        cluster.start()
-        numbers = []
-        for _ in range(3):
-            cluster.apply([cluster.put("a")])
-            await asyncio.sleep(1.5 * PERIOD_S)
-            numbers.append(cluster.compared())
-        assert all(number and len({number, *same}) == 1 for number, *same in numbers)
-        assert len({number for number, *_ in numbers}) == 3 and not cluster.failures
-        cluster.is_busy = False
-        await asyncio.sleep(2 * PERIOD_S)  # one more, for what was written beside the last one
-        index = cluster.index
-        await asyncio.sleep(10 * PERIOD_S)
-        assert cluster.index == index
-        await cluster.stop()
-
-    run_virtually(main())
+@virtually
+async def test_equal_states_are_compared_as_long_as_there_are_writes(tmp_path) -> None:
+    cluster = Cluster(str(tmp_path))
+    cluster.start()
+    numbers = []
+    for _ in range(3):
+        cluster.apply([cluster.put("a")])
+        await asyncio.sleep(1.5 * PERIOD_S)
+        numbers.append(cluster.compared())
+    assert all(number and len({number, *same}) == 1 for number, *same in numbers)
+    assert len({number for number, *_ in numbers}) == 3 and not cluster.failures
+    cluster.is_busy = False
+    await asyncio.sleep(2 * PERIOD_S)  # one more, for what was written beside the last one
+    index = cluster.index
+    await asyncio.sleep(10 * PERIOD_S)
+    assert cluster.index == index
+    await cluster.stop()
 
 
 @pytest.mark.parametrize(
@@ -174,73 +172,64 @@ def test_equal_states_are_compared_as_long_as_there_are_writes(tmp_path) -> None
     ],
     ids=["compaction", "large delete"],
 )
-def test_a_write_right_before_a_comparison_counts(tmp_path, monkeypatch, before: bytes) -> None:
+@virtually
+async def test_a_write_right_before_a_comparison_counts(tmp_path, monkeypatch, before: bytes) -> None:
     monkeypatch.setattr(deletes, "LARGE_DELETE_KEYS", 2)
-
-    async def main() -> None:
-        cluster = Cluster(str(tmp_path))
-        cluster.apply([cluster.put(key) for key in ("a1", "a2", "a3", "a1", "a2")])
-        cluster.is_busy = False
-        cluster.before = [before]
-        cluster.start()
-        await asyncio.sleep(2 * PERIOD_S)
-        known = cluster.stores[0].published_members().values()
-        assert all(one.compared for one in known) and len({one.state_hash for one in known}) == 1
-        assert not cluster.failures
-        await cluster.stop()
-
-    run_virtually(main())
+    cluster = Cluster(str(tmp_path))
+    cluster.apply([cluster.put(key) for key in ("a1", "a2", "a3", "a1", "a2")])
+    cluster.is_busy = False
+    cluster.before = [before]
+    cluster.start()
+    await asyncio.sleep(2 * PERIOD_S)
+    known = cluster.stores[0].published_members().values()
+    assert all(one.compared for one in known) and len({one.state_hash for one in known}) == 1
+    assert not cluster.failures
+    await cluster.stop()
 
 
-def test_a_leader_that_was_started_anew_compares_as_soon_as_any_other(tmp_path) -> None:
-    async def main() -> None:
-        cluster = Cluster(str(tmp_path))
-        for member in (2, 3):
-            known = PublishRequest(member_id=member, compared=7, state_hash=1, hash_form=FORM)
-            cluster.apply([encode_command(CommandKind.PUBLISH, known.SerializeToString())])
-        await asyncio.sleep(1000 * PERIOD_S)  # the clock counts from the start of the machine
-        cluster.start()
-        await asyncio.sleep(2 * PERIOD_S)
-        assert 7 not in cluster.compared()
-        await cluster.stop()
-
-    run_virtually(main())
+@virtually
+async def test_a_leader_that_was_started_anew_compares_as_soon_as_any_other(tmp_path) -> None:
+    cluster = Cluster(str(tmp_path))
+    for member in (2, 3):
+        known = PublishRequest(member_id=member, compared=7, state_hash=1, hash_form=FORM)
+        cluster.apply([encode_command(CommandKind.PUBLISH, known.SerializeToString())])
+    await asyncio.sleep(1000 * PERIOD_S)  # the clock counts from the start of the machine
+    cluster.start()
+    await asyncio.sleep(2 * PERIOD_S)
+    assert 7 not in cluster.compared()
+    await cluster.stop()
 
 
-def test_a_member_that_differs_ends_and_begins_anew(tmp_path) -> None:
-    async def main() -> None:
-        cluster = Cluster(str(tmp_path))
-        cluster.apply([cluster.put(f"key {number}") for number in range(100)])
-        cluster.stores[1]._db.delete(b"c" + b"key 5")
-        cluster.start()
-        cluster.apply([cluster.put("a")])
-        await asyncio.sleep(2 * PERIOD_S)
-        assert set(cluster.failures) == {2} and isinstance(cluster.failures[2], StateCorrupt)
-        assert "differs from that of the majority" in str(cluster.failures[2])
-        await cluster.stop()
-        rebuilt = open_or_rebuild(str(tmp_path / "2"))
-        assert rebuilt.applied_index == 0
-        rebuilt.close()
-
-    run_virtually(main())
+@virtually
+async def test_a_member_that_differs_ends_and_begins_anew(tmp_path) -> None:
+    cluster = Cluster(str(tmp_path))
+    cluster.apply([cluster.put(f"key {number}") for number in range(100)])
+    cluster.stores[1]._db.delete(b"c" + b"key 5")
+    cluster.start()
+    cluster.apply([cluster.put("a")])
+    await asyncio.sleep(2 * PERIOD_S)
+    assert set(cluster.failures) == {2} and isinstance(cluster.failures[2], StateCorrupt)
+    assert "differs from that of the majority" in str(cluster.failures[2])
+    await cluster.stop()
+    rebuilt = open_or_rebuild(str(tmp_path / "2"))
+    assert rebuilt.applied_index == 0
+    rebuilt.close()
 
 
-def test_a_member_that_starts_during_a_comparison_is_compared_without_another_write(tmp_path) -> None:
-    async def main() -> None:
-        cluster = Cluster(str(tmp_path))
-        cluster.is_busy = False
-        cluster.apply([cluster.put("a")])
-        cluster.stores[1]._db.delete(b"ca")
-        cluster.start()
-        cluster.tasks.pop(1).cancel()
-        await asyncio.sleep(2 * PERIOD_S)
-        assert cluster.stores[0].published_members()[1].compared and not cluster.failures
-        cluster.start_member(2)
-        await asyncio.sleep(3 * PERIOD_S)
-        assert set(cluster.failures) == {2}
-        await cluster.stop()
-
-    run_virtually(main())
+@virtually
+async def test_a_member_that_starts_during_a_comparison_is_compared_without_another_write(tmp_path) -> None:
+    cluster = Cluster(str(tmp_path))
+    cluster.is_busy = False
+    cluster.apply([cluster.put("a")])
+    cluster.stores[1]._db.delete(b"ca")
+    cluster.start()
+    cluster.tasks.pop(1).cancel()
+    await asyncio.sleep(2 * PERIOD_S)
+    assert cluster.stores[0].published_members()[1].compared and not cluster.failures
+    cluster.start_member(2)
+    await asyncio.sleep(3 * PERIOD_S)
+    assert set(cluster.failures) == {2}
+    await cluster.stop()
 
 
 def hashing_for(store: Store, seconds: float) -> None:
@@ -254,114 +243,102 @@ def hashing_for(store: Store, seconds: float) -> None:
     store.hash_in_background = lambda: asyncio.create_task(slowly(hash_in_background()))
 
 
-def test_a_member_that_takes_much_longer_than_the_others_decides(tmp_path, caplog) -> None:
-    async def main() -> None:
-        cluster = Cluster(str(tmp_path))
-        cluster.apply([cluster.put("a")])
-        cluster.stores[1]._db.delete(b"ca")
-        hashing_for(cluster.stores[2], 20 * PERIOD_S)
-        cluster.start()
-        await asyncio.sleep(20 * PERIOD_S)
-        assert not cluster.failures and not caplog.records
-        await asyncio.sleep(2 * PERIOD_S)
-        assert set(cluster.failures) == {2}
-        await cluster.stop()
-
-    run_virtually(main())
+@virtually
+async def test_a_member_that_takes_much_longer_than_the_others_decides(tmp_path, caplog) -> None:
+    cluster = Cluster(str(tmp_path))
+    cluster.apply([cluster.put("a")])
+    cluster.stores[1]._db.delete(b"ca")
+    hashing_for(cluster.stores[2], 20 * PERIOD_S)
+    cluster.start()
+    await asyncio.sleep(20 * PERIOD_S)
+    assert not cluster.failures and not caplog.records
+    await asyncio.sleep(2 * PERIOD_S)
+    assert set(cluster.failures) == {2}
+    await cluster.stop()
     assert not any("none of them" in record.message for record in caplog.records)
 
 
-def test_nobody_waits_for_a_member_that_went_away(tmp_path, caplog) -> None:
-    async def main() -> None:
-        cluster = Cluster(str(tmp_path))
-        cluster.is_busy = False
-        cluster.apply([cluster.put("a")])
-        cluster.stores[1]._db.delete(b"ca")
-        hashing_for(cluster.stores[2], 1000 * PERIOD_S)
-        cluster.start()
-        await asyncio.sleep(1.5 * PERIOD_S)
-        assert not caplog.records
-        cluster.connected.remove(3)
-        cluster.tasks[2].cancel()
-        await asyncio.sleep(2 * PERIOD_S)
-        assert any("none of them" in record.message for record in caplog.records)
-        await cluster.stop()
-
-    run_virtually(main())
+@virtually
+async def test_nobody_waits_for_a_member_that_went_away(tmp_path, caplog) -> None:
+    cluster = Cluster(str(tmp_path))
+    cluster.is_busy = False
+    cluster.apply([cluster.put("a")])
+    cluster.stores[1]._db.delete(b"ca")
+    hashing_for(cluster.stores[2], 1000 * PERIOD_S)
+    cluster.start()
+    await asyncio.sleep(1.5 * PERIOD_S)
+    assert not caplog.records
+    cluster.connected.remove(3)
+    cluster.tasks[2].cancel()
+    await asyncio.sleep(2 * PERIOD_S)
+    assert any("none of them" in record.message for record in caplog.records)
+    await cluster.stop()
 
 
-def test_where_nobody_can_tell_who_is_right_all_keep_running_and_say_so(tmp_path, caplog) -> None:
-    async def main() -> None:
-        cluster = Cluster(str(tmp_path), size=2)
-        cluster.apply([cluster.put("a")])
-        cluster.stores[1]._db.delete(b"ca")
-        cluster.start()
-        await asyncio.sleep(2 * PERIOD_S)
-        assert not cluster.failures
-        await cluster.stop()
-
-    run_virtually(main())
+@virtually
+async def test_where_nobody_can_tell_who_is_right_all_keep_running_and_say_so(tmp_path, caplog) -> None:
+    cluster = Cluster(str(tmp_path), size=2)
+    cluster.apply([cluster.put("a")])
+    cluster.stores[1]._db.delete(b"ca")
+    cluster.start()
+    await asyncio.sleep(2 * PERIOD_S)
+    assert not cluster.failures
+    await cluster.stop()
     told = [
         record.message for record in caplog.records if "none of them is that of a majority" in record.message
     ]
     assert len(told) == 4  # each member says it of both, once
 
 
-def test_the_alarm_lasts_until_a_comparison_finds_the_states_equal(tmp_path, monkeypatch) -> None:
-    async def main() -> None:
-        cluster = Cluster(str(tmp_path), size=2)
-        cluster.is_busy = False
-        cluster.apply([cluster.put("a")])
-        damaged = cluster.stores[1]
-        value = damaged._db.get(b"ca")
-        damaged._db.delete(b"ca")
-        cluster.start()
-        await asyncio.sleep(1.5 * PERIOD_S)
-        assert [each.differing for each in cluster.contexts.values()] == [{1, 2}] * 2
+@virtually
+async def test_the_alarm_lasts_until_a_comparison_finds_the_states_equal(tmp_path, monkeypatch) -> None:
+    cluster = Cluster(str(tmp_path), size=2)
+    cluster.is_busy = False
+    cluster.apply([cluster.put("a")])
+    damaged = cluster.stores[1]
+    value = damaged._db.get(b"ca")
+    damaged._db.delete(b"ca")
+    cluster.start()
+    await asyncio.sleep(1.5 * PERIOD_S)
+    assert [each.differing for each in cluster.contexts.values()] == [{1, 2}] * 2
 
-        damaged._db.put(b"ca", value)
-        hashed, may_finish = damaged.hash_in_background, asyncio.Event()
+    damaged._db.put(b"ca", value)
+    hashed, may_finish = damaged.hash_in_background, asyncio.Event()
 
-        async def slowly(hashing: asyncio.Task[int]) -> int:
-            await may_finish.wait()
-            return await hashing
+    async def slowly(hashing: asyncio.Task[int]) -> int:
+        await may_finish.wait()
+        return await hashing
 
-        monkeypatch.setattr(damaged, "hash_in_background", lambda: asyncio.create_task(slowly(hashed())))
-        await asyncio.sleep(3 * PERIOD_S)
-        assert [each.differing for each in cluster.contexts.values()] == [{1, 2}] * 2
-        may_finish.set()
-        await asyncio.sleep(PERIOD_S)
-        assert not any(each.differing for each in cluster.contexts.values())
-        await cluster.stop()
-
-    run_virtually(main())
+    monkeypatch.setattr(damaged, "hash_in_background", lambda: asyncio.create_task(slowly(hashed())))
+    await asyncio.sleep(3 * PERIOD_S)
+    assert [each.differing for each in cluster.contexts.values()] == [{1, 2}] * 2
+    may_finish.set()
+    await asyncio.sleep(PERIOD_S)
+    assert not any(each.differing for each in cluster.contexts.values())
+    await cluster.stop()
 
 
-def test_a_member_that_was_started_and_removed_is_not_waited_for(tmp_path) -> None:
-    async def main() -> None:
-        cluster = Cluster(str(tmp_path))
-        cluster.is_busy = False
-        gone = PublishRequest(member_id=9, name="n9", hash_form=FORM)
-        cluster.apply([encode_command(CommandKind.PUBLISH, gone.SerializeToString())])
-        cluster.start()
-        await asyncio.sleep(3 * PERIOD_S)
-        index = cluster.index
-        await asyncio.sleep(10 * PERIOD_S)
-        assert cluster.index == index
-        await cluster.stop()
-
-    run_virtually(main())
+@virtually
+async def test_a_member_that_was_started_and_removed_is_not_waited_for(tmp_path) -> None:
+    cluster = Cluster(str(tmp_path))
+    cluster.is_busy = False
+    gone = PublishRequest(member_id=9, name="n9", hash_form=FORM)
+    cluster.apply([encode_command(CommandKind.PUBLISH, gone.SerializeToString())])
+    cluster.start()
+    await asyncio.sleep(3 * PERIOD_S)
+    index = cluster.index
+    await asyncio.sleep(10 * PERIOD_S)
+    assert cluster.index == index
+    await cluster.stop()
 
 
-def test_a_member_alone_has_nobody_to_compare_with(tmp_path) -> None:
-    async def main() -> None:
-        cluster = Cluster(str(tmp_path), size=1)
-        cluster.apply([cluster.put("a")])
-        cluster.start()
-        await asyncio.sleep(PERIOD_S)
-        index = cluster.index
-        await asyncio.sleep(10 * PERIOD_S)
-        assert cluster.index == index
-        await cluster.stop()
-
-    run_virtually(main())
+@virtually
+async def test_a_member_alone_has_nobody_to_compare_with(tmp_path) -> None:
+    cluster = Cluster(str(tmp_path), size=1)
+    cluster.apply([cluster.put("a")])
+    cluster.start()
+    await asyncio.sleep(PERIOD_S)
+    index = cluster.index
+    await asyncio.sleep(10 * PERIOD_S)
+    assert cluster.index == index
+    await cluster.stop()

@@ -11,7 +11,7 @@ from raft.core.messages import AppendEntries, AppendEntriesReply, Heartbeat, Hea
 from raft.core.ready import LoopDelay
 from tests.raft.core.helpers.node import voters
 from tests.raft.core.helpers.one_node import leader_in, of_kind
-from tests.support.virtual_loop import run_virtually
+from tests.support.virtual_loop import virtually
 
 
 class Leader:
@@ -56,42 +56,36 @@ class Leader:
 
 
 @pytest.mark.parametrize("replication_s", [0, 0.01])
-def test_rare_commits_are_announced_at_once(replication_s):
-    async def main():
-        leader = Leader()
-        for index in (2, 3, 4):
-            await leader.write(replication_s)
-            assert leader.announced_commits()[-1] == index
-            await asyncio.sleep(3 * COMMIT_DELAY_S)
-
-    run_virtually(main())
+@virtually
+async def test_rare_commits_are_announced_at_once(replication_s):
+    leader = Leader()
+    for index in (2, 3, 4):
+        await leader.write(replication_s)
+        assert leader.announced_commits()[-1] == index
+        await asyncio.sleep(3 * COMMIT_DELAY_S)
 
 
 @pytest.mark.parametrize("replication_s", [0, 0.01])
-def test_of_a_series_of_commits_only_the_first_and_the_last_are_announced(replication_s):
-    async def main():
-        leader = Leader()
-        for _ in range(10):
-            await leader.write(replication_s)
-            await asyncio.sleep(COMMIT_DELAY_S / 2)
-        await asyncio.sleep(2 * COMMIT_DELAY_S)
-        assert leader.announced_commits() == [2, 11]
-
-    run_virtually(main())
+@virtually
+async def test_of_a_series_of_commits_only_the_first_and_the_last_are_announced(replication_s):
+    leader = Leader()
+    for _ in range(10):
+        await leader.write(replication_s)
+        await asyncio.sleep(COMMIT_DELAY_S / 2)
+    await asyncio.sleep(2 * COMMIT_DELAY_S)
+    assert leader.announced_commits() == [2, 11]
 
 
-def test_the_other_follower_is_asked_only_when_the_quickest_is_late():
-    async def main():
-        leader = Leader()
-        for _ in range(10):
-            leader.read(confirmed_by=3)
-            await asyncio.sleep(ROUND_DELAY_S / 3)
-        leader.read()
-        assert leader.rounds_sent_to(2) == [1]
-        await asyncio.sleep(2.1 * ROUND_DELAY_S)
-        assert leader.rounds_sent_to(2) == [1, 11]
-
-    run_virtually(main())
+@virtually
+async def test_the_other_follower_is_asked_only_when_the_quickest_is_late():
+    leader = Leader()
+    for _ in range(10):
+        leader.read(confirmed_by=3)
+        await asyncio.sleep(ROUND_DELAY_S / 3)
+    leader.read()
+    assert leader.rounds_sent_to(2) == [1]
+    await asyncio.sleep(2.1 * ROUND_DELAY_S)
+    assert leader.rounds_sent_to(2) == [1, 11]
 
 
 class DistantLeader(Leader):
@@ -113,35 +107,31 @@ class DistantLeader(Leader):
 
 
 @pytest.mark.parametrize("round_trip_s", [0.03, 0.15])
-def test_under_load_a_read_takes_one_round_trip(round_trip_s):
-    async def main():
-        leader, began_s = DistantLeader(round_trip_s), []
-        for _ in range(400):
-            began_s.append(asyncio.get_running_loop().time())
-            leader.node.core.read_index()
-            leader.settle()
-            await asyncio.sleep(0.001)
-        await asyncio.sleep(1)
-        waits_s = [end - start for start, end in zip(began_s, leader.confirmed_s, strict=True)]
-        assert 0.99 * round_trip_s < min(waits_s) <= max(waits_s) < round_trip_s + 3 * ROUND_DELAY_S
-
-    run_virtually(main())
+@virtually
+async def test_under_load_a_read_takes_one_round_trip(round_trip_s):
+    leader, began_s = DistantLeader(round_trip_s), []
+    for _ in range(400):
+        began_s.append(asyncio.get_running_loop().time())
+        leader.node.core.read_index()
+        leader.settle()
+        await asyncio.sleep(0.001)
+    await asyncio.sleep(1)
+    waits_s = [end - start for start, end in zip(began_s, leader.confirmed_s, strict=True)]
+    assert 0.99 * round_trip_s < min(waits_s) <= max(waits_s) < round_trip_s + 3 * ROUND_DELAY_S
 
 
-def test_a_busy_leader_batches_entries_but_does_not_wait_for_a_distant_member():
-    async def scenario():
-        leader = Leader()
-        leader.node.report(LoopDelay(0.002))
-        for _ in range(20):
-            leader.node.core.propose([b"x"])
-            leader.settle()
-            await asyncio.sleep(0.001)
-        await asyncio.sleep(0.012)
-        sizes = [len(append.entries) for append in of_kind(AppendEntries, leader.sent) if append.to == 2]
-        assert sum(sizes) == 20
-        assert len(sizes) <= 5
-
-    run_virtually(scenario())
+@virtually
+async def test_a_busy_leader_batches_entries_but_does_not_wait_for_a_distant_member():
+    leader = Leader()
+    leader.node.report(LoopDelay(0.002))
+    for _ in range(20):
+        leader.node.core.propose([b"x"])
+        leader.settle()
+        await asyncio.sleep(0.001)
+    await asyncio.sleep(0.012)
+    sizes = [len(append.entries) for append in of_kind(AppendEntries, leader.sent) if append.to == 2]
+    assert sum(sizes) == 20
+    assert len(sizes) <= 5
 
 
 def test_a_timer_of_an_earlier_term_is_ignored():

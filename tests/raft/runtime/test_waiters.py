@@ -13,7 +13,7 @@ from raft.core.messages import AppendEntries
 from raft.core.ready import Proposed
 from tests.raft.runtime.proposal_table import Table
 from tests.support.raft.cluster import Cluster, until
-from tests.support.virtual_loop import run_virtually
+from tests.support.virtual_loop import virtually
 
 
 class Waiter:
@@ -69,7 +69,8 @@ async def test_a_waiter_that_raises_does_not_stop_the_node(tmp_path: Path, error
     assert [type(each) for each in reported] == [error] * 2
 
 
-def test_a_lone_caller_gets_its_result_before_the_followers_hear_of_the_commit(tmp_path: Path) -> None:
+@virtually
+async def test_a_lone_caller_gets_its_result_before_the_followers_hear_of_the_commit(tmp_path: Path) -> None:
     commits_sent, commits_sent_before_result = [], []
 
     def record(message) -> float:
@@ -77,27 +78,25 @@ def test_a_lone_caller_gets_its_result_before_the_followers_hear_of_the_commit(t
             commits_sent.append(message.commit_index)
         return 0.01
 
-    async def scenario() -> None:
-        async with Cluster(tmp_path) as cluster:
-            node = cluster.nodes[await cluster.leader()]
-            await cluster.applied_everywhere()
-            cluster.network.fault = record
-            # A write at another member is no reason to expect more at the leader, and to defer the commit.
-            index = node.status().last_index + 1
-            cluster.nodes[await cluster.a_follower()].propose_for(Waiter(), b"add x 1")
-            await node._components.wait_applied(index)
-            # On a connection with a watch, the answer is written in the next iteration of the event loop.
-            call_soon = asyncio.get_running_loop().call_soon
-            waiter = Waiter(then=lambda: call_soon(commits_sent_before_result.extend, commits_sent))
-            node.propose_for(waiter, b"add x 1")
-            await node._components.wait_applied(index + 1)
-            await asyncio.sleep(0)
-            assert max(commits_sent_before_result) < index + 1 == max(commits_sent)
-
-    run_virtually(scenario())
+    async with Cluster(tmp_path) as cluster:
+        node = cluster.nodes[await cluster.leader()]
+        await cluster.applied_everywhere()
+        cluster.network.fault = record
+        # A write at another member is no reason to expect more at the leader, and to defer the commit.
+        index = node.status().last_index + 1
+        cluster.nodes[await cluster.a_follower()].propose_for(Waiter(), b"add x 1")
+        await node._components.wait_applied(index)
+        # On a connection with a watch, the answer is written in the next iteration of the event loop.
+        call_soon = asyncio.get_running_loop().call_soon
+        waiter = Waiter(then=lambda: call_soon(commits_sent_before_result.extend, commits_sent))
+        node.propose_for(waiter, b"add x 1")
+        await node._components.wait_applied(index + 1)
+        await asyncio.sleep(0)
+        assert max(commits_sent_before_result) < index + 1 == max(commits_sent)
 
 
-def test_a_leader_sends_its_appends_before_it_prefetches_their_values(tmp_path: Path) -> None:
+@virtually
+async def test_a_leader_sends_its_appends_before_it_prefetches_their_values(tmp_path: Path) -> None:
     steps = []
 
     def record(message) -> float:
@@ -105,13 +104,10 @@ def test_a_leader_sends_its_appends_before_it_prefetches_their_values(tmp_path: 
             steps.append("append")
         return 0.01
 
-    async def scenario() -> None:
-        async with Cluster(tmp_path) as cluster:
-            node = cluster.nodes[await cluster.leader()]
-            await cluster.applied_everywhere()
-            cluster.network.fault = record
-            node._components.applier.prefetch = lambda entries: entries and steps.append("prefetch")
-            await node.propose(b"add x 1")
-
-    run_virtually(scenario())
+    async with Cluster(tmp_path) as cluster:
+        node = cluster.nodes[await cluster.leader()]
+        await cluster.applied_everywhere()
+        cluster.network.fault = record
+        node._components.applier.prefetch = lambda entries: entries and steps.append("prefetch")
+        await node.propose(b"add x 1")
     assert steps == ["append", "append", "prefetch"]

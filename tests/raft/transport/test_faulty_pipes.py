@@ -13,7 +13,7 @@ from raft.transport.faulty_transport import Direction, FaultyTransport, Link, Li
 from raft.transport.interface import Pipe, PipeBroken
 from tests.raft.transport.members import End, joined, receive_all, send_until_broken
 from tests.support.raft.cluster import until
-from tests.support.virtual_loop import run_virtually
+from tests.support.virtual_loop import virtually
 
 OUT, IN = Direction.OUT, Direction.IN
 CUT = LinkRule(is_cut=True)
@@ -162,44 +162,40 @@ async def test_a_lost_frame_breaks_the_pipe(ends: Ends, loser: int, direction: D
 
 
 @pytest.mark.parametrize(("slow", "direction"), [(0, OUT), (1, IN)])
-def test_delayed_frames_keep_their_order_and_survive_a_cancelled_receive(
+@virtually
+async def test_delayed_frames_keep_their_order_and_survive_a_cancelled_receive(
     slow: int, direction: Direction
 ) -> None:
-    async def main() -> None:
-        async with joined("faulty memory") as ends:
-            a, b = ends
-            loop = asyncio.get_running_loop()
-            begin, came = loop.time(), []
+    async with joined("faulty memory") as ends:
+        a, b = ends
+        loop = asyncio.get_running_loop()
+        begin, came = loop.time(), []
 
-            async def serve(pipe: Pipe) -> None:
-                while len(came) < 3:
-                    try:
-                        async with asyncio.timeout(0.07):
-                            came.append((await pipe.receive(), round(loop.time() - begin, 2)))
-                    except TimeoutError:
-                        pass
+        async def serve(pipe: Pipe) -> None:
+            while len(came) < 3:
+                try:
+                    async with asyncio.timeout(0.07):
+                        came.append((await pipe.receive(), round(loop.time() - begin, 2)))
+                except TimeoutError:
+                    pass
 
-            b.handler.serve = serve
-            faults_of(ends[slow]).set_rules({Link(2 - slow, direction): LinkRule(delay_ms=200)})
+        b.handler.serve = serve
+        faults_of(ends[slow]).set_rules({Link(2 - slow, direction): LinkRule(delay_ms=200)})
+        async with a.transport.open_pipe(2) as pipe:
+            for frame in (b"1", b"2", b"3"):
+                await pipe.send(frame)
+        assert came == [(b"1", 0.2), (b"2", 0.4), (b"3", 0.6)]
+
+
+@virtually
+async def test_a_cut_ends_a_delay() -> None:
+    async with joined("faulty memory") as (a, _):
+        begin = asyncio.get_running_loop().time()
+        faults_of(a).set_rules({Link(2, OUT): LinkRule(delay_ms=60_000)})
+        with pytest.raises(PipeBroken, match="cut by an injected fault"):
             async with a.transport.open_pipe(2) as pipe:
-                for frame in (b"1", b"2", b"3"):
-                    await pipe.send(frame)
-            assert came == [(b"1", 0.2), (b"2", 0.4), (b"3", 0.6)]
-
-    run_virtually(main())
-
-
-def test_a_cut_ends_a_delay() -> None:
-    async def main() -> None:
-        async with joined("faulty memory") as (a, _):
-            begin = asyncio.get_running_loop().time()
-            faults_of(a).set_rules({Link(2, OUT): LinkRule(delay_ms=60_000)})
-            with pytest.raises(PipeBroken, match="cut by an injected fault"):
-                async with a.transport.open_pipe(2) as pipe:
-                    task = asyncio.create_task(send_until_broken(pipe, b"x"))
-                    await asyncio.sleep(1)
-                    faults_of(a).set_rules({Link(2, OUT): CUT})
-                    assert await task == CUT_TEXT
-            assert asyncio.get_running_loop().time() - begin < 10
-
-    run_virtually(main())
+                task = asyncio.create_task(send_until_broken(pipe, b"x"))
+                await asyncio.sleep(1)
+                faults_of(a).set_rules({Link(2, OUT): CUT})
+                assert await task == CUT_TEXT
+        assert asyncio.get_running_loop().time() - begin < 10

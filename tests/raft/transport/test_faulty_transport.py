@@ -23,7 +23,7 @@ from raft.transport.faulty_transport import (
 from raft.transport.interface import Peer
 from raft.transport.memory_network import MemoryNetwork
 from tests.raft.transport.members import End, Handler
-from tests.support.virtual_loop import run_virtually
+from tests.support.virtual_loop import run_virtually, virtually
 
 OUT, IN = Direction.OUT, Direction.IN
 CUT = LinkRule(is_cut=True)
@@ -333,28 +333,25 @@ def test_a_closed_port_is_reported_after_the_last_messages() -> None:
     assert order == ["1 messages", "2 is gone"]
 
 
-def test_a_member_that_is_heard_again_is_not_gone() -> None:
+@virtually
+async def test_a_member_that_is_heard_again_is_not_gone() -> None:
     """It was restarted within the delay. Reporting it now could cause an election."""
-
-    async def main() -> None:
-        network, handler = MemoryNetwork(), Handler()
-        faults = FaultyTransport(network.transport(1), random.Random(0))
-        await faults.start(handler)
-        faults.set_rules({Link(2, IN): LinkRule(delay_ms=100)})
-        for index in (1, 2):
-            other = End(network.transport(2))
-            await other.start()
-            other.transport.send([heartbeat(index, 2, 1)])
+    network, handler = MemoryNetwork(), Handler()
+    faults = FaultyTransport(network.transport(1), random.Random(0))
+    await faults.start(handler)
+    faults.set_rules({Link(2, IN): LinkRule(delay_ms=100)})
+    for index in (1, 2):
+        other = End(network.transport(2))
+        await other.start()
+        other.transport.send([heartbeat(index, 2, 1)])
+        await settle()
+        if index == 1:
+            await other.transport.stop()
             await settle()
-            if index == 1:
-                await other.transport.stop()
-                await settle()
-        faults.set_rules({})
-        assert len(handler.messages) == 2 and handler.gone == []
-        await other.transport.stop()
-        await faults.stop()
-
-    run_virtually(main())
+    faults.set_rules({})
+    assert len(handler.messages) == 2 and handler.gone == []
+    await other.transport.stop()
+    await faults.stop()
 
 
 def test_a_handshake_behind_a_cut_is_reported_when_it_is_healed() -> None:

@@ -16,22 +16,10 @@ from coordinator.participants import Answer
 from coordinator.storage import records
 from coordinator.testing import cluster
 from coordinator.transaction import Branch, Options, Result, Status, Transaction
-from tests.support.virtual_loop import run_virtually
+from tests.support.virtual_loop import virtually as virtually
 
 RETENTION_S = 1800
 ID_RETENTION_S = 7 * 86_400
-
-
-def virtually(test):
-    """Run an asynchronous test on virtual time."""
-
-    @functools.wraps(test)
-    def run(*args, **kwargs) -> None:
-        run_virtually(test(*args, **kwargs))
-
-    run.__signature__ = inspect.signature(test)  # the fixtures of the test
-    del run.__wrapped__  # otherwise, pytest-asyncio would run it on its own loop
-    return run
 
 
 class Participants:
