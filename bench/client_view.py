@@ -67,7 +67,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = parser.parse_args(argv)
     if arguments.only in (None, "slow disk") and not shutil.which("strace"):
         parser.error("the slow disk needs strace. Install it, or choose something else with --only")
-    return runner.run(_benchmark, arguments)
+    return runner.run(_benchmark, arguments, starts_etcd=arguments.only in (None, *FAULTS))
 
 
 def _benchmark(arguments: argparse.Namespace) -> Result:

@@ -152,7 +152,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         points = _points(arguments)
     except ValueError as error:
         return runner.cannot_measure(error)
-    return runner.run(partial(_benchmark, points), arguments)
+    return runner.run(partial(_benchmark, points), arguments, starts_etcd=arguments.peer == "etcd")
 
 
 def _benchmark(points: list[Options], arguments: argparse.Namespace) -> Result:

@@ -312,8 +312,9 @@ def text(points: Sequence[dict[str, Any]]) -> str:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
+    options = _options(argv)
     try:
-        return 1 if runner.run(_benchmark, _options(argv)) else 0
+        return 1 if runner.run(_benchmark, options, starts_etcd=options.etcd) else 0
     except ApplicationDied as error:
         return runner.cannot_measure(error)
 

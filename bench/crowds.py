@@ -53,7 +53,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         "--seconds", type=float, default=5.0, help="length of the phases alone, held and watched"
     )
     parser.add_argument("--kind", choices=(*KINDS, "both"), default="both")
-    return runner.run(_benchmark, parser.parse_args(argv))
+    arguments = parser.parse_args(argv)
+    return runner.run(_benchmark, arguments, starts_etcd=arguments.kind != "quorumlog")
 
 
 def _benchmark(arguments: argparse.Namespace) -> Result:

@@ -77,7 +77,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         metavar="MS",
         help="the delay of every link between members in each direction, which is half a round trip",
     )
-    return runner.run(_benchmark, parser.parse_args(argv))
+    arguments = parser.parse_args(argv)
+    return runner.run(_benchmark, arguments, starts_etcd=arguments.kind != "quorumlog")
 
 
 def _benchmark(arguments: argparse.Namespace) -> Result:

@@ -69,7 +69,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         metavar="SECONDS",
         help="of each measurement (default 10)",
     )
-    return runner.run(_benchmark, parser.parse_args(argv))
+    return runner.run(_benchmark, parser.parse_args(argv), starts_etcd=True)
 
 
 def _numbers(low: int, high: int, text: str) -> list[float]:

@@ -1,4 +1,4 @@
-"""Installs the programs, starts the clusters, and runs the generator against them."""
+"""Starts the clusters, and runs the generator against them."""
 
 from __future__ import annotations
 
@@ -17,25 +17,12 @@ from bench.workloads import PEER
 from bench.workloads.catalog import Load
 from bench.workloads.tls_cluster import TlsCluster
 from quorumlog_cli.bench.driver import DriverError
-from tests.support.cluster.cluster import ETCD_VARIABLE, Kind, LocalCluster
+from tests.support.cluster.cluster import Kind, LocalCluster
 
-ETCD_FLAGS = (f"--quota-backend-bytes={8 << 30}", "--log-level=error")
-"""At its usual level, etcd would spend time on logging slow requests."""
+ETCD_FLAGS = (f"--quota-backend-bytes={8 << 30}",)
+"""The only setting that is not etcd's default. At 2 GiB it would refuse the writes of the larger loads."""
 OVERHEAD_S_MAX = 1800.0
 """How much longer than its measurement the generator may run. Filling a store takes minutes."""
-
-
-def install() -> Path:
-    """Install etcd and the generator, and return the latter. From then on, clusters use this etcd, unless the
-    environment names another. Raises DriverError."""
-    done = subprocess.run(
-        [Path(__file__).with_name("install")], stdout=subprocess.PIPE, text=True, check=False
-    )
-    if done.returncode:
-        raise DriverError("could not install etcd and the load generator")
-    programs = Path(done.stdout.strip())
-    os.environ.setdefault(ETCD_VARIABLE, str(programs / "etcd"))
-    return programs / "generator"
 
 
 class System:

@@ -18,7 +18,7 @@ from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.workload import PUT
 from raft.transport.peer_sender import Verdict, probe
 from tests.support.bench_fields import undocumented
-from tests.support.cluster.cluster import wait_until
+from tests.support.cluster.cluster import ETCD_VARIABLE, command_of, wait_until
 from tests.support.ports import free_port
 from tests.support.virtual_loop import run_virtually
 
@@ -112,7 +112,7 @@ def test_the_report_names_the_worst_case_and_keeps_a_row_that_failed(tmp_path, m
         return dict.fromkeys(summary.WORKLOADS, summary.figures("put", latencies, histogram(150), leader=0))
 
     monkeypatch.setattr(program, "_measure", measure)
-    monkeypatch.setattr(program, "etcd_version", lambda: "3.5")
+    monkeypatch.setenv(ETCD_VARIABLE, command_of("etcd")[0])
     file = tmp_path / "report.json"
     words = ["--link-delay=1,15", "--rate=10", "--rounds=2", f"--directory={tmp_path}", f"--json={file}"]
     assert program.main(words) == 3
