@@ -21,8 +21,8 @@ be complete. No message, no reservation and no prepared transaction may be left.
 
 With `--store etcd`, the nodes are three processes of `quorumlog coordinator` on three members of etcd. Both
 are killed and paused, independently of each other, and etcd compacts its history every few seconds. The
-etcd is Debian's, or the program in QUORUMLOG_TEST_ETCD. That of the other tests, 3.5.1, would not do: it can
-lose a committed write when it is killed.
+etcd is the program in QUORUMLOG_TEST_ETCD, or else 3.7, or without Go Debian's. That of the other tests,
+3.5.1, would not do: it can lose a committed write when it is killed.
 
 The seed decides the actions, and the machine their timing. If a check fails, the exit status is 1 and all
 files are kept.
@@ -72,7 +72,7 @@ from tests.support.cluster.faults import cut_off, kill, pause
 from tests.support.cluster.links import FAULT_INJECTION
 from tests.support.ports import free_port
 from tests.support.servers import KINDS
-from tests.support.servers.process import INSTALLED
+from tests.support.servers.process import INSTALLED, find
 
 INITIATORS = 12
 REPORT_S = 10.0
@@ -81,7 +81,7 @@ QUICK_REPLAY = ("--state-flush-bytes", str(MB))
 """Nodes are killed often in this run, so they must start quickly."""
 QUICK_COMPACTION = ("--auto-compaction-retention", "5s", "--snapshot-count", "5000")
 """For etcd. A coordinator that was paused may then find that the changes it has missed are gone."""
-ETCD = Path(os.environ.get(ETCD_VARIABLE) or f"{INSTALLED}/bin/etcd")
+ETCD = Path(os.environ.get(ETCD_VARIABLE) or find("etcd-3.7") or f"{INSTALLED}/bin/etcd")
 QUICK: dict[str, Any] = {"timeout_to_fail_s": 10, "request_timeout_s": 3, "retry_interval_s": 1}
 RECOVERY_S_MAX = 120.0
 FINISH_S_MAX = 600.0

@@ -68,7 +68,7 @@ SUITES: Final = {
         tests="""cli/ bench/ process/test_bench process/test_check_history process/test_cluster_sh
             process/test_demos process/test_doctor process/test_local_cluster""",
         sources="quorumlog_cli/ kvstore/client/ bench/ cluster.sh",
-        needs="fault-tools browser",
+        needs="fault-tools browser etcd-3.7",
     ),
     "search": Suite(
         tests="process/search/ process/test_fixture_in_projects docs/test_classic_bugs",
@@ -91,7 +91,12 @@ SUITES: Final = {
         sources="packages/",
         needs="sql drivers mysql pgbouncer pgpool haproxy rabbitmq kafka",
     ),
-    "interop": Suite(tests="interop/", sources="coordinator/ ngrpc/", needs="sql"),
+    "interop": Suite(
+        tests="interop/",
+        sources="coordinator/ ngrpc/ kvstore/ proto/ quorumlog_server/",
+        needs="sql etcd-3.6 etcd-3.7",
+        workers=2,  # the compiler of Go and the bank keep two cores busy
+    ),
     "upgrades": Suite(
         tests="compatibility/",
         sources="proto/ raft/storage/ raft/transport/ kvstore/storage/ coordinator/storage/",
