@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import inspect
 from argparse import Namespace
 from concurrent.futures import Future
-from functools import partial, wraps
+from functools import partial
 from threading import Thread
 
 from kvstore import StateError
@@ -13,21 +12,17 @@ from quorumlog_cli.commands.force_new_cluster import _force
 from raft import RaftError
 from tests.cluster_simulator.world.world import World
 from tests.support.cluster.cluster import LocalCluster, Member, Place
+from tests.support.scenarios import run_by
 
 
 def simulated(make):
     """Decorate an async test to run on virtual time, with `make(world)` as its first argument."""
 
-    def decorate(case):
-        @wraps(case)
-        def test(**others):
-            world = World(trace=print)
-            world.run(lambda: case(make(world), **others))
+    def run(case):
+        world = World(trace=print)
+        world.run(lambda: case(make(world)))
 
-        test.__signature__ = inspect.Signature([*inspect.signature(case).parameters.values()][1:])
-        return test
-
-    return decorate
+    return run_by(run)
 
 
 def unsupervised(machine):

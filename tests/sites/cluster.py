@@ -13,6 +13,7 @@ from tests.cluster_simulator.world.machine import initial_cluster
 from tests.cluster_simulator.world.participant import Participant
 from tests.cluster_simulator.world.world import World
 from tests.support.kvstore.auth import PASSWORD
+from tests.support.scenarios import run_by
 
 ZONES = {"n1": "main", "n2": "main", "n3": "dr"}
 ONE_WAY_S = 0.05
@@ -113,3 +114,8 @@ def run_sites(policy, work, *, has_users=False, seed=0):
 
     world = World(seed, print)
     world.run(script)
+
+
+def on_sites(policy, **options):
+    """Decorate an async test to be run by `run_sites`."""
+    return run_by(lambda work: run_sites(policy, work, **options))

@@ -20,7 +20,7 @@ from quorumlog_server.member.cluster_view import ClusterView
 from quorumlog_server.monitoring.acks import ack_metrics
 from raft import AckPolicy
 from tests.cluster_simulator.world.machine import peer_urls
-from tests.sites.cluster import run_sites
+from tests.sites.cluster import on_sites, run_sites
 from tests.sites.features import LOCK, ROLE_ADD
 from tests.sites.policies import DEGRADE, FAIL, POLICIES
 from tests.support import ROOT
@@ -305,20 +305,16 @@ async def test_a_retried_revocation_waits_for_the_policy_like_the_first(sites, c
         await revoking
 
 
-def test_a_member_with_outdated_users_does_not_refuse_a_new_one():
-    async def work(sites):
-        sites.is_cut = True
-        for command in user("new"):
-            await sites.leader.context.propose(
-                CommandKind.AUTH, LocalCall(command.SerializeToString()), command
-            )
-        async with Client("n3:2379,n1:2379", timeout_s=30, user="new", password=PASSWORD) as client:
-            await client.member_list()
-            await asyncio.sleep(5)
-            client._calls._prefer(client._calls._connections["n3:2379"])
-            await client.member_list()
-
-    run_sites(AckPolicy(), work, has_users=True)
+@on_sites(AckPolicy(), has_users=True)
+async def test_a_member_with_outdated_users_does_not_refuse_a_new_one(sites):
+    sites.is_cut = True
+    for command in user("new"):
+        await sites.leader.context.propose(CommandKind.AUTH, LocalCall(command.SerializeToString()), command)
+    async with Client("n3:2379,n1:2379", timeout_s=30, user="new", password=PASSWORD) as client:
+        await client.member_list()
+        await asyncio.sleep(5)
+        client._calls._prefer(client._calls._connections["n3:2379"])
+        await client.member_list()
 
 
 @under(AckPolicy())

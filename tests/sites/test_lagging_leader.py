@@ -15,7 +15,7 @@ from kvstore.server.maintenance import MaintenanceService
 from raft import AckPolicy
 from tests.cluster_simulator.world.loop import now_s
 from tests.cluster_simulator.world.machine import Machine
-from tests.sites.cluster import Sites, run_sites
+from tests.sites.cluster import Sites, on_sites
 from tests.support.kvstore.auth import user
 from tests.support.kvstore.replicas import LocalCall, command_of
 
@@ -46,66 +46,58 @@ async def activate(sites: Sites) -> None:
 
 @pytest.mark.parametrize(("change", "refusal"), [(enable, "user name is empty"), (activate, "space")])
 @pytest.mark.parametrize(("name", "lag_s"), [("n1", 3), ("n2", 0.9)], ids=["leader", "follower"])
-def test_an_acknowledged_restriction_is_enforced(change, refusal, name, lag_s) -> None:
-    async def script(sites: Sites) -> None:
-        await add_root(sites)
-        async with sites.client([name]) as lagging:
-            await lagging.put("before")
-            hold_back(sites.running[name], lag_s)
-            await change(sites)
-            with pytest.raises(ClientError, match=refusal):
-                await lagging.put("after")
-            assert sites.running[name].store.get_nowait(b"after") is None
-
-    run_sites(AckPolicy(), script)
+@on_sites(AckPolicy())
+async def test_an_acknowledged_restriction_is_enforced(sites: Sites, change, refusal, name, lag_s) -> None:
+    await add_root(sites)
+    async with sites.client([name]) as lagging:
+        await lagging.put("before")
+        hold_back(sites.running[name], lag_s)
+        await change(sites)
+        with pytest.raises(ClientError, match=refusal):
+            await lagging.put("after")
+        assert sites.running[name].store.get_nowait(b"after") is None
 
 
-def test_a_stuck_follower_does_not_prevent_it(caplog) -> None:
-    async def script(sites: Sites) -> None:
-        await add_root(sites)
-        hold_back(sites.running["n2"], 20)
+@on_sites(AckPolicy())
+async def test_a_stuck_follower_does_not_prevent_it(sites: Sites, caplog) -> None:
+    await add_root(sites)
+    hold_back(sites.running["n2"], 20)
+    await enable(sites)
+    assert not sites.running["n2"].store.auth.is_enabled
+    assert f"member {sites.running['n2'].node.node_id:x} has not confirmed" in caplog.text
+
+
+@on_sites(AckPolicy())
+async def test_a_stuck_leader_is_reported(sites: Sites) -> None:
+    await add_root(sites)
+    hold_back(sites.leader, 20)
+    with pytest.raises(ClientError, match="is enabled, but the leader has not confirmed") as caught:
         await enable(sites)
-        assert not sites.running["n2"].store.auth.is_enabled
-        assert f"member {sites.running['n2'].node.node_id:x} has not confirmed" in caplog.text
-
-    run_sites(AckPolicy(), script)
+    assert caught.value.applied == "yes"
 
 
-def test_a_stuck_leader_is_reported() -> None:
-    async def script(sites: Sites) -> None:
-        await add_root(sites)
-        hold_back(sites.leader, 20)
-        with pytest.raises(ClientError, match="is enabled, but the leader has not confirmed") as caught:
-            await enable(sites)
-        assert caught.value.applied == "yes"
+@on_sites(AckPolicy())
+async def test_the_leader_knows_acknowledged_leases_and_revisions(sites: Sites) -> None:
+    async with sites.client(["n3"]) as follower, sites.client(["n1"]) as leader:
 
-    run_sites(AckPolicy(), script)
+        async def write() -> tuple[int, int]:
+            hold_back(sites.leader, 0.8)
+            lease_id = await follower.lease_grant(60)
+            revision = (await follower.put("key", lease=lease_id)).header.revision
+            assert sites.leader.store.revision < revision, "it does not lag"
+            return lease_id, revision
 
-
-def test_the_leader_knows_acknowledged_leases_and_revisions() -> None:
-    async def script(sites: Sites) -> None:
-        async with sites.client(["n3"]) as follower, sites.client(["n1"]) as leader:
-
-            async def write() -> tuple[int, int]:
-                hold_back(sites.leader, 0.8)
-                lease_id = await follower.lease_grant(60)
-                revision = (await follower.put("key", lease=lease_id)).header.revision
-                assert sites.leader.store.revision < revision, "it does not lag"
-                return lease_id, revision
-
-            await follower.put("key", lease=await follower.lease_grant(60))
-            lease_id, _ = await write()
-            assert await leader.lease_keep_alive(lease_id)
-            lease_id, _ = await write()
-            assert await leader.lease_status(lease_id)
-            _, revision = await write()
-            await leader.hash_kv("n1:2379", revision=revision)
-            _, revision = await write()
-            await leader.compact(revision)
-            _, revision = await write()
-            assert (await leader.range("key", revision=revision)).kvs[0].mod_revision == revision
-
-    run_sites(AckPolicy(), script)
+        await follower.put("key", lease=await follower.lease_grant(60))
+        lease_id, _ = await write()
+        assert await leader.lease_keep_alive(lease_id)
+        lease_id, _ = await write()
+        assert await leader.lease_status(lease_id)
+        _, revision = await write()
+        await leader.hash_kv("n1:2379", revision=revision)
+        _, revision = await write()
+        await leader.compact(revision)
+        _, revision = await write()
+        assert (await leader.range("key", revision=revision)).kvs[0].mod_revision == revision
 
 
 def read_at(revision: int) -> pb.RangeRequest:
@@ -124,54 +116,48 @@ async def stream(member: Machine, request: pb.RangeRequest) -> bytes:
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"], ids=["leader", "follower"])
-def test_every_request_can_use_an_acknowledged_revision(name) -> None:
-    async def script(sites: Sites) -> None:
-        member = sites.running[name]
-        async with sites.client(["n3"]) as follower:
-            await follower.put("key")
-            await call(member, "/etcdserverpb.KV/Range", pb.RangeRequest(key=b"key"))
-            hold_back(member, 4)
-            revision = (await follower.put("key", "new")).header.revision
-        assert member.store.revision < revision, "it does not lag"
-        read = {"request_range": read_at(revision)}
-        txns = [read], [{"request_txn": {"success": [read]}}], [read, {"request_put": {"key": b"other"}}]
-        watch = sites.channels[name].stream_stream("/etcdserverpb.Watch/Watch")()
-        create = pb.WatchRequest(create_request={"key": b"key", "start_revision": revision})
-        await watch.write(create.SerializeToString())
-        assert pb.WatchResponse.FromString(await watch.read()).created
-        *replies, _, _ = await asyncio.gather(
-            watch.read(),
-            call(member, "/etcdserverpb.KV/Range", read_at(revision)),
-            stream(member, read_at(revision)),
-            *(call(member, "/etcdserverpb.KV/Txn", pb.TxnRequest(success=ops)) for ops in txns),
-            call(member, "/etcdserverpb.Maintenance/HashKV", pb.HashKVRequest(revision=revision)),
-            call(member, "/quorumlogpb.History/Readable", HistoryReadableRequest(revision=revision)),
-        )
-        watch.cancel()
-        assert all(b"new" in reply for reply in replies)
-
-    run_sites(AckPolicy(), script)
+@on_sites(AckPolicy())
+async def test_every_request_can_use_an_acknowledged_revision(sites: Sites, name) -> None:
+    member = sites.running[name]
+    async with sites.client(["n3"]) as follower:
+        await follower.put("key")
+        await call(member, "/etcdserverpb.KV/Range", pb.RangeRequest(key=b"key"))
+        hold_back(member, 4)
+        revision = (await follower.put("key", "new")).header.revision
+    assert member.store.revision < revision, "it does not lag"
+    read = {"request_range": read_at(revision)}
+    txns = [read], [{"request_txn": {"success": [read]}}], [read, {"request_put": {"key": b"other"}}]
+    watch = sites.channels[name].stream_stream("/etcdserverpb.Watch/Watch")()
+    create = pb.WatchRequest(create_request={"key": b"key", "start_revision": revision})
+    await watch.write(create.SerializeToString())
+    assert pb.WatchResponse.FromString(await watch.read()).created
+    *replies, _, _ = await asyncio.gather(
+        watch.read(),
+        call(member, "/etcdserverpb.KV/Range", read_at(revision)),
+        stream(member, read_at(revision)),
+        *(call(member, "/etcdserverpb.KV/Txn", pb.TxnRequest(success=ops)) for ops in txns),
+        call(member, "/etcdserverpb.Maintenance/HashKV", pb.HashKVRequest(revision=revision)),
+        call(member, "/quorumlogpb.History/Readable", HistoryReadableRequest(revision=revision)),
+    )
+    watch.cancel()
+    assert all(b"new" in reply for reply in replies)
 
 
 @pytest.mark.parametrize("leader", ["n1", "n3"], ids=["follower", "leader"])
-def test_an_unknown_revision_is_refused_promptly(leader) -> None:
-    async def script(sites: Sites) -> None:
-        await sites.lead(leader)
-        for is_cut, limit_s in (False, 0.5), (True, 2.5), (True, 0.01):
-            sites.is_cut, began_s = is_cut, now_s()
-            with pytest.raises(ngrpc.AioRpcError, match="future revision"):
-                await call(sites.running["n3"], "/etcdserverpb.KV/Range", read_at(1000))
-            assert now_s() - began_s < limit_s
-
-    run_sites(AckPolicy(), script)
+@on_sites(AckPolicy())
+async def test_an_unknown_revision_is_refused_promptly(sites: Sites, leader) -> None:
+    await sites.lead(leader)
+    for is_cut, limit_s in (False, 0.5), (True, 2.5), (True, 0.01):
+        sites.is_cut, began_s = is_cut, now_s()
+        with pytest.raises(ngrpc.AioRpcError, match="future revision"):
+            await call(sites.running["n3"], "/etcdserverpb.KV/Range", read_at(1000))
+        assert now_s() - began_s < limit_s
 
 
-def test_a_stuck_member_lets_the_client_try_another() -> None:
-    async def script(sites: Sites) -> None:
-        hold_back(sites.running["n2"], 20)
-        revision = await sites.leader.node.propose(command_of(pb.PutRequest(key=b"key")))
-        with pytest.raises(ngrpc.AioRpcError) as caught:
-            await call(sites.running["n2"], "/etcdserverpb.KV/Range", read_at(revision))
-        assert caught.value.code().name == "UNAVAILABLE"
-
-    run_sites(AckPolicy(), script)
+@on_sites(AckPolicy())
+async def test_a_stuck_member_lets_the_client_try_another(sites: Sites) -> None:
+    hold_back(sites.running["n2"], 20)
+    revision = await sites.leader.node.propose(command_of(pb.PutRequest(key=b"key")))
+    with pytest.raises(ngrpc.AioRpcError) as caught:
+        await call(sites.running["n2"], "/etcdserverpb.KV/Range", read_at(revision))
+    assert caught.value.code().name == "UNAVAILABLE"

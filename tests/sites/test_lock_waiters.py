@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.client import LeaseLost, PolicyUnmet
 from raft import AckPolicy
-from tests.sites.cluster import run_sites
+from tests.sites.cluster import on_sites
 from tests.sites.policies import FAIL
 
 HOLDER = "job/holder"
@@ -29,34 +29,30 @@ async def queue_behind_holder(client):
     return lock, taking
 
 
-def test_a_policy_counts_however_short_the_wait_was():
-    async def script(sites):
-        async with sites.client() as client:
-            lock, taking = await queue_behind_holder(client)
-            await sites.leader.node.set_ack_policy(FAIL, timeout_s=5)
-            sites.is_cut = True
-            with pytest.raises(PolicyUnmet):
-                await client.delete(HOLDER)
-            assert await client.get(lock.key) and not taking.done()
-            sites.is_cut = False
-            await taking
-
-    run_sites(AckPolicy(), script)
+@on_sites(AckPolicy())
+async def test_a_policy_counts_however_short_the_wait_was(sites):
+    async with sites.client() as client:
+        lock, taking = await queue_behind_holder(client)
+        await sites.leader.node.set_ack_policy(FAIL, timeout_s=5)
+        sites.is_cut = True
+        with pytest.raises(PolicyUnmet):
+            await client.delete(HOLDER)
+        assert await client.get(lock.key) and not taking.done()
+        sites.is_cut = False
+        await taking
 
 
 @pytest.mark.parametrize("loses_lease", [False, True])
-def test_a_waiter_whose_key_vanishes_during_the_ack_wait_does_not_win(loses_lease):
-    async def script(sites):
-        async with sites.client() as client:
-            lock, taking = await queue_behind_holder(client)
-            sites.is_cut = True
-            losing = client.lease_revoke(lock.lease_id) if loses_lease else client.delete(lock.key)
-            async with asyncio.TaskGroup() as writes:
-                for write in client.delete(HOLDER), losing:
-                    writes.create_task(write)
-                    await asyncio.sleep(0.1)
-                sites.is_cut = False
-            with pytest.raises(LeaseLost):
-                await taking
-
-    run_sites(FAIL, script)
+@on_sites(FAIL)
+async def test_a_waiter_whose_key_vanishes_during_the_ack_wait_does_not_win(sites, loses_lease):
+    async with sites.client() as client:
+        lock, taking = await queue_behind_holder(client)
+        sites.is_cut = True
+        losing = client.lease_revoke(lock.lease_id) if loses_lease else client.delete(lock.key)
+        async with asyncio.TaskGroup() as writes:
+            for write in client.delete(HOLDER), losing:
+                writes.create_task(write)
+                await asyncio.sleep(0.1)
+            sites.is_cut = False
+        with pytest.raises(LeaseLost):
+            await taking

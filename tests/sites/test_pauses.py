@@ -11,7 +11,7 @@ import pytest
 from raft import AckPolicy, AckRequirement
 from tests.cluster_simulator.world.disk import FREE_BYTES, JOB_S
 from tests.cluster_simulator.world.loop import now_s
-from tests.sites.cluster import run_sites
+from tests.sites.cluster import on_sites
 
 POLICY = AckPolicy(AckRequirement(replicas=1), wait_timeout_ms=20_000)
 PAUSE_S_MAX = 3.0
@@ -61,19 +61,17 @@ async def keep_calling(client, seconds):
 @pytest.mark.slow
 @pytest.mark.parametrize("leader", [SICK, MAJORITY[0]], ids=["leader", "follower"])
 @pytest.mark.parametrize("trouble", [killed, cut_off, hung_disk, full_disk])
-def test_calls_pause_only_briefly(trouble, leader):
-    async def work(sites):
-        await sites.lead(leader)
-        async with (
-            sites.client(MAJORITY) as client,
-            client.lease(TTL_S),
-            sites.client((SICK, *MAJORITY)) as holder,
-            holder.lock("job"),
-        ):
-            calling = asyncio.create_task(keep_calling(client, 3 * TTL_S))
-            await asyncio.sleep(1)
-            async with trouble(sites):
-                await asyncio.sleep(2 * TTL_S)
-            await calling
-
-    run_sites(POLICY, work)
+@on_sites(POLICY)
+async def test_calls_pause_only_briefly(sites, trouble, leader):
+    await sites.lead(leader)
+    async with (
+        sites.client(MAJORITY) as client,
+        client.lease(TTL_S),
+        sites.client((SICK, *MAJORITY)) as holder,
+        holder.lock("job"),
+    ):
+        calling = asyncio.create_task(keep_calling(client, 3 * TTL_S))
+        await asyncio.sleep(1)
+        async with trouble(sites):
+            await asyncio.sleep(2 * TTL_S)
+        await calling

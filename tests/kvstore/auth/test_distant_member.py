@@ -17,7 +17,7 @@ from kvstore.pb.lock_pb2 import UnlockRequest
 from kvstore.server.calls import SESSION_KEY
 from raft import AckPolicy
 from tests.cluster_simulator.world.loop import now_s, until
-from tests.sites.cluster import ONE_WAY_S, Sites, run_sites
+from tests.sites.cluster import ONE_WAY_S, Sites, on_sites
 from tests.support.kvstore.auth import PASSWORD, READWRITE, grant, new_password, revoke, user
 from tests.support.kvstore.replicas import GENERAL_PATH, command_of
 
@@ -67,65 +67,59 @@ async def commit(sites: Sites, *requests) -> None:
         await sites.leader.node.propose(command_of(request))
 
 
-def test_an_acknowledged_change_applies_to_every_later_write() -> None:
-    async def script(sites: Sites) -> None:
-        ada = Ada(sites)
-        await commit(sites, LEASE)
-        await ada.enable_authentication()
+@on_sites(AckPolicy())
+async def test_an_acknowledged_change_applies_to_every_later_write(sites: Sites) -> None:
+    ada = Ada(sites)
+    await commit(sites, LEASE)
+    await ada.enable_authentication()
 
-        async def outcome_after(change, write) -> tuple[str, int]:
-            """Return the status of a write, and how often it was applied."""
-            await commit(sites, pb.DeleteRangeRequest(key=KEY), PUT, change)
-            assert ada.member.store.auth.revision < sites.leader.store.auth.revision, "it does not lag"
-            try:
-                await ada.call(*write)
-                status = "OK"
-            except ngrpc.AioRpcError as error:
-                status = error.code().name
-            await sites.leader.node.read_barrier()
-            stored = sites.leader.store.get_nowait(KEY)
-            return status, 1 if stored is None else unpack_header(stored)[2] - 1
+    async def outcome_after(change, write) -> tuple[str, int]:
+        """Return the status of a write, and how often it was applied."""
+        await commit(sites, pb.DeleteRangeRequest(key=KEY), PUT, change)
+        assert ada.member.store.auth.revision < sites.leader.store.auth.revision, "it does not lag"
+        try:
+            await ada.call(*write)
+            status = "OK"
+        except ngrpc.AioRpcError as error:
+            status = error.code().name
+        await sites.leader.node.read_barrier()
+        stored = sites.leader.store.get_nowait(KEY)
+        return status, 1 if stored is None else unpack_header(stored)[2] - 1
 
-        for name, write in WRITES.items():
-            assert await outcome_after(revoke("ada", b"a/"), write) == ("PERMISSION_DENIED", 0), name
-            assert await outcome_after(grant("ada", READWRITE, b"a/"), write) == ("OK", 1), name
-            assert await outcome_after(new_password("root"), write) == ("OK", 1), name
-        assert await outcome_after(new_password("ada"), WRITES["fast path"]) == ("UNAUTHENTICATED", 0)
-
-    run_sites(AckPolicy(), script)
+    for name, write in WRITES.items():
+        assert await outcome_after(revoke("ada", b"a/"), write) == ("PERMISSION_DENIED", 0), name
+        assert await outcome_after(grant("ada", READWRITE, b"a/"), write) == ("OK", 1), name
+        assert await outcome_after(new_password("root"), write) == ("OK", 1), name
+    assert await outcome_after(new_password("ada"), WRITES["fast path"]) == ("UNAUTHENTICATED", 0)
 
 
 @pytest.mark.parametrize("leader", ["n1", "n3"], ids=["at a follower", "at the leader"])
-def test_authentication_costs_no_round_trip(leader: str) -> None:
-    async def script(sites: Sites) -> None:
-        await sites.lead(leader)
-        ada = Ada(sites)
-        await commit(sites, LEASE)
+@on_sites(AckPolicy())
+async def test_authentication_costs_no_round_trip(sites: Sites, leader: str) -> None:
+    await sites.lead(leader)
+    ada = Ada(sites)
+    await commit(sites, LEASE)
 
-        async def round_trips(write) -> int:
-            began_s = now_s()
-            await ada.call(*write)
-            return round((now_s() - began_s) / (2 * ONE_WAY_S))
+    async def round_trips(write) -> int:
+        began_s = now_s()
+        await ada.call(*write)
+        return round((now_s() - began_s) / (2 * ONE_WAY_S))
 
-        await ada.call(*WRITES["ack options"])  # a member's first write waits at the barrier
-        anonymous = {name: await round_trips(write) for name, write in WRITES.items()}
-        await ada.enable_authentication()
-        assert {name: await round_trips(write) for name, write in WRITES.items()} == anonymous
-        assert anonymous["fast path"] == 1
-        assert await round_trips(("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=7))) == 1
-
-    run_sites(AckPolicy(), script)
+    await ada.call(*WRITES["ack options"])  # a member's first write waits at the barrier
+    anonymous = {name: await round_trips(write) for name, write in WRITES.items()}
+    await ada.enable_authentication()
+    assert {name: await round_trips(write) for name, write in WRITES.items()} == anonymous
+    assert anonymous["fast path"] == 1
+    assert await round_trips(("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=7))) == 1
 
 
-def test_a_member_without_a_leader_reports_that_nothing_was_applied() -> None:
-    async def script(sites: Sites) -> None:
-        ada = Ada(sites)
-        await ada.enable_authentication()
-        sites.is_cut = True
-        await until(lambda: not ada.member.node.leader, "it notices the cut")
-        for name in ("fast path", "lease and session"):
-            with pytest.raises(ngrpc.AioRpcError, match="no leader") as caught:
-                await ada.call(*WRITES[name])
-            assert ("quorumlog-applied", "no") in tuple(caught.value.trailing_metadata())
-
-    run_sites(AckPolicy(), script)
+@on_sites(AckPolicy())
+async def test_a_member_without_a_leader_reports_that_nothing_was_applied(sites: Sites) -> None:
+    ada = Ada(sites)
+    await ada.enable_authentication()
+    sites.is_cut = True
+    await until(lambda: not ada.member.node.leader, "it notices the cut")
+    for name in ("fast path", "lease and session"):
+        with pytest.raises(ngrpc.AioRpcError, match="no leader") as caught:
+            await ada.call(*WRITES[name])
+        assert ("quorumlog-applied", "no") in tuple(caught.value.trailing_metadata())

@@ -93,16 +93,14 @@ def test_only_the_choice_of_a_diverged_state_forgets_the_vote(tmp_path: Path, re
         files.read_vote(Outcomes())
 
 
-def test_with_a_damaged_history_a_state_is_disputed_until_it_is_compared(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        await cluster.write(1, "add", "mow")
-        for node_id in cluster.members:
-            await cluster.stop(node_id)
-        (tmp_path / "n1/state/digests.json").write_bytes(b"")
-        await cluster.restart(1, old, version=1)
-        assert "sent to nobody" in await cluster.problem(1)
-        for node_id in (2, 3):
-            await cluster.restart(node_id, old, version=1)
-        await until(lambda: not cluster.nodes[1].status().state_problem, "the dispute ends")
-
-    VirtualJobs(tmp_path, version=1).run(scenario)
+@VirtualJobs.scenario(version=1)
+async def test_with_a_damaged_history_a_state_is_disputed_until_it_is_compared(cluster: Jobs) -> None:
+    await cluster.write(1, "add", "mow")
+    for node_id in cluster.members:
+        await cluster.stop(node_id)
+    (cluster.directory / "n1/state/digests.json").write_bytes(b"")
+    await cluster.restart(1, old, version=1)
+    assert "sent to nobody" in await cluster.problem(1)
+    for node_id in (2, 3):
+        await cluster.restart(node_id, old, version=1)
+    await until(lambda: not cluster.nodes[1].status().state_problem, "the dispute ends")

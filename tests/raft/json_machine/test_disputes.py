@@ -102,19 +102,17 @@ def test_only_one_side_yields_and_only_as_far_as_the_states_were_compared() -> N
     assert reconcile(other, one.outcomes, 7) == other and reconcile(one, other.outcomes, 2) == one
 
 
-def test_a_new_member_waits_until_the_operator_has_chosen_a_side(tmp_path: Path) -> None:
-    async def scenario(cluster: Growing) -> None:
-        await split(cluster)
-        await cluster.add_learner(4, old, version=1)
-        assert "sent to nobody" in await cluster.problem(1) and "member 1" in await cluster.problem(2)
-        await until(lambda: cluster.nodes[1].stats.snapshots_failed, "it has withheld its state")
-        assert cluster.machines[4].is_lost
-        await cluster.stop(1)
-        (tmp_path / "n1/state/state.json").unlink()
-        await cluster.restart(1, old, version=1)
-        assert [await cluster.read(i) for i in (1, 2, 4)] == [["fire"]] * 3
-
-    Growing(tmp_path, version=1).run(scenario)
+@Growing.scenario(version=1)
+async def test_a_new_member_waits_until_the_operator_has_chosen_a_side(cluster: Growing) -> None:
+    await split(cluster)
+    await cluster.add_learner(4, old, version=1)
+    assert "sent to nobody" in await cluster.problem(1) and "member 1" in await cluster.problem(2)
+    await until(lambda: cluster.nodes[1].stats.snapshots_failed, "it has withheld its state")
+    assert cluster.machines[4].is_lost
+    await cluster.stop(1)
+    (cluster.directory / "n1/state/state.json").unlink()
+    await cluster.restart(1, old, version=1)
+    assert [await cluster.read(i) for i in (1, 2, 4)] == [["fire"]] * 3
 
 
 @pytest.mark.parametrize("compacts", [True, pytest.param(False, marks=slow)])
@@ -150,33 +148,29 @@ def test_the_advice_for_a_program_that_reads_the_clock_works(tmp_path: Path, com
     cluster.run(scenario)
 
 
-def test_only_the_trusted_side_is_sent_and_a_canary_inherits_no_trust(tmp_path: Path) -> None:
-    async def scenario(cluster: Growing) -> None:
-        (tmp_path / "n1/state/trusted").touch()
-        await split(cluster)
-        await cluster.add_learner(4, old, version=1)
-        await until(lambda: cluster.nodes[1].stats.snapshots_failed, "it has withheld its state")
-        for node_id in (2, 4):
-            (tmp_path / f"n{node_id}/state/trusted").touch()
-        assert await cluster.read(4) == ["fire"]
-        assert not (tmp_path / "n4/state/trusted").exists()
-
-    Growing(tmp_path, version=1).run(scenario)
+@Growing.scenario(version=1)
+async def test_only_the_trusted_side_is_sent_and_a_canary_inherits_no_trust(cluster: Growing) -> None:
+    (cluster.directory / "n1/state/trusted").touch()
+    await split(cluster)
+    await cluster.add_learner(4, old, version=1)
+    await until(lambda: cluster.nodes[1].stats.snapshots_failed, "it has withheld its state")
+    for node_id in (2, 4):
+        (cluster.directory / f"n{node_id}/state/trusted").touch()
+    assert await cluster.read(4) == ["fire"]
+    assert not (cluster.directory / "n4/state/trusted").exists()
 
 
 @slow
-def test_a_dispute_outlasts_a_restart_and_the_absence_of_the_other_side(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        await split(cluster)
-        await cluster.problem(1)
-        await cluster.nodes[1].compact_log()
-        await cluster.stop(2)
-        for node_id in (1, 3):
-            await cluster.restart(node_id, old, version=1)
-        await until(lambda: cluster.nodes[1].stats.snapshots_failed > 2, "it has withheld its state")
-        assert not cluster.nodes[3].stats.snapshots_installed
-
-    VirtualJobs(tmp_path, version=1).run(scenario)
+@VirtualJobs.scenario(version=1)
+async def test_a_dispute_outlasts_a_restart_and_the_absence_of_the_other_side(cluster: Jobs) -> None:
+    await split(cluster)
+    await cluster.problem(1)
+    await cluster.nodes[1].compact_log()
+    await cluster.stop(2)
+    for node_id in (1, 3):
+        await cluster.restart(node_id, old, version=1)
+    await until(lambda: cluster.nodes[1].stats.snapshots_failed > 2, "it has withheld its state")
+    assert not cluster.nodes[3].stats.snapshots_installed
 
 
 @pytest.mark.parametrize("version", [1, pytest.param(None, marks=slow)])
@@ -196,20 +190,18 @@ def test_a_copy_overrules_neither_by_its_digest_nor_by_its_outcomes(tmp_path: Pa
 
 
 @slow
-def test_a_learner_that_is_promoted_is_still_a_copy(tmp_path: Path) -> None:
-    async def scenario(cluster: Growing) -> None:
-        await split(cluster)
-        cluster.drops = lambda m: isinstance(m, StateReport) and 2 in (m.sender, m.to)
-        await cluster.add_learner(4, old, version=1)
-        await until(lambda: not cluster.machines[4].is_lost, "it has a state")
-        cluster.drops = lambda _: False
-        await cluster.nodes[1].remove_member(3)
-        await cluster.read(4)
-        await cluster.nodes[1].promote_member(4)
-        await until(lambda: "member 1, 4" in cluster.nodes[2].status().state_problem, "it tells")
-        assert await cluster.read(2) == ["fire"]
-
-    Growing(tmp_path, version=1).run(scenario)
+@Growing.scenario(version=1)
+async def test_a_learner_that_is_promoted_is_still_a_copy(cluster: Growing) -> None:
+    await split(cluster)
+    cluster.drops = lambda m: isinstance(m, StateReport) and 2 in (m.sender, m.to)
+    await cluster.add_learner(4, old, version=1)
+    await until(lambda: not cluster.machines[4].is_lost, "it has a state")
+    cluster.drops = lambda _: False
+    await cluster.nodes[1].remove_member(3)
+    await cluster.read(4)
+    await cluster.nodes[1].promote_member(4)
+    await until(lambda: "member 1, 4" in cluster.nodes[2].status().state_problem, "it tells")
+    assert await cluster.read(2) == ["fire"]
 
 
 @slow
@@ -230,35 +222,31 @@ def test_a_state_that_lags_too_far_to_be_compared_is_kept(tmp_path: Path) -> Non
 
 
 @slow
-def test_members_that_have_joined_overrule_a_later_canary(tmp_path: Path) -> None:
-    async def scenario(cluster: Growing) -> None:
-        for node_id in (2, 3):
-            await cluster.add_learner(node_id, old, version=1)
-            await cluster.read(node_id)
-            await cluster.nodes[1].promote_member(node_id)
-        await until(lambda: not replica_of(cluster.machines[3]).history.is_copy, "it was compared")
-        await split(cluster)
-        await cluster.restart(3, old, version=1)
-        await until(lambda: cluster.machines[1].is_lost, "the canary is overruled")
-        await cluster.restart(1, old, version=1)
-        assert await cluster.read(1) == ["fire"]
-
-    Growing(tmp_path, size=1, version=1).run(scenario)
+@Growing.scenario(size=1, version=1)
+async def test_members_that_have_joined_overrule_a_later_canary(cluster: Growing) -> None:
+    for node_id in (2, 3):
+        await cluster.add_learner(node_id, old, version=1)
+        await cluster.read(node_id)
+        await cluster.nodes[1].promote_member(node_id)
+    await until(lambda: not replica_of(cluster.machines[3]).history.is_copy, "it was compared")
+    await split(cluster)
+    await cluster.restart(3, old, version=1)
+    await until(lambda: cluster.machines[1].is_lost, "the canary is overruled")
+    await cluster.restart(1, old, version=1)
+    assert await cluster.read(1) == ["fire"]
 
 
-def test_a_learner_proposes_only_what_a_majority_can_apply(tmp_path: Path) -> None:
-    async def scenario(cluster: Growing) -> None:
-        await cluster.add_learner(4, new, version=2)
-        for node_id in (1, 2):
-            for _ in ("before it has heard from the voters", "and after"):
-                with pytest.raises(raft.ProposalDropped, match="too new for the voters"):
-                    await cluster.nodes[4].propose(["add", "mow"], timeout_s=30)
-            assert await cluster.read(3) == []
-            await cluster.restart(node_id, new, version=2)
-            await cluster.restart(4, new, version=2)
-        await cluster.nodes[4].propose(["urgent", "fire"], timeout_s=30)
-
-    Growing(tmp_path, version=1).run(scenario)
+@Growing.scenario(version=1)
+async def test_a_learner_proposes_only_what_a_majority_can_apply(cluster: Growing) -> None:
+    await cluster.add_learner(4, new, version=2)
+    for node_id in (1, 2):
+        for _ in ("before it has heard from the voters", "and after"):
+            with pytest.raises(raft.ProposalDropped, match="too new for the voters"):
+                await cluster.nodes[4].propose(["add", "mow"], timeout_s=30)
+        assert await cluster.read(3) == []
+        await cluster.restart(node_id, new, version=2)
+        await cluster.restart(4, new, version=2)
+    await cluster.nodes[4].propose(["urgent", "fire"], timeout_s=30)
 
 
 @pytest.mark.parametrize(
@@ -291,23 +279,21 @@ def test_a_majority_with_equal_states_serves(
 
 
 @slow
-def test_a_voter_that_had_decided_otherwise_rejoins_the_reconciled_ones(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        for node_id in (1, 3):
-            await cluster.restart(node_id, tolerant)
-        await cluster.lead(1)
-        await cluster.read(3)
-        cluster.drops = lambda message: isinstance(message, StateReport) and message.sender == 3
-        await cluster.write(3, "unknown")
-        await cluster.stop(3)
-        cluster.drops = lambda _: False
-        await cluster.write(1, "add", "mow")
-        await cluster.stop(2)
-        await cluster.restart(3, tolerant)
-        await cluster.write(3, "add", "wash")
-        assert await cluster.read(1) == await cluster.read(3) == ["mow", "wash"]
-
-    VirtualJobs(tmp_path).run(scenario)
+@VirtualJobs.scenario()
+async def test_a_voter_that_had_decided_otherwise_rejoins_the_reconciled_ones(cluster: Jobs) -> None:
+    for node_id in (1, 3):
+        await cluster.restart(node_id, tolerant)
+    await cluster.lead(1)
+    await cluster.read(3)
+    cluster.drops = lambda message: isinstance(message, StateReport) and message.sender == 3
+    await cluster.write(3, "unknown")
+    await cluster.stop(3)
+    cluster.drops = lambda _: False
+    await cluster.write(1, "add", "mow")
+    await cluster.stop(2)
+    await cluster.restart(3, tolerant)
+    await cluster.write(3, "add", "wash")
+    assert await cluster.read(1) == await cluster.read(3) == ["mow", "wash"]
 
 
 @slow

@@ -80,54 +80,46 @@ def test_a_canary_is_overruled_and_keeps_its_state_aside(tmp_path: Path, canary:
     assert json.loads(kept.read_text().splitlines()[1]) == ["fire", "mow"] and str(kept) in caplog.text
 
 
-def test_a_canary_that_fails_never_reports_a_refusal(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        await cluster.restart(2, refuses_all)
-        with pytest.raises(raft.OutcomeUnknown):
-            await cluster.write(2, "add", "mow")
-        assert await cluster.read(1) == await rebuilt(cluster, 2) == ["mow"]
-
-    VirtualJobs(tmp_path).run(scenario)
+@VirtualJobs.scenario()
+async def test_a_canary_that_fails_never_reports_a_refusal(cluster: Jobs) -> None:
+    await cluster.restart(2, refuses_all)
+    with pytest.raises(raft.OutcomeUnknown):
+        await cluster.write(2, "add", "mow")
+    assert await cluster.read(1) == await rebuilt(cluster, 2) == ["mow"]
 
 
-def test_a_canary_whose_state_cannot_be_hashed_is_rebuilt(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        await cluster.restart(2, lambda jobs, _: jobs.append(object()) or KeyError())
-        await cluster.write(1, "add", "mow")
-        assert await rebuilt(cluster, 2) == ["mow"]
-
-    VirtualJobs(tmp_path).run(scenario)
+@VirtualJobs.scenario()
+async def test_a_canary_whose_state_cannot_be_hashed_is_rebuilt(cluster: Jobs) -> None:
+    await cluster.restart(2, lambda jobs, _: jobs.append(object()) or KeyError())
+    await cluster.write(1, "add", "mow")
+    assert await rebuilt(cluster, 2) == ["mow"]
 
 
-def test_a_vote_is_synced_although_it_is_being_saved_all_the_time(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        await cluster.read(1)
-        files, syncs = replica_of(cluster.machines[1]).files, []
-        files.write_vote = lambda _, **options: syncs.append(options["syncs"])
-        calls = []
-        for _ in range(300):
-            calls.append(cluster.nodes[1].propose_nowait(["add", 1]))
-            await asyncio.sleep(0.01)
-        assert 2 <= sum(syncs) < len(syncs) / 2
-        await asyncio.gather(*calls)
-
-    VirtualJobs(tmp_path, disk_s=0.05).run(scenario)
+@VirtualJobs.scenario(disk_s=0.05)
+async def test_a_vote_is_synced_although_it_is_being_saved_all_the_time(cluster: Jobs) -> None:
+    await cluster.read(1)
+    files, syncs = replica_of(cluster.machines[1]).files, []
+    files.write_vote = lambda _, **options: syncs.append(options["syncs"])
+    calls = []
+    for _ in range(300):
+        calls.append(cluster.nodes[1].propose_nowait(["add", 1]))
+        await asyncio.sleep(0.01)
+    assert 2 <= sum(syncs) < len(syncs) / 2
+    await asyncio.gather(*calls)
 
 
-def test_without_a_majority_for_an_outcome_callers_wait(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        await cluster.restart(2, new)
-        await cluster.stop(3)
-        call = asyncio.create_task(cluster.write(2, "urgent", "fire"))
-        assert "neither has a majority" in await cluster.problem(1)
-        with pytest.raises(raft.NoQuorum, match="neither has a majority"):
-            await cluster.nodes[1].read_barrier(timeout_s=2)
-        assert cluster.nodes[1].status().mismatched == {2}
-        await cluster.restart(3, new)
-        await call
-        assert await rebuilt(cluster, 1) == ["fire"]
-
-    VirtualJobs(tmp_path).run(scenario)
+@VirtualJobs.scenario()
+async def test_without_a_majority_for_an_outcome_callers_wait(cluster: Jobs) -> None:
+    await cluster.restart(2, new)
+    await cluster.stop(3)
+    call = asyncio.create_task(cluster.write(2, "urgent", "fire"))
+    assert "neither has a majority" in await cluster.problem(1)
+    with pytest.raises(raft.NoQuorum, match="neither has a majority"):
+        await cluster.nodes[1].read_barrier(timeout_s=2)
+    assert cluster.nodes[1].status().mismatched == {2}
+    await cluster.restart(3, new)
+    await call
+    assert await rebuilt(cluster, 1) == ["fire"]
 
 
 @pytest.mark.parametrize("upgraded", [(3,), (2, 3)])
@@ -163,17 +155,15 @@ def test_a_replay_keeps_a_command_that_is_newer_than_its_proposer(tmp_path: Path
     cluster.run(scenario)
 
 
-def test_a_refusal_stays_one_when_all_replay_it_with_a_newer_program(tmp_path: Path) -> None:
-    async def scenario(cluster: VirtualJobs) -> None:
-        with pytest.raises(raft.Refused):
-            await cluster.write(1, "urgent", "fire")
-        await compared(cluster)
-        await kill_all(cluster)
-        for node_id in (1, 2, 3):
-            await cluster.restart(node_id, new)
-        assert [await cluster.read(i) for i in (1, 2, 3)] == [[]] * 3
-
-    VirtualJobs(tmp_path).run(scenario)
+@VirtualJobs.scenario()
+async def test_a_refusal_stays_one_when_all_replay_it_with_a_newer_program(cluster: VirtualJobs) -> None:
+    with pytest.raises(raft.Refused):
+        await cluster.write(1, "urgent", "fire")
+    await compared(cluster)
+    await kill_all(cluster)
+    for node_id in (1, 2, 3):
+        await cluster.restart(node_id, new)
+    assert [await cluster.read(i) for i in (1, 2, 3)] == [[]] * 3
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -212,19 +202,17 @@ def test_voters_with_another_kind_of_state_machine_hold_nobody_up(tmp_path: Path
     cluster.run(scenario)
 
 
-def test_an_operator_can_keep_a_diverged_state(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        await cluster.write(1, "add", "mow")
-        cluster.machines[3].state.append("stray")
-        await cluster.write(1, "add", "wash")
-        await cluster.problem(3)
-        await cluster.stop(3)
-        for name in ("rebuild.json", "failures.json"):
-            (tmp_path / "n3/state" / name).unlink()
-        await cluster.restart(3, old, version=1)
-        assert "wash" in await cluster.read(3) and not cluster.nodes[3].stats.snapshots_installed
-
-    VirtualJobs(tmp_path, version=1).run(scenario)
+@VirtualJobs.scenario(version=1)
+async def test_an_operator_can_keep_a_diverged_state(cluster: Jobs) -> None:
+    await cluster.write(1, "add", "mow")
+    cluster.machines[3].state.append("stray")
+    await cluster.write(1, "add", "wash")
+    await cluster.problem(3)
+    await cluster.stop(3)
+    for name in ("rebuild.json", "failures.json"):
+        (cluster.directory / "n3/state" / name).unlink()
+    await cluster.restart(3, old, version=1)
+    assert "wash" in await cluster.read(3) and not cluster.nodes[3].stats.snapshots_installed
 
 
 @pytest.mark.parametrize(("size", "version"), [(3, None), (3, 1), (2, 1)])
@@ -269,67 +257,59 @@ def test_a_constant_in_the_state_is_no_mismatch_after_a_restart(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_an_idle_member_is_rebuilt_from_a_state_of_an_older_release(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        await cluster.write(1, "add", "mow")
-        await cluster.applied_everywhere()
-        for node_id, machine in cluster.machines.items():
-            state = encode_state(["stray" if node_id == 3 else "mow"])
-            index = machine.applied_index
-            replica_of(machine).use(Image(Outcomes(index, index, index), state))
-        assert "its digest" in await cluster.problem(3)
-        await cluster.restart(3, old, version=1)
-        assert await cluster.read(3) == ["mow"]
-
-    VirtualJobs(tmp_path, version=1).run(scenario)
+@VirtualJobs.scenario(version=1)
+async def test_an_idle_member_is_rebuilt_from_a_state_of_an_older_release(cluster: Jobs) -> None:
+    await cluster.write(1, "add", "mow")
+    await cluster.applied_everywhere()
+    for node_id, machine in cluster.machines.items():
+        state = encode_state(["stray" if node_id == 3 else "mow"])
+        index = machine.applied_index
+        replica_of(machine).use(Image(Outcomes(index, index, index), state))
+    assert "its digest" in await cluster.problem(3)
+    await cluster.restart(3, old, version=1)
+    assert await cluster.read(3) == ["mow"]
 
 
-def test_members_that_are_written_to_all_the_time_hash_at_the_same_index(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        async def write() -> None:
-            while True:
-                await asyncio.gather(*(cluster.nodes[2].propose(["add", job]) for job in "abc"))
+@VirtualJobs.scenario(version=1)
+async def test_members_that_are_written_to_all_the_time_hash_at_the_same_index(cluster: Jobs) -> None:
+    async def write() -> None:
+        while True:
+            await asyncio.gather(*(cluster.nodes[2].propose(["add", job]) for job in "abc"))
 
-        await cluster.read(2)
-        writers = asyncio.gather(write(), write())
-        await compared(cluster)
-        writers.cancel()
-        await asyncio.gather(writers, return_exceptions=True)
-        await compared(cluster)
-        assert not any(node.status().mismatched for node in cluster.nodes.values())
-
-    VirtualJobs(tmp_path, version=1).run(scenario)
+    await cluster.read(2)
+    writers = asyncio.gather(write(), write())
+    await compared(cluster)
+    writers.cancel()
+    await asyncio.gather(writers, return_exceptions=True)
+    await compared(cluster)
+    assert not any(node.status().mismatched for node in cluster.nodes.values())
 
 
-def test_a_program_without_a_version_is_upgraded_member_by_member(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        for node_id in (1, 2, 3):
-            await cluster.restart(node_id, new, version=1, command_version=lambda c: int(c[0] == "urgent"))
-            await cluster.write(node_id, "add", node_id)
-            assert [await cluster.read(i) for i in (1, 2, 3)] == [[1, 2, 3][:node_id]] * 3
-
-    VirtualJobs(tmp_path).run(scenario)
+@VirtualJobs.scenario()
+async def test_a_program_without_a_version_is_upgraded_member_by_member(cluster: Jobs) -> None:
+    for node_id in (1, 2, 3):
+        await cluster.restart(node_id, new, version=1, command_version=lambda c: int(c[0] == "urgent"))
+        await cluster.write(node_id, "add", node_id)
+        assert [await cluster.read(i) for i in (1, 2, 3)] == [[1, 2, 3][:node_id]] * 3
 
 
-def test_a_reader_of_the_log_is_only_sent_to_a_state_that_it_can_follow_from(tmp_path: Path) -> None:
-    async def scenario(cluster: Jobs) -> None:
-        await cluster.read(3)
-        await cluster.stop(3)
-        await cluster.write(1, "add", "mow")
-        for node_id in (1, 2):
-            await cluster.read(node_id)
-            await cluster.nodes[node_id].compact_log()
-        await cluster.restart(3, old)
-        node, machine = cluster.nodes[3], cluster.machines[3]
-        await until(lambda: node.status().first_index > 1, "the snapshot is being installed")
-        assert not machine.state
-        with pytest.raises(raft.Compacted):
-            await anext(node.committed(machine.applied_index))
-        following = anext(node.committed(machine.applied_index))
-        await cluster.write(1, "add", "wash")
-        assert (await following).data == b'["add","wash"]'
-
-    VirtualJobs(tmp_path, disk_s=0.02).run(scenario)
+@VirtualJobs.scenario(disk_s=0.02)
+async def test_a_reader_of_the_log_is_only_sent_to_a_state_that_it_can_follow_from(cluster: Jobs) -> None:
+    await cluster.read(3)
+    await cluster.stop(3)
+    await cluster.write(1, "add", "mow")
+    for node_id in (1, 2):
+        await cluster.read(node_id)
+        await cluster.nodes[node_id].compact_log()
+    await cluster.restart(3, old)
+    node, machine = cluster.nodes[3], cluster.machines[3]
+    await until(lambda: node.status().first_index > 1, "the snapshot is being installed")
+    assert not machine.state
+    with pytest.raises(raft.Compacted):
+        await anext(node.committed(machine.applied_index))
+    following = anext(node.committed(machine.applied_index))
+    await cluster.write(1, "add", "wash")
+    assert (await following).data == b'["add","wash"]'
 
 
 @pytest.mark.parametrize("version", [1, pytest.param(None, marks=pytest.mark.slow)])

@@ -59,55 +59,47 @@ async def timed(request):
 
 
 @pytest.mark.parametrize("rate", [10, 200])
-def test_concurrent_requests_at_all_members_take_one_round_trip(tmp_path, rate):
-    async def scenario(links):
-        chance, requests = random.Random(1), []
-        for number in range(20 + rate // 2):
-            await asyncio.sleep(chance.expovariate(rate))
-            requests.append(chance.choice((links.put, links.get))(1 + number % 3))
-        assert max(await asyncio.gather(*requests)) == ONE_ROUND_TRIP
-
-    Links(tmp_path).run(scenario)
+@Links.scenario()
+async def test_concurrent_requests_at_all_members_take_one_round_trip(links, rate):
+    chance, requests = random.Random(1), []
+    for number in range(20 + rate // 2):
+        await asyncio.sleep(chance.expovariate(rate))
+        requests.append(chance.choice((links.put, links.get))(1 + number % 3))
+    assert max(await asyncio.gather(*requests)) == ONE_ROUND_TRIP
 
 
 @pytest.mark.parametrize("loader", [1, 2])
-def test_reads_overtake_a_bulk_load_while_followers_write(tmp_path, loader):
-    async def scenario(links):
-        load, writes = asyncio.gather(*(links.put(loader, 500_000) for _ in range(2))), []
-        while not load.done():
-            writes.append(links.put(2 + len(writes) % 2))
-            assert await links.get(1) == ONE_ROUND_TRIP
-        await asyncio.gather(load, *writes)
-        assert await links.put(2) == ONE_ROUND_TRIP
-
-    Links(tmp_path, thin=(2, 3)).run(scenario)
+@Links.scenario(thin=(2, 3))
+async def test_reads_overtake_a_bulk_load_while_followers_write(links, loader):
+    load, writes = asyncio.gather(*(links.put(loader, 500_000) for _ in range(2))), []
+    while not load.done():
+        writes.append(links.put(2 + len(writes) % 2))
+        assert await links.get(1) == ONE_ROUND_TRIP
+    await asyncio.gather(load, *writes)
+    assert await links.put(2) == ONE_ROUND_TRIP
 
 
-def test_reads_do_not_wait_for_a_thin_link_when_the_fast_one_fails(tmp_path):
-    async def scenario(links):
-        await links.put(1, 500_000)
-        links.network.isolate(3, [1, 2])
-        write = links.put(2)
-        while not write.done():
-            assert await links.get(1) == ONE_ROUND_TRIP
-        await write
-
-    Links(tmp_path, thin=(2,)).run(scenario)
+@Links.scenario(thin=(2,))
+async def test_reads_do_not_wait_for_a_thin_link_when_the_fast_one_fails(links):
+    await links.put(1, 500_000)
+    links.network.isolate(3, [1, 2])
+    write = links.put(2)
+    while not write.done():
+        assert await links.get(1) == ONE_ROUND_TRIP
+    await write
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-def test_reads_do_not_wait_for_the_disk_of_the_only_follower_left(tmp_path, is_silent):
-    async def scenario(links):
-        if is_silent:
-            links.network.isolate(3, [1, 2])
-        else:
-            await links.stop(3)
-        await asyncio.sleep(0.4 if is_silent else 0.1)
-        links.drops = lambda message: isinstance(message, AppendEntriesReply)
-        write = links.put(2)
-        for member in (1, 2, 1, 2):
-            assert await links.get(member) == ONE_ROUND_TRIP
-        links.drops = lambda _: False
-        await write
-
-    Links(tmp_path).run(scenario)
+@Links.scenario()
+async def test_reads_do_not_wait_for_the_disk_of_the_only_follower_left(links, is_silent):
+    if is_silent:
+        links.network.isolate(3, [1, 2])
+    else:
+        await links.stop(3)
+    await asyncio.sleep(0.4 if is_silent else 0.1)
+    links.drops = lambda message: isinstance(message, AppendEntriesReply)
+    write = links.put(2)
+    for member in (1, 2, 1, 2):
+        assert await links.get(member) == ONE_ROUND_TRIP
+    links.drops = lambda _: False
+    await write

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import random
 from collections.abc import Awaitable, Callable
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +30,21 @@ class VirtualJobs(Jobs):
         self._random = random.Random(0)
         self._arrival_s = 0.0
         self._disk_s = disk_s
+
+    @classmethod
+    def scenario(cls, **settings: Any) -> Callable:
+        """Decorate an async test to be run by such a cluster, which is its first argument."""
+
+        def decorate(case):
+            @wraps(case)
+            def test(tmp_path, **others):
+                cls(tmp_path, **settings).run(partial(case, **others))
+
+            first, *rest = inspect.signature(case).parameters.values()
+            test.__signature__ = inspect.Signature([first.replace(name="tmp_path"), *rest])
+            return test
+
+        return decorate
 
     def run(self, scenario: Callable[[VirtualJobs], Awaitable[None]]) -> None:
         """Run a scenario, which begins with member 1 as the leader."""
