@@ -18,6 +18,7 @@ from raft.common.origin import ORIGIN_BYTES
 from raft.core.types import Entry, EntryKind, HardState
 from raft.storage import LogStore, open_log
 from tests.cli.helpers import assert_one_line, quorumlog
+from tests.support.kvstore.files import flip
 from tests.support.raft.logs import SMALL, make_append, make_entries, write
 
 MEMBERS = {0xA1: InitialMember("n1", ("http://127.0.0.1:2380",))}
@@ -44,14 +45,6 @@ def data_dir(tmp_path: Path) -> Path:
         for index in range(1, 20):
             write(log, make_append(make_entries(index, 1, size=100), HardState(1, 0xA1, index)))
     return path
-
-
-def flip(path: Path, offset: int) -> None:
-    with path.open("r+b") as file:
-        file.seek(offset)
-        byte = file.read(1)[0]
-        file.seek(offset)
-        file.write(bytes([byte ^ 1]))
 
 
 def run(capfdbinary: pytest.CaptureFixture[bytes], *arguments: str) -> tuple[int, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coordinator.cluster import AckPolicy, Cluster, Fault, Member
+from coordinator.participants import Request
 from coordinator.storage.workflows import Schedule
 from coordinator.transaction import (
     Branch,
@@ -87,3 +88,18 @@ FULL = Transaction(
 
 
 TENTH = Schedule("shop", "report", "[[], {}]", "@every 10m", "UTC", "last")
+
+
+def request_to(url, **others):
+    fields = {
+        "gid": "g1",
+        "trans_type": "saga",
+        "branch_id": "01",
+        "op": "action",
+        "payload": "",
+        "headers": {},
+        "timeout_s": 60,
+        "epoch": 7,
+        "attempt": 2,
+    }
+    return Request(url=url, **(fields | others))

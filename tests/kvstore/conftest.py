@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import slices
+from kvstore import accelerated, slices
 from kvstore.store import Store
 from tests.support.kvstore.replicas import LocalServer
 
@@ -37,3 +37,9 @@ def paused_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make reads yield at every yield point. Otherwise a fast machine reads thousands of keys before the
     test, which wants to act in the middle, gets to run."""
     monkeypatch.setattr(slices, "QUANTUM_SECONDS", 0.0)
+
+
+@pytest.fixture(params=["compiled", "python"])
+def each_implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "python":
+        monkeypatch.setattr(accelerated, "routines", None)

@@ -15,14 +15,8 @@ import pytest
 import ngrpc
 from ngrpc._http2 import Connection, Stream
 from ngrpc.client import ClientLink
+from tests.ngrpc.calls import status_of
 from tests.ngrpc.conftest import Serve, until
-
-
-async def status_of(call: Any) -> tuple[str, str]:
-    """Return how a call fails."""
-    with pytest.raises(ngrpc.AioRpcError) as caught:
-        await call
-    return caught.value.code().name, caught.value.details() or ""
 
 
 @asynccontextmanager

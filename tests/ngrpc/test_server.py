@@ -16,7 +16,7 @@ import pytest
 import ngrpc
 from ngrpc._http2 import Connection
 from ngrpc.link import Link
-from tests.ngrpc.calls import caller, echoed
+from tests.ngrpc.calls import caller, echoed, status_of
 from tests.ngrpc.conftest import Serve, until
 from tests.support.grpc_handlers import Paths
 from tests.support.http2_client import REQUEST
@@ -41,13 +41,6 @@ class Waiting:
                 await asyncio.sleep(0)
             self.ended.set()
         return request
-
-
-async def status_of(call: Any) -> tuple[str, str]:
-    """Return how a call fails."""
-    with pytest.raises(ngrpc.AioRpcError) as caught:
-        await call
-    return caught.value.code().name, caught.value.details() or ""
 
 
 # How it stops ------------------------------------------------------------------------------------------

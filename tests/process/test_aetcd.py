@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import HANG_S
 
 pytestmark = pytest.mark.slow
@@ -51,9 +51,7 @@ async def told(process: asyncio.subprocess.Process, last: str) -> list[str]:
 
 async def test_watches_and_locks_outlive_the_leader_and_their_own_member(make_cluster: MakeCluster) -> None:
     """With one address, aetcd goes on when that member is back. With several it goes on at another one."""
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster())
     leader = await cluster.leader()
     near, other = (cluster.members[index].endpoint for index in range(3) if index != leader)
     of_leader = cluster.members[leader].endpoint

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import run, wait_until
 from tests.support.etcd import ETCDCTL
 
@@ -72,9 +72,7 @@ async def test_permissions_hold_on_every_member_and_after_restarts(make_cluster:
 async def test_watches_and_locks_outlast_daily_operations(
     make_cluster: MakeCluster, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    cluster = make_cluster(extra_args=["--auth-token-ttl", "2"])
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(extra_args=["--auth-token-ttl", "2"]))
     etcdctl = (ETCDCTL, f"--endpoints={','.join(cluster.endpoints)}", "--dial-timeout=60s")
     watched, locked = tmp_path / "watch.log", tmp_path / "lock.log"
 

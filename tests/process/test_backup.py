@@ -17,7 +17,7 @@ import pytest
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
 from tests.process.backups import QUORUMLOG, restore, snapshot
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import LocalCluster, run, wait_until
 
 pytestmark = pytest.mark.ours
@@ -267,9 +267,7 @@ async def value_at(endpoint: str, key: bytes) -> bytes | None:
 @pytest.mark.slow
 async def test_one_member_continues_alone_even_if_others_return(make_cluster: MakeCluster) -> None:
     """Two of three members are given up, but start again later. They are another cluster now."""
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster())
     async with Rpc(cluster.endpoints[0]) as rpc:
         await put(rpc, b"k", b"old")
     cluster.kill(0, 1, 2)

@@ -16,7 +16,7 @@ import pytest
 from kvstore.checking.history import Delete, History, Put, PutResult, Range, RangeResult, Txn
 from kvstore.checking.history_file import read_history, save_history
 from kvstore.checking.verdict import check_history
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import LocalCluster, run
 from tests.support.cluster.judge import keep
 from tests.support.cluster.workload import Workload
@@ -52,9 +52,7 @@ async def loaded(cluster: LocalCluster, path: Path) -> None:
 async def test_a_history_is_checked_against_members_files_and_logs(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster())
     path = tmp_path / "history.jsonl"
     await loaded(cluster, path)
 
@@ -93,9 +91,7 @@ async def test_the_example_in_the_docs_records_a_history(make_cluster: MakeClust
     record = runpy.run_path(str(EXAMPLE))["record"]
     # Each call takes one second on this clock, so a slow disk does not shorten the history.
     record.__globals__["time"] = SimpleNamespace(monotonic=count().__next__, monotonic_ns=time.monotonic_ns)
-    cluster = make_cluster(size=1)
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(size=1))
     for number in (1, 2):  # the second run finds the files of the first
         path = tmp_path / f"history{number}.jsonl"
         await record(path, cluster.endpoints, seconds=LOAD)

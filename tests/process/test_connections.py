@@ -14,7 +14,7 @@ import pytest
 from kvstore.pb import rpc_pb2
 from kvstore.pb.rpc_pb2 import PutRequest
 from quorumlog_cli.history.rpc import Rpc
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import LocalCluster, Place
 from tests.support.ports import free_port
 
@@ -86,9 +86,7 @@ async def test_idle_connections_do_not_end_a_member(make_cluster: MakeCluster) -
     coordinator_port = free_port()
     arguments = ("--listen-coordinator-urls", f"http://127.0.0.1:{coordinator_port}")
     arguments += ("--log-segment-bytes", str(SEGMENT_BYTES), "--state-flush-bytes", str(SEGMENT_BYTES))
-    cluster = make_cluster(size=1, extra_args=arguments, place=lambda index: LIMITED)
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(size=1, extra_args=arguments, place=lambda index: LIMITED))
     (member,) = cluster.members
     ports = (member.client_port, member.peer_port, coordinator_port)
     async with Rpc(member.endpoint) as known:

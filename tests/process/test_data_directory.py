@@ -20,21 +20,15 @@ from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
 from raft.storage.record import FRAME_BYTES, MAGIC
 from tests.cluster_simulator.scripted import on_virtual_time
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.process.refusals import refusal
 from tests.support.cluster.cluster import LocalCluster, wait_until
 from tests.support.cluster.judge import verify_equal_members
+from tests.support.kvstore.files import flip
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
 WRITES = 60
-
-
-async def started(make_cluster: MakeCluster) -> LocalCluster:
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
-    return cluster
 
 
 async def write(cluster: LocalCluster, member: int, count: int = WRITES) -> int:
@@ -47,7 +41,7 @@ async def write(cluster: LocalCluster, member: int, count: int = WRITES) -> int:
 
 
 async def test_a_second_process_on_one_directory_is_refused(make_cluster: MakeCluster) -> None:
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     other = make_cluster(size=1)
     member = other.members[0]
     member.data_dir = cluster.members[0].data_dir
@@ -61,7 +55,7 @@ async def test_a_second_process_on_one_directory_is_refused(make_cluster: MakeCl
 async def test_directories_of_another_node_and_of_another_cluster_are_refused(
     make_cluster: MakeCluster,
 ) -> None:
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     revision = await write(cluster, 0, 3)
     directories = [str(member.data_dir) for member in cluster.members]
     await cluster.stop(0)
@@ -78,7 +72,7 @@ async def test_directories_of_another_node_and_of_another_cluster_are_refused(
 @on_virtual_time
 async def test_a_wiped_node_under_its_old_id_is_refused(make_cluster: MakeCluster) -> None:
     """It could vote a second time in the same term (known bug 47)."""
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     await write(cluster, 0, 3)
     await cluster.stop(2)
     cluster.wipe(2)
@@ -96,17 +90,9 @@ def segment_with(directory: Path, data: bytes) -> tuple[Path, int]:
     raise AssertionError(f"nothing under {directory} holds {data!r}")
 
 
-def flip(path: Path, offset: int) -> None:
-    with path.open("r+b") as file:
-        file.seek(offset)
-        byte = file.read(1)[0]
-        file.seek(offset)
-        file.write(bytes([byte ^ 0x10]))
-
-
 async def test_a_flipped_bit_in_the_middle_of_the_log_is_refused(make_cluster: MakeCluster) -> None:
     """A power cut tears only the end. Damage before that means lost data (known bug 16)."""
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     await write(cluster, 0)
     await cluster.stop(1)
     path, offset = segment_with(cluster.members[1].data_dir / "log", b"value-%03d" % (WRITES // 2))
@@ -132,7 +118,7 @@ async def test_a_flipped_bit_in_the_middle_of_the_log_is_refused(make_cluster: M
 
 
 async def test_a_log_that_is_gone_is_refused(make_cluster: MakeCluster) -> None:
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     await write(cluster, 0, 3)
     await cluster.stop(1)
     log_directory = cluster.members[1].data_dir / "log"
@@ -149,7 +135,7 @@ async def test_a_lost_or_corrupt_state_is_built_again(make_cluster: MakeCluster,
     """The applied state can always be rebuilt from the log. LevelDB finds damaged files at the start or
     during a read. Then the node ends, and its next start rebuilds the state. A supervisor would start it
     like this test."""
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     revision = await write(cluster, 0)
     assert await cluster.stop(1) == 0
     state = cluster.members[1].data_dir / "state"

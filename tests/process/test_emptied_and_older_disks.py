@@ -21,7 +21,6 @@ pytestmark = pytest.mark.ours
 
 SET_BACK = "is an older copy"
 WELL = "has its vote back"
-DIVERGED = "conflict with committed entries"
 REFUSED = "refuses this member"
 ALLOW_MISSING = "--initial-cluster-allow-missing"
 FAST = {"heartbeat_ms": 50, "election_ms": 300}

@@ -10,7 +10,7 @@ import os
 import pytest
 
 from kvstore.client import Client, ClientError, Put, Txn
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import HANG_S, LocalCluster, run, wait_until
 from tests.support.etcd import ETCDCTL
 
@@ -130,9 +130,7 @@ async def test_errors_reach_the_user(shared: LocalCluster) -> None:
 @pytest.mark.slow
 async def test_the_recipe_for_a_full_store(make_cluster: MakeCluster) -> None:
     """As in etcd's maintenance guide, with small values, and with every step but the put at one member."""
-    cluster = make_cluster(extra_args=["--quota-backend-bytes=1000000"])
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(extra_args=["--quota-backend-bytes=1000000"]))
     async with Client(cluster.endpoints, timeout_s=HANG_S) as client:
         with pytest.raises(ClientError, match="database space exceeded"):
             for first in itertools.count(0, 100):

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import pytest
 
 from quorumlog_cli.history.rpc import Rpc
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import LocalCluster
 from tests.support.cluster.cuts import apart
 from tests.support.cluster.judge import verify
@@ -84,9 +84,7 @@ async def all_are_killed_at_once(cluster: LocalCluster, load: Workload) -> None:
 async def test_no_fault_loses_a_write_or_makes_an_answer_wrong(
     make_cluster: MakeCluster, faults: Sequence[Fault]
 ) -> None:
-    cluster = make_cluster(extra_args=(*SMALL_LOG, *FAULT_INJECTION))
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(extra_args=(*SMALL_LOG, *FAULT_INJECTION)))
     async with BulkyLoad(cluster, clients=3, timeout_s=1.5) as load:
         for fault in faults:
             await fault(cluster, load)
@@ -104,9 +102,7 @@ LATE = 12
 @pytest.mark.slow
 async def test_kill_of_a_follower_under_load(make_cluster: MakeCluster) -> None:
     # A leader with a slow log transfers its role after an election timeout. That is not the subject here.
-    cluster = make_cluster(election_ms=4000)
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(election_ms=4000))
     async with Workload(cluster, seed=2) as load:
         await load.wait_acknowledged(LONG_LOAD)
         leader = await cluster.leader()
@@ -129,9 +125,7 @@ async def test_pause_of_the_leader_beyond_the_election_timeout(make_cluster: Mak
     its successor has acknowledged other writes. The reads must include those writes (known bug 37). For its
     own writes, the answer is the truth or an unknown outcome.
     """
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster())
     async with Workload(cluster, seed=4) as load:
         for _ in range(3):
             await load.wait_acknowledged(LONG_LOAD)
@@ -158,9 +152,7 @@ async def test_pause_of_the_leader_beyond_the_election_timeout(make_cluster: Mak
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 5])
 async def test_clusters_of_other_sizes_survive_kills(make_cluster: MakeCluster, size: int) -> None:
-    cluster = make_cluster(size=size)
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(size=size))
     async with Workload(cluster, seed=5, timeout_s=1.0) as load:
         await load.wait_acknowledged(LONG_LOAD)
         leader = await cluster.leader()

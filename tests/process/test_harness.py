@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import LocalCluster, wait_until
 from tests.support.cluster.judge import verify
 from tests.support.cluster.workload import Workload
@@ -57,9 +57,7 @@ def _is_alive(pid: int) -> bool:
 
 @pytest.mark.slow
 async def test_the_oracle_accepts_etcd(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(kind="etcd")
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(kind="etcd"))
     async with Workload(cluster, seed=7) as load:
         await load.wait_acknowledged(50)
         leader = await cluster.leader()
@@ -72,9 +70,7 @@ async def test_the_oracle_accepts_etcd(make_cluster: MakeCluster) -> None:
 
 async def test_the_oracle_sees_one_write_too_many(make_cluster: MakeCluster) -> None:
     """A write that the history does not contain is always an error, whoever made it."""
-    cluster: LocalCluster = make_cluster(size=1)
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster: LocalCluster = await started(make_cluster(size=1))
     async with Workload(cluster, seed=8, clients=2) as load:
         await load.wait_acknowledged(10)
     other = Workload(cluster, seed=9, clients=1)

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.client import Client, Put, Txn
 from tests.cluster_simulator.scripted import on_virtual_time
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import HANG_S, LocalCluster, command_of, wait_until
 from tests.support.etcd import ETCDCTL
 
@@ -24,10 +24,7 @@ TTL_S = 8
 
 @pytest.fixture
 async def cluster(make_cluster: MakeCluster) -> LocalCluster:
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
-    return cluster
+    return await started(make_cluster())
 
 
 async def test_a_lock_is_kept_while_each_member_dies(cluster: LocalCluster) -> None:
@@ -87,9 +84,7 @@ async def test_nobody_waits_for_a_candidate_that_died_with_all_members(cluster: 
 @on_virtual_time
 async def test_time_goes_on_under_the_next_leader(make_cluster: MakeCluster) -> None:
     """A change of the leader does not begin the time of a lease anew, and its keys end together."""
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster())
     now_s = asyncio.get_running_loop().time
     async with Client(cluster.endpoints, timeout_s=HANG_S) as client:
         began_s = now_s()

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
@@ -17,9 +17,7 @@ pytestmark = [pytest.mark.ours, pytest.mark.slow]
 async def test_logs_hold_no_key_and_no_value(make_cluster: MakeCluster) -> None:
     """People read logs and copy them to places that must not see the data."""
     canary = b"canary-7d1f"
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster())
     leader = await cluster.leader()
     async with Rpc(cluster.members[leader].endpoint) as rpc:
         put = rpc_pb2.PutRequest(key=canary, value=canary)

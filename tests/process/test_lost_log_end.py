@@ -15,7 +15,7 @@ from raft.storage import DataDirectory, OsDisk
 from raft.storage.high_water import HighWater
 from raft.storage.recovery import LogScan, close_files, scan_log
 from raft.storage.segment import segment_path
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import LocalCluster, Member
 from tests.support.cluster.judge import verify, verify_equal_members
 from tests.support.cluster.lagging_member import INSTALLED, Output
@@ -84,9 +84,7 @@ async def put(cluster: LocalCluster, member: int, keys: Iterable[str]) -> int:
 async def test_a_follower_that_lost_its_end_serves_again(make_cluster: MakeCluster) -> None:
     """First a flipped bit after a clean stop: the state is then ahead of the log. Then zeros after a
     SIGKILL."""
-    cluster = make_cluster(heartbeat_ms=50, election_ms=500)
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(heartbeat_ms=50, election_ms=500))
     async with Workload(cluster) as load:
         for is_stopped in (True, False):
             await load.wait_acknowledged(LOAD)
@@ -131,9 +129,7 @@ async def test_with_one_more_member_down_it_elects_nobody(make_cluster: MakeClus
     """Only the leader and the victim acknowledged the last writes. The victim loses them, and the leader
     is killed. The third member never received them, and with the vote of the victim it would become
     leader without them."""
-    cluster = make_cluster(heartbeat_ms=50, election_ms=300)
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(heartbeat_ms=50, election_ms=300))
     leader = await cluster.leader()
     victim, third = (leader + 1) % 3, (leader + 2) % 3
     await put(cluster, leader, (f"all-{i}" for i in range(20)))
@@ -164,9 +160,7 @@ async def test_with_one_more_member_down_it_elects_nobody(make_cluster: MakeClus
 
 @pytest.mark.slow
 async def test_a_cluster_of_one_says_what_to_do(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(size=1)
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(size=1))
     await put(cluster, 0, "abc")
     assert await cluster.stop(0) == 0
     LogEnd(cluster.members[0]).flip()

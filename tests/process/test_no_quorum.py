@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import run
 from tests.support.etcd import ETCDCTL
 
@@ -22,9 +22,7 @@ WAIT_S = 12.0
 
 @pytest.mark.parametrize("survivor", ["leader", "follower"])
 async def test_without_quorum_only_stale_reads_are_served(make_cluster: MakeCluster, survivor: str) -> None:
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster())
     leader = await cluster.leader()
     left = leader if survivor == "leader" else (leader + 1) % 3
     down = [i for i in range(3) if i != left]
@@ -74,9 +72,7 @@ async def test_without_quorum_only_stale_reads_are_served(make_cluster: MakeClus
 @pytest.mark.ours
 async def test_a_short_deadline_is_answered_before_it_ends(make_cluster: MakeCluster) -> None:
     """A client with a deadline below the proposal timeout still learns the reason."""
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster())
     leader = await cluster.leader()
     cluster.kill(*(i for i in range(3) if i != leader))
     async with Rpc(cluster.members[leader].endpoint, timeout_s=6.5) as rpc:

@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from quorumlog_cli.cluster.child import start_child
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import LocalCluster, run, wait_until
 from tests.support.etcd import ETCDCTL
 from tests.support.ports import free_port
@@ -109,9 +109,7 @@ class Host:
 @pytest.fixture
 async def store(make_cluster: MakeCluster) -> LocalCluster:
     """Its tokens expire so soon that Patroni must log in again when it turns to another member."""
-    cluster = make_cluster(extra_args=["--auth-token-ttl", "5"])
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster(extra_args=["--auth-token-ttl", "5"]))
     for line in (
         "user add root:one",
         "user grant-role root root",

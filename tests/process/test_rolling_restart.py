@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import LocalCluster, wait_until
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.cluster.workload import Workload
@@ -89,9 +89,7 @@ class Writers:
 
 async def test_a_rolling_restart_fails_no_write(make_cluster: MakeCluster) -> None:
     """No outcome is unknown either: for a client that must not write twice, that is as bad as a failure."""
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster())
     writers = Writers(cluster)
     async with writers.running(), Workload(cluster, seed=21, clients=12, keys=24, timeout_s=20.0) as load:
         for index in [await cluster.leader(), *range(3)]:  # so at least one of them leads
@@ -107,9 +105,7 @@ async def test_a_rolling_restart_fails_no_write(make_cluster: MakeCluster) -> No
 
 
 async def test_a_write_without_a_leader_is_reported_as_not_applied(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster())
     leader = await cluster.leader()
     last = next(index for index in range(3) if index != leader)
     async with Rpc(cluster.endpoints[last], timeout_s=30) as rpc:

@@ -11,7 +11,7 @@ from contextlib import aclosing, suppress
 import pytest
 
 from kvstore.client import Client, ClientError, WatchEvent
-from tests.process.conftest import MakeCluster
+from tests.process.conftest import MakeCluster, started
 from tests.support.cluster.cluster import LocalCluster, wait_until
 from tests.support.etcd import ETCDCTL
 
@@ -72,9 +72,7 @@ async def write(cluster: LocalCluster, stopping: asyncio.Event) -> list[bytes]:
 
 
 async def test_watches_outlive_every_member(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_healthy()
+    cluster = await started(make_cluster())
     async with Client(cluster.endpoints) as client:
         start = (await client.put("before")).header.revision + 1
     endpoints = ",".join(cluster.endpoints)

@@ -50,9 +50,7 @@ async def submit_saga_with_substitute(world: World) -> None:
 
 
 async def confirm_tcc(world: World) -> None:
-    await world.client.prepare(tcc(timeout_to_fail_s=2))
-    for number in (1, 2):
-        await world.client.register("g", "tcc", tcc_branch(number))
+    await leave_tcc_undecided(world)
     await world.client.submit(tcc())
 
 

@@ -12,8 +12,9 @@ import aiohappyeyeballs
 import pytest
 from aiohttp import web
 
-from coordinator.participants import AllowList, Participants, Request, client
+from coordinator.participants import AllowList, Participants, client
 from coordinator.transaction import Result
+from tests.coordinator.samples import request_to
 
 
 class Service:
@@ -122,21 +123,6 @@ async def advance_clock(monkeypatch):
     return advance
 
 
-def request_to(url, **others):
-    fields = {
-        "gid": "g1",
-        "trans_type": "saga",
-        "branch_id": "01",
-        "op": "action",
-        "payload": "",
-        "headers": {},
-        "timeout_s": 60,
-        "epoch": 7,
-        "attempt": 3,
-    }
-    return Request(url=url, **(fields | others))
-
-
 async def test_a_call_arrives_as_it_should(service, participants):
     request = request_to(f"{service.url}/pay?a=%2f+1", payload='{"名": 30}', headers={"X-Tenant": "a"})
     answer = await participants.call(request)
@@ -149,7 +135,7 @@ async def test_a_call_arrives_as_it_should(service, participants):
     assert received.headers["X-Tenant"] == "a"
     assert received.headers["Accept-Encoding"] == "identity"
     assert received.headers["x-quorumlog-epoch"] == "7"
-    assert received.headers["x-quorumlog-attempt"] == "3"
+    assert received.headers["x-quorumlog-attempt"] == "2"
 
 
 async def test_a_call_without_payload_is_a_get(service, participants):

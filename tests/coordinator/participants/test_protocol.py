@@ -8,7 +8,6 @@ from typing import NamedTuple
 import pytest
 
 from coordinator.participants.protocol import (
-    Request,
     check_query,
     compose,
     judge,
@@ -18,21 +17,7 @@ from coordinator.participants.protocol import (
 from coordinator.participants.target import parse_url
 from coordinator.transaction import Result
 from quorumlog._protocol.headers import check_headers
-
-
-def request_to(url, **others):
-    fields = {
-        "gid": "g1",
-        "trans_type": "saga",
-        "branch_id": "01",
-        "op": "action",
-        "payload": "",
-        "headers": {},
-        "timeout_s": 3,
-        "epoch": 7,
-        "attempt": 2,
-    }
-    return Request(url=url, **(fields | others))
+from tests.coordinator.samples import request_to
 
 
 class Message(NamedTuple):

@@ -9,8 +9,7 @@ from kvstore.mvcc.change_feed import KeyChange
 from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.store import Store
-from raft import Command
-from tests.support.kvstore.replicas import command_of
+from tests.support.kvstore.helpers import fill
 
 
 @pytest.fixture(params=["compiled", "python"], autouse=True)
@@ -28,14 +27,8 @@ def told(store: Store):
     return found
 
 
-def apply(store: Store, *requests) -> None:
-    first = store.applied_index + 1
-    commands = [Command(first + i, 1, command_of(request)) for i, request in enumerate(requests)]
-    store.apply(commands, first + len(commands) - 1)
-
-
 def test_each_version_in_order_and_nothing_of_other_keys(store: Store, told: list) -> None:
-    apply(
+    fill(
         store,
         PutRequest(key=b"a/1", value=b"x"),
         PutRequest(key=b"b", value=b"-"),
@@ -45,37 +38,37 @@ def test_each_version_in_order_and_nothing_of_other_keys(store: Store, told: lis
     assert told == [
         [KeyChange(b"a/1", b"x", 2), KeyChange(b"a/1", b"y", 4), KeyChange(b"a/1", None, 5)],
     ]
-    apply(store, PutRequest(key=b"a", value=b"no"))
+    fill(store, PutRequest(key=b"a", value=b"no"))
     assert len(told) == 1
 
 
 def test_ignored_keys_are_left_out(store: Store) -> None:
     found: list = []
     store.feed.follow(b"a/", found.append, (b"a/x", b"a/long/prefix"))
-    apply(store, *(PutRequest(key=key) for key in (b"a/1", b"a/x", b"a/x1", b"a/long", b"b")))
+    fill(store, *(PutRequest(key=key) for key in (b"a/1", b"a/x", b"a/x1", b"a/long", b"b")))
     assert [change.key for changes in found for change in changes] == [b"a/1", b"a/long"]
 
 
 def test_a_prefix_that_is_a_text_gives_the_keys_that_are_ascii_as_texts(store: Store) -> None:
     found: list = []
     store.feed.follow("a/", found.extend, ["a/x"])
-    apply(store, *(PutRequest(key=key) for key in (b"a/\xff", b"a/\0\x7f", "a/ä".encode(), b"a/x", b"b")))
+    fill(store, *(PutRequest(key=key) for key in (b"a/\xff", b"a/\0\x7f", "a/ä".encode(), b"a/x", b"b")))
     assert found == [KeyChange("a/\0\x7f", b"", 3)]
 
 
 def test_a_failed_txn_is_not_reported(store: Store, told: list) -> None:
     ok = RequestOp(request_put=PutRequest(key=b"a/1", value=b"x"))
     bad = RequestOp(request_put=PutRequest(key=b"a/2", value=b"x", lease=7))
-    apply(store, TxnRequest(success=[ok, bad]))
+    fill(store, TxnRequest(success=[ok, bad]))
     assert told == []
-    apply(store, TxnRequest(success=[ok]))
+    fill(store, TxnRequest(success=[ok]))
     assert told == [[KeyChange(b"a/1", b"x", 2)]]
 
 
 def test_subscribers_can_already_read_the_changes_they_receive(store: Store) -> None:
     seen = []
     store.feed.follow(b"", lambda changes: seen.append((store.revision, store.get_nowait(b"k") is not None)))
-    apply(store, PutRequest(key=b"k", value=b"v"))
+    fill(store, PutRequest(key=b"k", value=b"v"))
     assert seen == [(2, True)]
 
 
@@ -83,9 +76,9 @@ def test_subscribers_can_already_read_the_changes_they_receive(store: Store) -> 
 def test_a_large_delete_tells_subscribers_to_read_everything_again(
     store: Store, told: list, start: bytes
 ) -> None:
-    apply(store, *(PutRequest(key=b"a/\xff%05d" % i) for i in range(LARGE_DELETE_KEYS + 1)))
+    fill(store, *(PutRequest(key=b"a/\xff%05d" % i) for i in range(LARGE_DELETE_KEYS + 1)))
     told.clear()
-    apply(store, DeleteRangeRequest(key=start, range_end=b"b"))
+    fill(store, DeleteRangeRequest(key=start, range_end=b"b"))
     assert told == [None]
 
 
@@ -93,5 +86,5 @@ def test_a_follower_that_has_ended_is_not_called(store: Store) -> None:
     found: list = []
     end = store.feed.follow(b"", found.append)
     end()
-    apply(store, PutRequest(key=b"k"))
+    fill(store, PutRequest(key=b"k"))
     assert found == []

@@ -320,7 +320,7 @@ def test_a_health_watch_reports_that_the_server_drains(server: LocalServer, clie
 
 def test_a_draining_server_says_that_nothing_was_applied(server: LocalServer, client: Client) -> None:
     """Requests under way are still answered."""
-    server.run(_clear(server.replica.change_gate))
+    server.replica.change_gate.clear()
     remove = client.channel.unary_unary("/etcdserverpb.Cluster/MemberRemove")
     other = MemberRemoveRequest(ID=server.replica.node_id).SerializeToString()
     under_way = remove.future(other, timeout=20)
@@ -338,10 +338,6 @@ def test_a_draining_server_says_that_nothing_was_applied(server: LocalServer, cl
     server._loop.call_soon_threadsafe(server.replica.change_gate.set)
     assert under_way.result(20)
     stopping.result(20)
-
-
-async def _clear(event: asyncio.Event) -> None:
-    event.clear()
 
 
 def test_garbage_on_the_port_harms_nobody(server: LocalServer, client: Client) -> None:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 
 import pytest
 
 from kvstore.server.http import StoreHttpServer
 from ngrpc.http_messages import Request, Response, text_response
+from tests.support.http_client import connected
 
 GET = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n"
 LAST = b"GET /last HTTP/1.1\r\nConnection: close\r\n\r\n"
@@ -21,25 +21,9 @@ async def echo(request: Request) -> Response:
     return text_response(HTTPStatus.OK, f"{request.method} {request.path} {request.parameters()}\n")
 
 
-@asynccontextmanager
-async def connected(
-    answer: Callable[[Request], Awaitable[Response]] = echo,
-) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, StoreHttpServer]]:
-    server = StoreHttpServer(answer)
-    listening = await asyncio.get_running_loop().create_server(server, "127.0.0.1", 0)
-    reader, writer = await asyncio.open_connection(*listening.sockets[0].getsockname())
-    try:
-        async with asyncio.timeout(30):
-            yield reader, writer, server
-    finally:
-        writer.close()
-        listening.close()
-        server.disconnect()
-
-
 async def said_to(*pieces: bytes, answer: Callable[[Request], Awaitable[Response]] = echo) -> list[str]:
     """Send the input in pieces, and return all answers. The server must close the connection."""
-    async with connected(answer) as (reader, writer, _):
+    async with connected(StoreHttpServer(answer)) as (reader, writer):
         for piece in pieces:
             writer.write(piece)
             await writer.drain()
@@ -88,7 +72,8 @@ async def test_a_request_ends_when_its_client_leaves() -> None:
             ended.set()
         raise AssertionError
 
-    async with connected(wait) as (_, writer, server):
+    server = StoreHttpServer(wait)
+    async with connected(server) as (_, writer):
         writer.write(GET)
         await begun.wait()
         writer.close()
@@ -97,7 +82,8 @@ async def test_a_request_ends_when_its_client_leaves() -> None:
 
 
 async def test_connections_can_be_ended() -> None:
-    async with connected() as (reader, writer, server):
+    server = StoreHttpServer(echo)
+    async with connected(server) as (reader, writer):
         writer.write(GET)
         await reader.readuntil(b"{}\n")
         server.disconnect()

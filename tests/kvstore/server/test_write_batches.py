@@ -51,12 +51,6 @@ def contents(store: Store) -> dict[bytes, bytes]:
     return dict(store._db.iterator())
 
 
-@pytest.fixture(params=["compiled", "python"])
-def applied_by(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    if request.param == "python":
-        monkeypatch.setattr(accelerated, "routines", None)
-
-
 # -- the command -------------------------------------------------------------------------------------------
 
 
@@ -98,7 +92,9 @@ def test_a_batch_does_what_its_puts_do(
     ],
     ids=["empty", "no key", "a lease", "cut off", "not a put"],
 )
-def test_a_batch_that_is_not_whole_changes_nothing(store: Store, applied_by: None, command: bytes) -> None:
+def test_a_batch_that_is_not_whole_changes_nothing(
+    store: Store, each_implementation: None, command: bytes
+) -> None:
     (result,) = store.apply([Command(1, 1, command)], 1)
     assert isinstance(result, ApiError) and result.message == INVALID_COMMAND.message
     assert store.revision == 1 and store.get_nowait(b"a") is None
@@ -294,7 +290,7 @@ async def test_a_txn_that_asks_for_more_goes_alone(txns: Txns) -> None:
     ids=["put", "no key", "reserved", "txn", "reserved in txn", "key twice", "too long", "read-only"],
 )
 def test_only_valid_writes_may_join_a_batch(
-    applied_by: None, write: Any, expected: CommandKind | None
+    each_implementation: None, write: Any, expected: CommandKind | None
 ) -> None:
     kind, data = CommandKind(command_of(write)[0]), write.SerializeToString()
     assert check_small_write(kind, data, 2, b"r") is expected

@@ -13,7 +13,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore import accelerated
 from kvstore.batches import encode_batch
 from kvstore.commands import CommandKind
 from kvstore.mvcc import deletes, stubs
@@ -241,12 +240,6 @@ COMMANDS = {
         CommandKind.WRITES, [*map(command_of, [BATCH[0], NEEDING["nested"]])]
     ),
 }
-
-
-@pytest.fixture(params=["compiled", "python"])
-def each_implementation(request, monkeypatch):
-    if request.param == "python":
-        monkeypatch.setattr(accelerated, "routines", None)
 
 
 @pytest.mark.usefixtures("each_implementation")

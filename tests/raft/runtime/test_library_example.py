@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-import importlib.util
 import inspect
 import re
 import runpy
 import subprocess
 import sys
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
@@ -26,14 +24,6 @@ EXAMPLES = ROOT / "docs" / "examples"
 PAGE = (ROOT / "docs/raft/embedding.md").read_text()
 REFERENCE_PAGES = "docs/reference/raft-library.md", "docs/reference/divergence.md"
 REFERENCE = "".join((ROOT / page).read_text() for page in REFERENCE_PAGES)
-
-
-def load(name: str) -> ModuleType:
-    spec = importlib.util.spec_from_file_location(name, EXAMPLES / f"{name}.py")
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
 
 
 def test_the_ledger_is_a_program() -> None:

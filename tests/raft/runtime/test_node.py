@@ -33,7 +33,7 @@ from raft import (
 from raft.core import messages as m
 from raft.runtime import native_worker
 from raft.transport.memory_network import DROP
-from tests.raft.runtime.workers import HeldWorker
+from tests.raft.runtime.workers import HeldWorkers
 from tests.support.raft.cluster import Cluster, until
 from tests.support.raft.machines import DictMachine, Refused, add
 
@@ -145,15 +145,10 @@ async def test_nothing_that_promises_durability_leaves_before_its_sync(tmp_path:
         assert cluster.network is not None
         slow = await cluster.a_follower()
         await cluster.stop(slow)
-        workers: list[HeldWorker] = []
-
-        def make_worker(name: str) -> HeldWorker:
-            workers.append(HeldWorker(name))
-            return workers[-1]
-
+        workers = HeldWorkers()
         machine = cluster.machines[slow] = DictMachine()
         cluster.nodes[slow] = node = await Node.start(
-            cluster.config(slow), machine, transport=cluster.network.transport(slow), make_worker=make_worker
+            cluster.config(slow), machine, transport=cluster.network.transport(slow), make_worker=workers.make
         )
         leader = cluster.nodes[await cluster.leader()]
         await cluster.applied_everywhere()

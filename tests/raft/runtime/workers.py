@@ -27,3 +27,11 @@ class HeldWorker(ThreadWorker):
                 done(result, error)
 
         super().submit(job, report)
+
+
+class HeldWorkers(list[HeldWorker]):
+    """The workers of a node that was started with `make_worker=workers.make`."""
+
+    def make(self, name: str) -> HeldWorker:
+        self.append(HeldWorker(name))
+        return self[-1]

@@ -715,14 +715,19 @@ def test_entries_that_met_the_policy_never_degrade_it_later(policy: AckPolicy, i
     write(cluster)  # it is accepted
 
 
-def test_a_member_that_comes_and_goes_does_not_keep_the_policy_recovering() -> None:
-    """It was away for two thirds of the time, and each absence made the state wait again."""
-    cluster = group(DEGRADES)
+def recovering(policy: AckPolicy) -> Group:
+    cluster = group(policy)
     cluster.cut(3)
     write(cluster)
     until(cluster, AckState.DEGRADED, 2 * TIMEOUT_TICKS)
     cluster.heal()
     until(cluster, AckState.RECOVERING, HOLD_TICKS)
+    return cluster
+
+
+def test_a_member_that_comes_and_goes_does_not_keep_the_policy_recovering() -> None:
+    """It was away for two thirds of the time, and each absence made the state wait again."""
+    cluster = recovering(DEGRADES)
     ticks = 0
     while state(cluster[1]) is AckState.RECOVERING:
         if ticks % 24 == 0:
@@ -750,16 +755,6 @@ def test_a_new_leader_does_not_take_unknown_for_unmet() -> None:
     degrades = cluster[2].tracker.counts.degrades
     until(cluster, AckState.SYNC, 60)
     assert cluster[2].tracker.counts.degrades == degrades
-
-
-def recovering(policy: AckPolicy) -> Group:
-    cluster = group(policy)
-    cluster.cut(3)
-    write(cluster)
-    until(cluster, AckState.DEGRADED, 2 * TIMEOUT_TICKS)
-    cluster.heal()
-    until(cluster, AckState.RECOVERING, HOLD_TICKS)
-    return cluster
 
 
 @pytest.mark.parametrize("on_timeout", OnTimeout)

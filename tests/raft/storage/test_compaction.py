@@ -11,7 +11,6 @@ from raft.core.types import HardState
 from raft.storage import (
     CorruptLog,
     LogOptions,
-    MemoryDisk,
     MissingSegment,
     SegmentSpan,
     compactable_index,
@@ -35,11 +34,6 @@ from tests.support.raft.logs import (
 
 def path(generation: int) -> str:
     return f"{DIRECTORY}/{generation:016x}.segment"
-
-
-@pytest.fixture
-def disk() -> MemoryDisk:
-    return MemoryDisk()
 
 
 def test_only_whole_segments_are_dropped(disk):
@@ -364,8 +358,7 @@ def test_the_log_is_kept_by_bytes(disk):
     assert log.compactable_index(log.first_index, 0) == 0
 
 
-def test_a_new_segment_may_replace_the_entries_of_several_older_ones():
-    disk = MemoryDisk()
+def test_a_new_segment_may_replace_the_entries_of_several_older_ones(disk):
     log = open_log(disk)
     for index in range(1, 5):
         write(log, make_append(make_entries(index, 1, size=600), HardState(1, 0, 0)))

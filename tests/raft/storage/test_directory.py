@@ -48,8 +48,7 @@ def first_start(disk: MemoryDisk, incarnation: int = 0x77) -> DataDirectory:
     )
 
 
-def test_the_first_start_makes_an_identity_that_stays():
-    disk = MemoryDisk()
+def test_the_first_start_makes_an_identity_that_stays(disk):
     made = first_start(disk)
     assert made.identity == Identity(0xC1, 0xA1, 0x77) and made.members == MEMBERS
     disk.crash(random.Random(1))
@@ -94,8 +93,7 @@ def test_a_first_start_survives_a_crash_at_each_of_its_steps():
         ({"cluster_id": 0xC2}, "cluster c1, but cluster c2 was asked for"),
     ],
 )
-def test_the_data_of_another_node_or_cluster_is_refused(asked, match):
-    disk = MemoryDisk()
+def test_the_data_of_another_node_or_cluster_is_refused(disk, asked, match):
     first_start(disk)
     with pytest.raises(WrongIdentity, match=match) as caught:
         DataDirectory.open(PATH, disk=disk, members=MEMBERS, **asked)
@@ -107,9 +105,8 @@ def test_a_directory_never_used_needs_a_cluster():
         DataDirectory.open(PATH, disk=MemoryDisk())
 
 
-def test_a_log_without_an_identity_was_damaged():
+def test_a_log_without_an_identity_was_damaged(disk):
     """With a new incarnation for an old log, two nodes would share one identity."""
-    disk = MemoryDisk()
     opened = first_start(disk)
     write(open_log(disk, opened.log_path, opened.identity, SMALL), make_append(make_entries(1, 1)))
     disk.remove(f"{PATH}/identity.json")
@@ -136,8 +133,7 @@ def test_a_log_without_an_identity_was_damaged():
         b" " * (5 * 1024 * 1024),
     ],
 )
-def test_garbage_is_a_clear_error(name, garbage):
-    disk = MemoryDisk()
+def test_garbage_is_a_clear_error(disk, name, garbage):
     first_start(disk)
     disk.replace_content(f"{PATH}/{name}", garbage)
     with pytest.raises(CorruptIdentity, match=f"{PATH}/{name}"):
@@ -146,8 +142,7 @@ def test_garbage_is_a_clear_error(name, garbage):
 
 
 @pytest.mark.parametrize("name", ["identity.json", "peers.json"])
-def test_every_byte_flipped_is_found_or_means_the_same(name):
-    disk = MemoryDisk()
+def test_every_byte_flipped_is_found_or_means_the_same(disk, name):
     opened = first_start(disk)
     opened.remember_incarnation(0xA2, 0x55)
     for offset in range(len(disk.content(f"{PATH}/{name}"))):
@@ -163,9 +158,8 @@ def test_every_byte_flipped_is_found_or_means_the_same(name):
             assert found.incarnations == {0xA2: 0x55}
 
 
-def test_fields_that_are_wrong_behind_a_right_checksum():
+def test_fields_that_are_wrong_behind_a_right_checksum(disk):
     """Only another program can have written them."""
-    disk = MemoryDisk()
     first_start(disk)
     good = json.loads(disk.content(f"{PATH}/identity.json"))
     for field, value in (
@@ -187,8 +181,7 @@ def test_fields_that_are_wrong_behind_a_right_checksum():
             first_start(disk)
 
 
-def test_a_newer_format_is_refused():
-    disk = MemoryDisk()
+def test_a_newer_format_is_refused(disk):
     first_start(disk)
     content = json.loads(disk.content(f"{PATH}/identity.json"))
     disk.replace_content(f"{PATH}/identity.json", json.dumps({**content, "format": 2}).encode())
@@ -196,9 +189,8 @@ def test_a_newer_format_is_refused():
         first_start(disk)
 
 
-def test_a_peer_is_remembered_and_another_disk_under_its_id_is_refused():
+def test_a_peer_is_remembered_and_another_disk_under_its_id_is_refused(disk):
     """A new disk has forgotten the votes of the old one, and could vote twice (known bug 47)."""
-    disk = MemoryDisk()
     opened = first_start(disk)
     opened.remember_incarnation(0xA2, 0x55)
     before = disk.operations
@@ -317,8 +309,7 @@ def test_a_path_that_is_a_file(tmp_path: Path):
     assert (tmp_path / "data").read_text() == "mine"
 
 
-def test_what_is_being_installed_is_noted_with_its_configuration():
-    disk = MemoryDisk()
+def test_what_is_being_installed_is_noted_with_its_configuration(disk):
     opened = first_start(disk)
     assert opened.installing() is None
     membership = Membership(frozenset({0xA1, 1 << 63}), details=((0xA1, b"\0\xff"),), removed=(7, 5))
@@ -332,8 +323,7 @@ def test_what_is_being_installed_is_noted_with_its_configuration():
     assert first_start(disk).installing() is None
 
 
-def test_the_note_of_an_older_program_has_no_configuration():
-    disk = MemoryDisk()
+def test_the_note_of_an_older_program_has_no_configuration(disk):
     opened = first_start(disk)
     directory_module.write_json(disk, PATH, "installing.json", {"index": 7, "term": 3})
     assert opened.installing() == (7, 3, Membership())
@@ -345,8 +335,7 @@ def test_the_note_of_an_older_program_has_no_configuration():
 
 @pytest.mark.parametrize("membership", ["", "xy", "01", 7, None, [], "0" * 40])
 @pytest.mark.parametrize("field", ["membership", "index", "term"])
-def test_a_note_that_is_wrong_behind_a_right_checksum(membership, field):
-    disk = MemoryDisk()
+def test_a_note_that_is_wrong_behind_a_right_checksum(disk, membership, field):
     opened = first_start(disk)
     content = {"index": 7, "term": 3, field: membership}
     directory_module.write_json(disk, PATH, "installing.json", content)
@@ -357,8 +346,7 @@ def test_a_note_that_is_wrong_behind_a_right_checksum(membership, field):
         opened.installing()
 
 
-def test_the_largest_configuration_can_be_noted():
-    disk = MemoryDisk()
+def test_the_largest_configuration_can_be_noted(disk):
     opened = first_start(disk)
     members = range(1, MEMBERS_MAX + 1)
     details = tuple((node_id, bytes(DETAILS_BYTES_MAX)) for node_id in members)
@@ -367,8 +355,7 @@ def test_the_largest_configuration_can_be_noted():
     assert opened.installing() == (1, 1, membership)
 
 
-def test_a_member_that_was_removed_knows_it_for_ever():
-    disk = MemoryDisk()
+def test_a_member_that_was_removed_knows_it_for_ever(disk):
     opened = first_start(disk)
     assert not opened.is_removed
     opened.note_removed()
@@ -398,8 +385,7 @@ def test_a_removal_that_could_not_be_noted():
 
 
 @pytest.mark.parametrize("content", [{}, {"node_id": "a2"}, {"node_id": 0xA1}])
-def test_the_removal_of_another_member_is_not_ours(content):
-    disk = MemoryDisk()
+def test_the_removal_of_another_member_is_not_ours(disk, content):
     first_start(disk)
     directory_module.write_json(disk, PATH, "removed.json", content)
     with pytest.raises(CorruptIdentity, match=r"removed.json.*this member"):
@@ -412,8 +398,7 @@ def join(disk: MemoryDisk, node_id: int = 0xB7) -> DataDirectory:
     )
 
 
-def test_a_member_that_joined_has_the_initial_members_and_is_none_of_them():
-    disk = MemoryDisk()
+def test_a_member_that_joined_has_the_initial_members_and_is_none_of_them(disk):
     opened = join(disk)
     assert opened.is_joined and opened.members == MEMBERS and 0xB7 not in opened.members
     disk.crash(random.Random(0))
@@ -424,8 +409,7 @@ def test_a_member_that_joined_has_the_initial_members_and_is_none_of_them():
         join(MemoryDisk(), node_id=0xA1)
 
 
-def test_a_member_of_the_first_start_did_not_join():
-    disk = MemoryDisk()
+def test_a_member_of_the_first_start_did_not_join(disk):
     assert not first_start(disk).is_joined
     assert "joined" not in json.loads(disk.content(f"{PATH}/identity.json")), "as older programs wrote it"
     again = DataDirectory.open(PATH, node_id=0xA1, is_joining=True, disk=disk)

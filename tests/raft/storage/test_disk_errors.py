@@ -90,9 +90,8 @@ def test_each_call_fails_in_turn(operation):
     assert any(ends) and not all(ends), "both outcomes of a failed write were met"
 
 
-def test_a_failed_sync_is_never_tried_again():
+def test_a_failed_sync_is_never_tried_again(disk):
     """The second fdatasync would succeed, and lie (known bug 15)."""
-    disk = MemoryDisk()
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1)))
     disk.fail_next("sync")

@@ -226,8 +226,7 @@ def test_of_another_node_and_of_a_later_version(built: MemoryDisk) -> None:
     assert found.segments[0].header.version == FORMAT_VERSION_WITH_KINDS + 1
 
 
-def test_what_compactions_and_snapshots_left() -> None:
-    disk = MemoryDisk()
+def test_what_compactions_and_snapshots_left(disk: MemoryDisk) -> None:
     log = open_log(disk, LOG, make_directory(disk).identity, SMALL)
     write(log, make_append(make_entries(1, 30, size=100), HardState(1, 0xA1, 30)))
     write(log, make_append(make_entries(31, 5, size=100), HardState(1, 0xA1, 35)))
@@ -257,8 +256,7 @@ def test_random_damage_never_crashes(built: MemoryDisk) -> None:
         assert looked_at(disk).verdict == of_a_start(disk)
 
 
-def test_a_directory_that_was_never_used() -> None:
-    disk = MemoryDisk()
+def test_a_directory_that_was_never_used(disk: MemoryDisk) -> None:
     make_directory(disk)
     assert looked_at(disk).verdict == Verdict.SOUND
     disk.unlink(f"{PATH}/identity.json")

@@ -28,11 +28,6 @@ LARGE = LogOptions(segment_bytes=1024 * 1024)
 FIRST = f"{DIRECTORY}/0000000000000001.segment"
 
 
-@pytest.fixture
-def disk() -> MemoryDisk:
-    return MemoryDisk()
-
-
 def test_an_empty_log(disk):
     log = open_log(disk)
     reader: LogReader = log

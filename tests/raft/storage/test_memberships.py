@@ -52,11 +52,6 @@ HUGE = Membership(
 )
 
 
-@pytest.fixture
-def disk() -> MemoryDisk:
-    return MemoryDisk()
-
-
 def put(log: LogStore, membership: Membership, term: int = 1, *, commit: bool = True) -> int:
     """Append a configuration, and return its index."""
     index = log.last_index + 1

@@ -13,11 +13,6 @@ from raft.storage import Disk, MemoryDisk
 SEEDS = range(200)
 
 
-@pytest.fixture
-def disk() -> MemoryDisk:
-    return MemoryDisk()
-
-
 def make_file(disk: MemoryDisk, path: str, content: bytes) -> None:
     file = disk.open(path, create=True)
     file.write_at(content, 0)

@@ -139,10 +139,9 @@ def test_cut_at_every_byte(small_log, segment, is_zeroed):
         assert after == Image((*before.entries, *more.entries), HardState(4, 0, 0))
 
 
-def test_any_sectors_of_the_last_batch_lost(small_log):
+def test_any_sectors_of_the_last_batch_lost(disk, small_log):
     """A power cut persists any pages of a write, the second without the first too. That is never
     corruption: without this rule one power cut stops a whole cluster."""
-    disk = MemoryDisk()
     options = LogOptions(segment_bytes=65536, record_bytes_target=1000)
     log = open_log(disk, options)
     write(log, make_append(make_entries(1, 2), HardState(1, 1, 0)))
@@ -167,9 +166,8 @@ def test_any_sectors_of_the_last_batch_lost(small_log):
         assert not any(damaged.content(SEGMENTS[0])[found._offset :])
 
 
-def test_the_second_page_of_the_last_batch_without_the_first():
+def test_the_second_page_of_the_last_batch_without_the_first(disk):
     """The same for the first batch of a new segment, whose header is lost."""
-    disk = MemoryDisk()
     options = LogOptions(segment_bytes=16384, record_bytes_target=1000)
     log = open_log(disk, options)
     write(log, make_append(make_entries(1, 100, size=80), HardState(1, 1, 0)))
@@ -215,8 +213,7 @@ def test_torn_copies_are_limited(small_log):
     assert sum(".torn-" in name for name in damaged.listdir(DIRECTORY)) == TORN_COPIES_MAX
 
 
-def test_two_whole_batches_swapped():
-    disk = MemoryDisk()
+def test_two_whole_batches_swapped(disk):
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1)))
     first = log._offset
@@ -232,9 +229,8 @@ def test_two_whole_batches_swapped():
     assert caught.value.offset == first
 
 
-def test_a_batch_doubled_in_place_of_the_next():
+def test_a_batch_doubled_in_place_of_the_next(disk):
     """A write that went to the wrong place must not repeat entries."""
-    disk = MemoryDisk()
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1)))
     first = log._offset
@@ -254,10 +250,9 @@ def put(disk: MemoryDisk, path: str, offset: int, data: bytes) -> None:
     disk.replace_content(path, bytes(content))
 
 
-def test_a_record_that_follows_another_past():
+def test_a_record_that_follows_another_past(disk):
     """Right number, right generation, right checksum, and yet it was written after other entries: the
     chain shows it."""
-    disk = MemoryDisk()
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1)))
     other = clone(disk)
@@ -272,8 +267,7 @@ def test_a_record_that_follows_another_past():
     assert found.report.torn_bytes > 0
 
 
-def test_a_number_left_out_is_a_batch_lost():
-    disk = MemoryDisk()
+def test_a_number_left_out_is_a_batch_lost(disk):
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1)))
     payload = encode_entries(make_entries(2, 1))
@@ -284,9 +278,8 @@ def test_a_number_left_out_is_a_batch_lost():
     assert caught.value.offset == log._offset
 
 
-def test_a_batch_does_not_go_on_in_the_next_segment():
+def test_a_batch_does_not_go_on_in_the_next_segment(disk):
     """A batch is one write to one file. An incomplete one stays incomplete, whatever the next segment has."""
-    disk = MemoryDisk()
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1)))
     seed = identity_seed(IDENTITY)
@@ -359,10 +352,9 @@ def test_a_newer_format(small_log):
     assert isinstance(open_or_refuse(disk), FormatTooNew)
 
 
-def test_records_of_an_earlier_use_of_the_file_are_ignored():
+def test_records_of_an_earlier_use_of_the_file_are_ignored(disk):
     """A file used again has whole records of its old generation after the new ones, chain and batch numbers
     and all. They neither continue the log nor count as a later batch."""
-    disk = MemoryDisk()
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1)))
     seed = identity_seed(IDENTITY)
@@ -380,8 +372,7 @@ def test_records_of_an_earlier_use_of_the_file_are_ignored():
         open_log(disk)
 
 
-def test_a_record_type_of_the_future_is_refused():
-    disk = MemoryDisk()
+def test_a_record_type_of_the_future_is_refused(disk):
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1)))
     frame, _ = encode_record(99, b"", 2, 1, log._chain, True, identity_seed(IDENTITY))
@@ -392,9 +383,8 @@ def test_a_record_type_of_the_future_is_refused():
         open_log(disk)
 
 
-def test_entries_with_a_gap_are_refused():
+def test_entries_with_a_gap_are_refused(disk):
     """The records and the chain are intact, so only a bug can have written them."""
-    disk = MemoryDisk()
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1)))
     log._written.last_index = 5
@@ -417,10 +407,9 @@ def test_other_files_are_left_alone(small_log):
     assert disk.content(f"{DIRECTORY}/notes.txt") == b"mine"
 
 
-def test_a_log_end_that_is_only_in_the_page_cache_is_made_durable():
+def test_a_log_end_that_is_only_in_the_page_cache_is_made_durable(disk):
     """The process dies after a failed sync; the kernel shows its data and calls the pages clean. The next
     start must not trust it to be on the disk (Rebello et al.; known bug 15)."""
-    disk = MemoryDisk()
     log = open_log(disk)
     write(log, make_append(make_entries(1, 1), HardState(1, 1, 0)))
     disk.fail_next("sync", path=SEGMENTS[0])

@@ -72,8 +72,7 @@ def test_a_power_cut_at_any_step_of_seal_and_compact_loses_nothing(seed):
 
 
 @pytest.mark.parametrize(("last_index", "has_grown"), [(3, False), (20, True)])
-def test_seal_takes_no_space_on_a_nearly_full_disk(last_index, has_grown):
-    disk = MemoryDisk()
+def test_seal_takes_no_space_on_a_nearly_full_disk(disk, last_index, has_grown):
     log = open_log(disk)
     space_bytes, disk.space_bytes = disk.space_bytes, 0
     fill(log, last_index)

@@ -23,11 +23,6 @@ from tests.support.raft.logs import (
 )
 
 
-@pytest.fixture
-def disk() -> MemoryDisk:
-    return MemoryDisk()
-
-
 def filled(disk: MemoryDisk, through: int = 60, commit: int = 20, term: int = 2) -> LogStore:
     log = open_log(disk)
     for first in range(1, through, 5):

@@ -24,8 +24,7 @@ def started(disk: MemoryDisk, random_bits: int = 7) -> DataDirectory:
     return directory
 
 
-def test_what_others_remember_is_known_after_any_number_of_starts():
-    disk = MemoryDisk()
+def test_what_others_remember_is_known_after_any_number_of_starts(disk):
     starts = [started(disk, bits).starts.own for bits in (5, 5, 0, 2**32 - 1)]
     assert len(set(starts)) == 4 and starts == sorted(starts)
     directory = opened(disk)
@@ -33,8 +32,7 @@ def test_what_others_remember_is_known_after_any_number_of_starts():
     assert not directory.starts.is_rolled_back
 
 
-def test_an_older_copy_is_recognized_and_stays_so_until_it_has_caught_up():
-    disk = MemoryDisk()
+def test_an_older_copy_is_recognized_and_stays_so_until_it_has_caught_up(disk):
     started(disk, 1)
     copy = deepcopy(disk)
     forgotten = started(disk, 2).starts.own
@@ -48,8 +46,7 @@ def test_an_older_copy_is_recognized_and_stays_so_until_it_has_caught_up():
     assert not started(copy).starts.is_rolled_back
 
 
-def test_who_was_away_while_it_caught_up_is_no_news_later():
-    disk = MemoryDisk()
+def test_who_was_away_while_it_caught_up_is_no_news_later(disk):
     started(disk, 1)
     copy = deepcopy(disk)
     forgotten = [started(disk, 2).starts.own for _ in range(5)]
@@ -63,8 +60,7 @@ def test_who_was_away_while_it_caught_up_is_no_news_later():
     assert started(copy_again, 5).peer_remembers(lost)
 
 
-def test_a_member_notices_each_copy_that_has_stood_in_for_it():
-    disk = MemoryDisk()
+def test_a_member_notices_each_copy_that_has_stood_in_for_it(disk):
     started(disk, 1)
     copies = [deepcopy(disk), deepcopy(disk)]
     member = started(disk, 2)
@@ -81,8 +77,7 @@ def test_an_impossible_start_proves_nothing():
     assert not started(MemoryDisk()).peer_remembers(2**64 - 1)
 
 
-def test_the_file_stays_small():
-    disk = MemoryDisk()
+def test_the_file_stays_small(disk):
     disk.make_directory("/n")
     first, starts = 0, Starts.read(disk, "/n")
     for _ in range(STARTS_KEPT_MAX + 3):
@@ -92,8 +87,7 @@ def test_the_file_stays_small():
     assert not starts.peer_remembers(first), "a start that was forgotten on purpose proves nothing"
 
 
-def test_the_last_start_of_a_member_is_written_once():
-    disk = MemoryDisk()
+def test_the_last_start_of_a_member_is_written_once(disk):
     directory = opened(disk)
     directory.remember_start(2, 55)
     writes = disk.operations
@@ -101,8 +95,7 @@ def test_the_last_start_of_a_member_is_written_once():
     assert disk.operations == writes and opened(disk).starts.last_start_of(2) == 55
 
 
-def test_a_copy_at_another_place_is_one_until_it_is_trusted():
-    disk = MemoryDisk()
+def test_a_copy_at_another_place_is_one_until_it_is_trusted(disk):
     disk.make_directory("/n")
 
     def begun(*place: int) -> Starts:
@@ -119,8 +112,7 @@ def test_a_copy_at_another_place_is_one_until_it_is_trusted():
     assert not begun(3, 2).is_copied and not begun().is_copied
 
 
-def test_a_damaged_file_is_refused():
-    disk = MemoryDisk()
+def test_a_damaged_file_is_refused(disk):
     started(disk)
     disk.replace_content("/n/starts.json", b"{}")
     with pytest.raises(CorruptIdentity, match="starts"):

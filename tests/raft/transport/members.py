@@ -204,3 +204,11 @@ async def send_until_broken(pipe: Pipe, frame: bytes) -> str:
             await pipe.send(frame)
     except PipeBroken as error:
         return str(error)
+
+
+async def forever(pipe: Pipe) -> None:
+    await asyncio.Event().wait()
+
+
+async def until_serving(end: End, count: int = 1) -> None:
+    await until(lambda: len(end.handler.senders) >= count, f"{count} pipes served")

@@ -11,7 +11,7 @@ from raft.transport.faulty_transport import CUT as CUT_TEXT
 from raft.transport.faulty_transport import LOST as LOST_TEXT
 from raft.transport.faulty_transport import Direction, FaultyTransport, Link, LinkRule
 from raft.transport.interface import Pipe, PipeBroken
-from tests.raft.transport.members import End, joined, receive_all, send_until_broken
+from tests.raft.transport.members import End, forever, joined, send_until_broken, until_serving
 from tests.support.raft.cluster import until
 from tests.support.virtual_loop import virtually
 
@@ -32,14 +32,6 @@ async def ends(request: pytest.FixtureRequest) -> AsyncIterator[tuple[End, End]]
 
 
 Ends = tuple[End, End]
-
-
-async def forever(pipe: Pipe) -> None:
-    await asyncio.Event().wait()
-
-
-async def until_serving(end: End) -> None:
-    await until(lambda: end.handler.senders, "a pipe served")
 
 
 @pytest.mark.parametrize("direction", [OUT, IN])
@@ -108,7 +100,6 @@ async def test_a_send_of_the_dialled_end_ends_with_the_connection(ends: Ends) ->
 
 async def test_a_cut_is_reported_at_the_end_of_the_block(ends: Ends) -> None:
     a, b = ends
-    b.handler.serve = receive_all_and_ignore
     with pytest.raises(PipeBroken, match="cut by an injected fault"):
         async with a.transport.open_pipe(2) as pipe:
             await pipe.send(b"x")
@@ -116,10 +107,6 @@ async def test_a_cut_is_reported_at_the_end_of_the_block(ends: Ends) -> None:
             faults_of(a).set_rules({Link(2, OUT): CUT})
             faults_of(a).set_rules({})
     assert await b.handler.ended() != "returned", "that was no good end"
-
-
-async def receive_all_and_ignore(pipe: Pipe) -> None:
-    await receive_all(pipe)
 
 
 async def test_a_cut_is_reported_to_the_serving_end(ends: Ends) -> None:

@@ -11,7 +11,7 @@ import pytest
 from raft.transport import grpc_pipe, memory_network
 from raft.transport.interface import PIPE_FRAME_BYTES_MAX, Pipe, PipeBroken
 from raft.transport.pipe import CLOSED, INBOX_FRAMES_MAX, PIPES_PER_MEMBER_MAX
-from tests.raft.transport.members import End, joined, receive_all, send_until_broken
+from tests.raft.transport.members import End, forever, joined, receive_all, send_until_broken, until_serving
 from tests.support.raft.cluster import until
 
 MIB = 1024 * 1024
@@ -28,10 +28,6 @@ async def ends(request: pytest.FixtureRequest) -> AsyncIterator[tuple[End, End]]
 
 
 Ends = tuple[End, End]
-
-
-async def forever(pipe: Pipe) -> None:
-    await asyncio.Event().wait()
 
 
 # A pipe that ends well ----------------------------------------------------------------------------
@@ -291,10 +287,6 @@ async def test_an_end_that_returned_does_not_wait_for_ever(
 async def gone() -> None:
     """Wait until the serving side has released a pipe."""
     await until(lambda: not any(" from " in task.get_name() for task in asyncio.all_tasks()), "its end")
-
-
-async def until_serving(end: End, count: int = 1) -> None:
-    await until(lambda: len(end.handler.senders) >= count, f"{count} pipes served")
 
 
 @pytest.mark.parametrize("which", ["dialling", "dialled"])

@@ -22,7 +22,7 @@ from raft.transport.interface import PIPE_FRAME_BYTES_MAX, Pipe, PipeBroken
 from raft.transport.options import PIPE_PATH, STREAM_PATH
 from raft.transport.pipe import PIPES_PER_MEMBER_MAX
 from tests.raft.transport.cable import Cable
-from tests.raft.transport.members import CLUSTER, GrpcEnd, receive_all, send_until_broken
+from tests.raft.transport.members import CLUSTER, GrpcEnd, forever, receive_all, send_until_broken
 from tests.support.ports import free_ports
 from tests.support.raft.cluster import until
 
@@ -166,11 +166,7 @@ async def test_a_disk_that_fails_at_the_handshake_is_fatal_there(
 
 async def test_pipes_of_an_earlier_process_make_room(start: Start, ports: dict[NodeId, int]) -> None:
     b = await start(2, ports)
-
-    async def serve(pipe: Pipe) -> None:
-        await asyncio.Event().wait()
-
-    b.handler.serve = serve
+    b.handler.serve = forever
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(PIPES_PER_MEMBER_MAX):
             raw = await stack.enter_async_context(Raw(ports[2]))

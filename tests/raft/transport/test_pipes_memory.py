@@ -11,7 +11,7 @@ from raft.core.types import NodeId
 from raft.transport.interface import Pipe, PipeBroken
 from raft.transport.memory_network import MemoryNetwork
 from raft.transport.pipe import INBOX_FRAMES_MAX
-from tests.raft.transport.members import End, no_tasks_left, receive_all, send_until_broken
+from tests.raft.transport.members import End, forever, no_tasks_left, receive_all, send_until_broken
 
 Ends = tuple[MemoryNetwork, End, End, End]
 
@@ -63,11 +63,7 @@ async def test_a_cut_breaks_what_is_open_and_refuses_what_is_new(
 
 async def test_a_cut_wakes_a_sender_that_waits_for_room(ends: Ends) -> None:
     network, a, b, _ = ends
-
-    async def serve(_: Pipe) -> None:
-        await asyncio.Event().wait()
-
-    b.handler.serve = serve
+    b.handler.serve = forever
     async with a.transport.open_pipe(2) as pipe:
         task = asyncio.create_task(send_until_broken(pipe, b"x"))
         for _ in range(10 * INBOX_FRAMES_MAX):

@@ -68,9 +68,6 @@ class AlwaysLeads:
     def is_held(self):
         return True
 
-    def since_revision(self):
-        return 0
-
 
 @asynccontextmanager
 async def coordinator_on(store: Store, ack_barrier: AckBarrier = no_policy) -> AsyncIterator[Coordinator]:

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from pathlib import Path
 
 COPIES_MAX = 50
 
@@ -47,7 +48,7 @@ def active_slot(path: str) -> str:
         return os.path.join(path, file.read().strip())
 
 
-def flip(path: str, offset: int) -> None:
+def flip(path: str | Path, offset: int) -> None:
     with open(path, "r+b") as file:
         file.seek(offset)
         byte = file.read(1)[0]

@@ -19,7 +19,7 @@ from raft import (
 )
 from raft.core.messages import AppendEntries, Message
 from raft.transport.memory_network import DROP
-from tests.raft.runtime.workers import HeldWorker
+from tests.raft.runtime.workers import HeldWorkers
 from tests.support.raft.cluster import Shelves, away, steady, until
 from tests.support.raft.machines import ShelfMachine, ShelfSink, ShelfSource
 
@@ -152,17 +152,12 @@ async def test_a_snapshot_sent_during_an_installation_has_the_right_term(
             cluster.machine(leader).wants_flush = True
             await cluster.add(20, cluster.nodes[leader])
         assert cluster.nodes[leader].status().last_index < length
-        workers: list[HeldWorker] = []
-
-        def make_worker(name: str) -> HeldWorker:
-            workers.append(HeldWorker(name))
-            return workers[-1]
-
+        workers = HeldWorkers()
         network.pipe_fault = lambda _, to, __: to == 1
         machine = cluster.machines[1] = cluster.make_machine(1)
         node = cluster.nodes[1] = steady(
             await Node.start(
-                cluster.config(1), machine, transport=network.transport(1), make_worker=make_worker
+                cluster.config(1), machine, transport=network.transport(1), make_worker=workers.make
             )
         )
         network.heal()

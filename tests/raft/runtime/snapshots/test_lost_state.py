@@ -13,7 +13,7 @@ from raft import (
 )
 from raft.core.messages import AppendEntries, Message
 from raft.transport.memory_network import DROP
-from tests.raft.runtime.workers import HeldWorker
+from tests.raft.runtime.workers import HeldWorkers
 from tests.support.raft.cluster import Shelves, steady, until
 from tests.support.raft.machines import Shelf, ShelfMachine
 
@@ -50,19 +50,14 @@ async def test_a_lost_state_waits_for_the_disk_of_the_log_that_goes_on_behind_it
         await cluster.applied_everywhere()
         await cluster.stop(victim)
         shelf = cluster.shelves[victim] = Shelf()
-        workers: list[HeldWorker] = []
-
-        def make_worker(name: str) -> HeldWorker:
-            workers.append(HeldWorker(name))
-            return workers[-1]
-
+        workers = HeldWorkers()
         cluster.network.pipe_fault = lambda _, to, __: to == victim
         machine = cluster.machines[victim] = cluster.make_machine(victim)
         node = cluster.nodes[victim] = await Node.start(
             cluster.config(victim),
             machine,
             transport=cluster.network.transport(victim),
-            make_worker=make_worker,
+            make_worker=workers.make,
         )
         assert node.status().first_index > 1, "the log is whole, and tells the state"
         await until(
@@ -136,11 +131,7 @@ async def test_a_lost_state_is_replaced_only_after_the_end_of_the_log(tmp_path: 
         leader = cluster.nodes[await cluster.leader()]
         await cluster.add(10, leader)
         shelf = cluster.shelves[1] = Shelf()
-        workers: list[HeldWorker] = []
-
-        def make_worker(name: str) -> HeldWorker:
-            workers.append(HeldWorker(name))
-            return workers[-1]
+        workers = HeldWorkers()
 
         def no_entries(message: Message) -> float:
             return DROP if isinstance(message, AppendEntries) and message.to == 1 else 0.0
@@ -150,7 +141,7 @@ async def test_a_lost_state_is_replaced_only_after_the_end_of_the_log(tmp_path: 
         machine = cluster.machines[1] = cluster.make_machine(1)
         node = cluster.nodes[1] = steady(
             await Node.start(
-                cluster.config(1), machine, transport=network.transport(1), make_worker=make_worker
+                cluster.config(1), machine, transport=network.transport(1), make_worker=workers.make
             )
         )
         assert node.status().last_index == length > leader.status().last_index

@@ -1,0 +1,10 @@
+from __future__ import annotations
+
+import pytest
+
+from raft.storage.memory_disk import MemoryDisk
+
+
+@pytest.fixture
+def disk() -> MemoryDisk:
+    return MemoryDisk()
