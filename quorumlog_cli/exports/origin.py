@@ -25,11 +25,13 @@ from typing import Final
 
 from kvstore.client import Client, KeyValue, PermissionDenied, RequestRefused, prefix_range
 from kvstore.client.changes import SCAN_TIMEOUT_S
+from kvstore.client.connection import STATUS
 from kvstore.client.errors import FUTURE_REVISION_TEXT
 from kvstore.client.pager import Pager
 from kvstore.client.readable import readable_ranges
 from kvstore.client.source import Source, source_of
 from kvstore.key_ranges import KeyRange
+from kvstore.pb.rpc_pb2 import StatusRequest
 from quorumlog_cli.exports.formats import FileLease
 
 _PAGE_KEYS: Final = 10_000
@@ -113,6 +115,12 @@ class Origin:
                 return await readable_ranges(self._client.auth, self._user)
         return []
 
+    async def _is_quorumlog(self) -> bool:
+        """If not, a scan must read the values too: with `keys_only`, etcd 3.7 reports no leases."""
+        with suppress(RequestRefused):  # some releases of etcd answer only root
+            return bool((await self._client._calls.read(STATUS, StatusRequest(), None)).release)
+        return False
+
     async def _scan(self, keys: KeyRange, revision: int | None) -> AsyncIterator[KeyValue]:
         """Yield `keys` as they were at `revision`, or all their versions if that is None."""
         with suppress(RequestRefused):  # the cluster lacks the revision, or the user may not read the keys
@@ -121,7 +129,7 @@ class Origin:
                     async for event in events:
                         yield event.kv
             else:
-                read_range = partial(self._client.range, keys_only=True)
+                read_range = partial(self._client.range, keys_only=await self._is_quorumlog())
                 pager = Pager(read_range, *keys, revision=revision, page_bytes=_PAGE_BYTES)
                 while pager.has_more:
                     for kv in await pager.read(_PAGE_KEYS):

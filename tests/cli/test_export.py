@@ -10,6 +10,7 @@ import sys
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -307,6 +308,24 @@ def test_an_edited_export_revives_no_key(run, etcd, ours, key, file, server) -> 
             file.write_text(text)
             assert run("import", file, at=at)[:2] == (0, "imported 0 keys\n"), text
         assert not stored(client, key)
+
+
+def test_a_renamed_key_is_not_revived_if_a_read_without_values_has_no_leases(
+    run, client, key, file, monkeypatch
+) -> None:
+    """As from etcd 3.7 on."""
+    read = Client.range
+
+    async def without_leases(*arguments, **options):
+        found = await read(*arguments, **options)
+        kvs = tuple(replace(kv, lease=0) for kv in found)
+        return replace(found, kvs=kvs) if options.get("keys_only") else found
+
+    monkeypatch.setattr(Client, "range", without_leases)
+    client.put(key, "v", ttl_s=600)
+    file.write_text(run("export", key)[1].replace(key, f"{key}copy"))
+    client.lease_revoke(client.get(key).lease)
+    assert run("import", file)[:2] == (0, "imported 0 keys\n")
 
 
 def test_a_cluster_with_the_same_id_takes_an_edited_export_only_with_its_ttl(run, ours, file) -> None:

@@ -23,6 +23,7 @@ FILES = {
     "answers": """kvstore/*/test_*beside_etcd.py kvstore/server/test_alarms.py
         kvstore/server/test_gateway.py""",
     "client": "kvstore/client/test_*.py",
+    "commands": "cli/test_export.py cli/test_history_and_undo.py process/test_etcdctl.py",
     "migration": "process/test_migration.py",
 }
 """Patterns of paths in tests/, by topic."""

@@ -24,6 +24,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from tests.kvstore.server.pair import Pair
+from tests.support.etcd import etcd_release
 from tests.support.kvstore.rpc import Client, Failure
 
 GRANT, REVOKE, TIME, ALL = (
@@ -159,6 +160,14 @@ def test_keys_with_leases(pair: Pair, name: str) -> None:
     pair.same("KV/Range", everything)
     everything.revision = revision
     pair.same("KV/Range", everything)
+
+
+def test_differs_a_read_without_values_has_the_leases(pair: Pair) -> None:
+    """etcd 3.7 leaves them out. Programs for its earlier releases may need them."""
+    pair.same(GRANT, LeaseGrantRequest(TTL=60, ID=1))
+    pair.same(*put(b"a", lease=1))
+    answers = pair.call("KV/Range", RangeRequest(key=b"a", keys_only=True))
+    assert [each.kvs[0].lease for each in answers] == [1, 0 if etcd_release() >= (3, 7) else 1]
 
 
 def put_with_a_short_lease(client: Client, *keys: bytes) -> float:
