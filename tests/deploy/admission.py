@@ -18,7 +18,7 @@ from tests.deploy.containers import DEPLOY
 from tests.deploy.kubernetes import NAMESPACE, make_secrets
 from tests.deploy.rollout import Kubectl, check_rollout, check_scaling
 from tests.support.cluster import netns
-from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.cluster import LocalCluster, started, wait_until
 from tests.support.servers.kubernetes import Api, api_server
 from tests.support.servers.process import find
 
@@ -69,8 +69,7 @@ async def check(api: Api) -> None:
 
 async def main(directory: Path) -> None:
     with LocalCluster(directory / "store", size=1) as store:
-        store.start()
-        await store.wait_healthy()
+        await started(store)
         async with api_server(find("kube-apiserver"), store, directory) as api:
             apply_all(directory)
             command = [find("kube-controller-manager"), f"--kubeconfig={directory}/kubeconfig"]

@@ -9,23 +9,15 @@ import pytest
 
 from kvstore import slices
 from kvstore.slices import ITERATION_SECONDS, QUANTUM_SECONDS, Sliced, run_sliced
+from tests.support.clock import Clock
 
 READS = 200
 
 
-class Clock:
-    """Time passes only while a read works, so no figure here depends on the machine."""
-
-    def __init__(self) -> None:
-        self.now_s = 1.0
-
-    def __call__(self) -> float:
-        return self.now_s
-
-
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
-    clock = Clock()
+    """Time passes only while a read works, so no figure here depends on the machine."""
+    clock = Clock(1.0)
     monkeypatch.setattr(slices, "perf_counter", clock)
     yield clock
 

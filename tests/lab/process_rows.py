@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.support.cluster.cluster import LocalCluster, Place, wait_until
+from tests.support.cluster.cluster import LocalCluster, Place, started, wait_until
 from tests.support.cluster.failpoint_deaths import FailingCluster
 from tests.support.cluster.judge import verify
 from tests.support.cluster.peer_proxy import ProxiedCluster
@@ -48,8 +48,7 @@ async def _stalled(directory: Path, point: str) -> list[str]:
     """Stop a leader's event loop at a failpoint. The others elect a new leader and write. The old leader
     must then answer correctly."""
     with FailingCluster(directory) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         await cluster.learn_ids()
         async with Workload(cluster, seed=5) as load:
             await load.wait_acknowledged(LOADED_WRITES)
@@ -160,8 +159,7 @@ async def long_lines(directory: Path) -> list[str]:
     with FarCluster(directory) as cluster:
         async with contextlib.AsyncExitStack() as stack:
             proxies = [await stack.enter_async_context(proxy) for proxy in cluster.proxies()]
-            cluster.start()
-            await cluster.wait_healthy()
+            await started(cluster)
             async with Workload(cluster, seed=8) as load:
                 for low_s, high_s in DELAYS_S:
                     before, acknowledged = await cluster.term(), load.acknowledged

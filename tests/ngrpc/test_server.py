@@ -49,11 +49,11 @@ class Waiting:
 async def test_within_the_grace_every_call_is_answered(serve: Serve) -> None:
     waiting = Waiting()
     channel, call = caller(await serve({"/a": unary(waiting), "/b": unary(echoed)}))
-    under_way = asyncio.ensure_future(_answer(call(b"first")))
+    under_way = asyncio.ensure_future(call(b"first"))
     await waiting.begun.wait()
     # These are on their way while the server announces that it stops.
     other = channel.unary_unary("/b")
-    late = [asyncio.ensure_future(_answer(other(b"%d" % number))) for number in range(50)]
+    late = [asyncio.ensure_future(other(b"%d" % number)) for number in range(50)]
     stopping = asyncio.ensure_future(serve.server.stop(30))
     assert await asyncio.gather(*late) == [b"%d" % number for number in range(50)]
     assert not stopping.done()
@@ -70,17 +70,13 @@ async def test_grpcio_gets_its_answers_from_a_server_that_stops(serve: Serve) ->
     port = await serve({"/a": unary(waiting)})
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
         call = channel.unary_unary("/a")
-        under_way = [asyncio.ensure_future(_answer(call(b"%d" % number))) for number in range(50)]
+        under_way = [asyncio.ensure_future(call(b"%d" % number)) for number in range(50)]
         await until(lambda: serve.server.call_count == 50)
         stopping = asyncio.ensure_future(serve.server.stop(30))
         await until(lambda: not serve.server._ports._listeners)
         waiting.may_end.set()
         assert await asyncio.gather(*under_way) == [b"%d" % number for number in range(50)]
         await stopping
-
-
-async def _answer(call: Any) -> Any:
-    return await call
 
 
 async def test_a_connection_that_waits_when_the_server_stops_is_served(serve: Serve) -> None:
@@ -109,7 +105,7 @@ async def test_a_client_goes_elsewhere_when_the_server_leaves(tmp_path: Path) ->
     first.add_insecure_port(target)
     await first.start()
     channel, call = caller(target)
-    under_way = asyncio.ensure_future(_answer(call(b"old")))
+    under_way = asyncio.ensure_future(call(b"old"))
     await waiting.begun.wait()
     stopping = asyncio.ensure_future(first.stop(30))
     await until(lambda: channel.live_link is None)
@@ -162,27 +158,17 @@ async def test_a_large_answer_that_its_client_does_not_read_is_cancelled(serve: 
     writer.close()
 
 
-async def test_without_grace_calls_are_cut_and_their_handlers_have_ended(serve: Serve) -> None:
+@pytest.mark.parametrize("grace_s", [None, 0.01])
+async def test_after_the_grace_calls_are_cut_and_their_handlers_have_ended(serve: Serve, grace_s) -> None:
     waiting = Waiting()
     channel, call = caller(await serve({"/a": unary(waiting)}))
-    under_way = asyncio.ensure_future(_answer(call(b"")))
+    under_way = asyncio.ensure_future(call(b""))
     await waiting.begun.wait()
-    await serve.server.stop(None)
+    await serve.server.stop(grace_s)
     assert waiting.ended.is_set()
     assert serve.server.call_count == 0
     assert (await status_of(under_way))[0] == "UNAVAILABLE"
     assert (await status_of(call(b"")))[0] == "UNAVAILABLE"
-    await channel.close()
-
-
-async def test_a_grace_that_is_too_short(serve: Serve) -> None:
-    waiting = Waiting()
-    channel, call = caller(await serve({"/a": unary(waiting)}))
-    under_way = asyncio.ensure_future(_answer(call(b"")))
-    await waiting.begun.wait()
-    await serve.server.stop(0.01)
-    assert waiting.ended.is_set()
-    assert (await status_of(under_way))[0] == "UNAVAILABLE"
     await channel.close()
 
 
@@ -238,7 +224,7 @@ async def test_thousands_of_paths_leave_no_trace(serve: Serve) -> None:
     serve.server.add_generic_rpc_handlers((Any_(),))
     for start in range(0, 3000, 500):
         calls = [channel.unary_unary(f"/{number}")(b"") for number in range(start, start + 500)]
-        await asyncio.gather(*map(_answer, calls))
+        await asyncio.gather(*calls)
     assert len(serve.server.known_handlers) <= 1024
     assert await channel.unary_unary("/" + "x" * 5000)(b"x") == b"x"
     assert max(map(len, serve.server.known_handlers)) < 300
@@ -255,7 +241,7 @@ async def test_a_generic_handler_that_fails_harms_one_call(
     waiting = Waiting()
     channel, call = caller(await serve({"/a": unary(waiting)}))
     serve.server.add_generic_rpc_handlers((Failing(),))
-    other = asyncio.ensure_future(_answer(call(b"fine")))
+    other = asyncio.ensure_future(call(b"fine"))
     await waiting.begun.wait()
     with caplog.at_level(logging.CRITICAL):
         code, text = await status_of(channel.unary_unary("/b")(b""))
@@ -285,7 +271,7 @@ async def test_a_generic_handler_sees_the_metadata_of_each_call(serve: Serve) ->
 async def test_a_limit_of_calls(serve: Serve) -> None:
     waiting = Waiting()
     channel, call = caller(await serve({"/a": unary(waiting)}, maximum_concurrent_rpcs=1))
-    first = asyncio.ensure_future(_answer(call(b"first")))
+    first = asyncio.ensure_future(call(b"first"))
     await waiting.begun.wait()
     assert await status_of(call(b"")) == ("RESOURCE_EXHAUSTED", "Concurrent RPC limit exceeded!")
     waiting.may_end.set()
@@ -462,7 +448,7 @@ async def test_calls_refused_before_their_handler_get_the_refusal_metadata(serve
 
     assert await trailers_of("/b", b"") == {}
     assert await trailers_of("/b", bytes(101)) == {"seen": "no"}
-    under_way = asyncio.ensure_future(_answer(call(b"")))
+    under_way = asyncio.ensure_future(call(b""))
     await waiting.begun.wait()
     assert await trailers_of("/b", b"") == {"seen": "no"}
     waiting.may_end.set()

@@ -10,7 +10,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 
@@ -20,7 +20,6 @@ from tests.support.ports import port_block
 
 KIND = cast(Kind, os.environ.get("QUORUMLOG_TEST_KIND", "quorumlog"))
 
-Cluster = TypeVar("Cluster", bound=LocalCluster)
 MakeCluster = Callable[..., LocalCluster]
 _clusters = pytest.StashKey[list[LocalCluster]]()
 
@@ -71,13 +70,6 @@ def make_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mak
     for cluster in made:
         cluster.close()
         cluster.remove_data()
-
-
-async def started(cluster: Cluster) -> Cluster:
-    """Start all members, and return the cluster when they serve."""
-    cluster.start()
-    await cluster.wait_healthy()
-    return cluster
 
 
 @pytest.fixture(scope="package")

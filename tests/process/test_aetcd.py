@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import HANG_S
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import HANG_S, started
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import run, wait_until
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import run, started, wait_until
 from tests.support.etcd import ETCDCTL
 
 pytestmark = [pytest.mark.slow, pytest.mark.ours]
@@ -31,8 +31,7 @@ async def test_permissions_hold_on_every_member_and_after_restarts(make_cluster:
 
         await wait_until(is_said, f"{line} says {wanted}")
 
-    cluster.start()
-    await cluster.wait_healthy()
+    await started(cluster)
     for turn, line in enumerate(
         (
             "user add root:one",

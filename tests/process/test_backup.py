@@ -17,8 +17,8 @@ import pytest
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
 from tests.process.backups import QUORUMLOG, restore, snapshot
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import LocalCluster, run, wait_until
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, run, started, wait_until
 
 pytestmark = pytest.mark.ours
 
@@ -70,8 +70,7 @@ async def hashes(cluster: LocalCluster, revision: int) -> set[tuple[int, int]]:
 @pytest.mark.slow
 async def test_a_new_cluster_out_of_a_backup(make_cluster: MakeCluster, tmp_path: Path) -> None:
     old = make_cluster()
-    old.start()
-    await old.wait_healthy()
+    await started(old)
     file = tmp_path / "backup.snap"
     async with Rpc(old.endpoints[1]) as rpc:
         for number in range(200):
@@ -94,8 +93,7 @@ async def test_a_new_cluster_out_of_a_backup(make_cluster: MakeCluster, tmp_path
     new = make_cluster(token="another")
     for index in range(3):
         await restore(new, index, file)
-    new.start()
-    await new.wait_healthy()
+    await started(new)
     assert await hashes(new, revision) == await hashes(old, revision)
     assert len(await hashes(new, revision)) == 1
     for at in (60, 150, last_before, revision):
@@ -113,8 +111,7 @@ async def test_a_new_cluster_out_of_a_backup(make_cluster: MakeCluster, tmp_path
     assert len(await hashes(new, revision + 1)) == 1
     # It is a normal cluster, so all its members may die.
     new.kill(0, 1, 2)
-    new.start()
-    await new.wait_healthy()
+    await started(new)
     assert await state_at(new.endpoints[0], revision) == await state_at(old.endpoints[0], revision)
     async with Rpc(new.endpoints[2]) as rpc:
         assert await put(rpc, b"after", b"y") == revision + 2
@@ -128,8 +125,7 @@ async def _has(acknowledged: dict[bytes, int], count: int) -> bool:
 async def _saved(make_cluster: MakeCluster, tmp_path: Path) -> tuple[LocalCluster, Path]:
     """Return a member with a few keys, and a backup of it."""
     old = make_cluster(size=1)
-    old.start()
-    await old.wait_healthy()
+    await started(old)
     async with Rpc(old.endpoints[0]) as rpc:
         for number in range(20):
             await put(rpc, b"%02d" % number, VALUE)
@@ -179,8 +175,7 @@ async def test_the_restored_state_cannot_get_lost_unnoticed(
     _, file = await _saved(make_cluster, tmp_path)
     new = make_cluster(size=1)
     await restore(new, 0, file, "--bump-revision", "1000")
-    new.start()
-    await new.wait_healthy()
+    await started(new)
     async with Rpc(new.endpoints[0]) as rpc:
         assert await put(rpc, b"after", b"x") == 1022
     await new.stop(0)
@@ -191,8 +186,7 @@ async def test_the_restored_state_cannot_get_lost_unnoticed(
     assert "the state is lost" in new.members[0].log_tail()
     state.rename(tmp_path / "made-by-that-start")
     (tmp_path / "taken-away").rename(state)
-    new.start()
-    await new.wait_healthy()
+    await started(new)
     async with Rpc(new.endpoints[0]) as rpc:
         assert await put(rpc, b"after", b"y") == 1023
 

@@ -31,7 +31,7 @@ from tests.support.cluster.bad_disk import (
     refusing,
     strike,
 )
-from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.cluster import LocalCluster, started, wait_until
 from tests.support.cluster.judge import verify
 from tests.support.cluster.workload import Workload
 
@@ -39,11 +39,6 @@ pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
 LOAD = 25
 """The number of acknowledged writes before, during and after each fault."""
-
-
-async def started(cluster: LocalCluster) -> None:
-    cluster.start()
-    await cluster.wait_healthy()
 
 
 async def chosen(cluster: LocalCluster, role: str) -> int:

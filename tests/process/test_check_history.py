@@ -16,8 +16,8 @@ import pytest
 from kvstore.checking.history import Delete, History, Put, PutResult, Range, RangeResult, Txn
 from kvstore.checking.history_file import read_history, save_history
 from kvstore.checking.verdict import check_history
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import LocalCluster, run
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, run, started
 from tests.support.cluster.judge import keep
 from tests.support.cluster.workload import Workload
 from tests.support.histories import A, Scribe, kv

@@ -14,8 +14,8 @@ import pytest
 from kvstore.pb import rpc_pb2
 from kvstore.pb.rpc_pb2 import PutRequest
 from quorumlog_cli.history.rpc import Rpc
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import LocalCluster, Place
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, Place, started
 from tests.support.ports import free_port
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -20,9 +20,9 @@ from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
 from raft.storage.record import FRAME_BYTES, MAGIC
 from tests.cluster_simulator.scripted import on_virtual_time
-from tests.process.conftest import MakeCluster, started
+from tests.process.conftest import MakeCluster
 from tests.process.refusals import refusal
-from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.cluster import LocalCluster, started, wait_until
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.kvstore.files import flip
 

@@ -13,7 +13,7 @@ from quorumlog_cli.history.rpc import Rpc
 from tests.cluster_simulator.scripted import on_virtual_time
 from tests.process.conftest import MakeCluster
 from tests.support.cluster.changing_members import ChangingCluster
-from tests.support.cluster.cluster import LocalCluster, Member
+from tests.support.cluster.cluster import LocalCluster, Member, started
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.cluster.lagging_member import Output
 
@@ -81,8 +81,7 @@ async def test_a_member_with_an_older_disk_does_not_vote_until_it_has_caught_up(
     disk, and 1 is down. With the vote of 3, 2 would become leader without these writes."""
     cluster: LocalCluster = make_cluster(**FAST)
     first, second, third = cluster.members
-    cluster.start()
-    await cluster.wait_healthy()
+    await started(cluster)
     assert await cluster.stop(2) == 0
     copy = copy_of(third)
     met = Output(second)
@@ -115,8 +114,7 @@ async def test_the_first_member_of_a_grown_cluster_ends_with_an_empty_disk(
     grown: ChangingCluster,
 ) -> None:
     """Its old command would create the same cluster again."""
-    grown.start()
-    await grown.wait_healthy()
+    await started(grown)
     await grow(grown)
     grown.kill(0)
     await grown.wait_healthy([1, 2])
@@ -131,12 +129,10 @@ async def test_the_first_member_of_a_grown_cluster_ends_with_an_empty_disk(
 async def test_an_old_copy_from_a_cluster_of_one_does_not_serve_alone(
     grown: ChangingCluster,
 ) -> None:
-    grown.start()
-    await grown.wait_healthy()
+    await started(grown)
     assert await grown.stop(0) == 0
     copy = copy_of(grown.members[0])
-    grown.start()
-    await grown.wait_healthy()
+    await started(grown)
     await grow(grown)
     grown.kill(0)
     await grown.wait_healthy([1, 2])
@@ -185,8 +181,7 @@ async def test_the_leader_recognizes_a_disk_copied_from_a_running_member(
     """Snapshots of virtual machines are such copies. The other members remember a later start of this
     member."""
     cluster: LocalCluster = make_cluster()  # not FAST: only this leader knows what was acknowledged
-    cluster.start()
-    await cluster.wait_healthy()
+    await started(cluster)
     leader = await cluster.leader()
     victim = (leader + 1) % 3
     member = cluster.members[victim]

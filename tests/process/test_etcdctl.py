@@ -10,8 +10,8 @@ import os
 import pytest
 
 from kvstore.client import Client, ClientError, Put, Txn
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import HANG_S, LocalCluster, run, wait_until
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import HANG_S, LocalCluster, run, started, wait_until
 from tests.support.etcd import ETCDCTL
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
-from tests.support.cluster.cluster import wait_until
+from tests.support.cluster.cluster import started, wait_until
 from tests.support.cluster.peer_proxy import PeerProxy, ProxiedCluster, bad_weather
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
@@ -45,8 +45,7 @@ async def proxied(directory: Path) -> AsyncIterator[tuple[ProxiedCluster, list[P
     with ProxiedCluster(directory) as cluster:
         async with contextlib.AsyncExitStack() as stack:
             proxies = [await stack.enter_async_context(proxy) for proxy in cluster.proxies()]
-            cluster.start()
-            await cluster.wait_healthy()
+            await started(cluster)
             assert await cluster.leader() == 0
             await joined(proxies)
             yield cluster, proxies
@@ -67,8 +66,7 @@ async def test_a_killed_leader_is_replaced_before_the_election_timeout(tmp_path:
         for i, member in enumerate(cluster.members):
             member.peer_port = cluster.real_port(i)
         cluster._founders = list(cluster.members)
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         leader = 0
         for _ in range(3):
             term = await cluster.term(leader)

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Sequence
 import pytest
 
 from quorumlog_cli.history.rpc import Rpc
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import LocalCluster
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, started
 from tests.support.cluster.cuts import apart
 from tests.support.cluster.judge import verify
 from tests.support.cluster.lagging_member import INSTALLED, SMALL_LOG, Output, wait_cut

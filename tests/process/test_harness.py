@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, started, wait_until
 from tests.support.cluster.judge import verify
 from tests.support.cluster.workload import Workload
 

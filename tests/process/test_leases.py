@@ -12,8 +12,8 @@ import pytest
 
 from kvstore.client import Client, Put, Txn
 from tests.cluster_simulator.scripted import on_virtual_time
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import HANG_S, LocalCluster, command_of, wait_until
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import HANG_S, LocalCluster, command_of, started, wait_until
 from tests.support.etcd import ETCDCTL
 
 pytestmark = pytest.mark.slow
@@ -68,8 +68,7 @@ async def test_nobody_waits_for_a_candidate_that_died_with_all_members(cluster: 
     holder.kill()
     await holder.wait()
     await asyncio.sleep(TTL_S)
-    cluster.start()
-    await cluster.wait_healthy()
+    await started(cluster)
     async with (
         Client(cluster.endpoints, timeout_s=HANG_S) as client,
         client.elect("job", "second", ttl_s=60),

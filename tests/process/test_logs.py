@@ -9,7 +9,8 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
-from tests.process.conftest import MakeCluster, started
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import started
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 

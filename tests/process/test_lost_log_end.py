@@ -15,8 +15,8 @@ from raft.storage import DataDirectory, OsDisk
 from raft.storage.high_water import HighWater
 from raft.storage.recovery import LogScan, close_files, scan_log
 from raft.storage.segment import segment_path
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import LocalCluster, Member
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, Member, started
 from tests.support.cluster.judge import verify, verify_equal_members
 from tests.support.cluster.lagging_member import INSTALLED, Output
 from tests.support.cluster.workload import Workload

@@ -12,7 +12,7 @@ import pytest
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
 from tests.process.conftest import MakeCluster
-from tests.support.cluster.cluster import LocalCluster, run, wait_until
+from tests.support.cluster.cluster import LocalCluster, run, started, wait_until
 from tests.support.cluster.judge import verify, verify_equal_members
 from tests.support.cluster.workload import Workload
 from tests.support.etcd import ETCDCTL
@@ -81,13 +81,6 @@ async def promote(cluster: LocalCluster, index: int) -> None:
     await wait_until(promoted, f"{cluster.members[index].name} is promoted", poll_s=0.2)
 
 
-async def started(make_cluster: MakeCluster, **options: object) -> LocalCluster:
-    cluster = make_cluster(**options)
-    cluster.start()
-    await cluster.wait_healthy()
-    return cluster
-
-
 async def status_of(cluster: LocalCluster, index: int) -> rpc_pb2.StatusResponse | None:
     async with Rpc(cluster.members[index].endpoint) as rpc:
         try:
@@ -106,7 +99,7 @@ async def caught_up(cluster: LocalCluster, index: int, revision: int) -> None:
 
 @pytest.mark.slow
 async def test_a_learner_joins_and_becomes_a_voter(make_cluster: MakeCluster) -> None:
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     async with Workload(cluster, seed=11) as load:
         await load.wait_acknowledged(50)
         new = await add(cluster, "--learner")
@@ -130,7 +123,7 @@ async def test_a_learner_joins_and_becomes_a_voter(make_cluster: MakeCluster) ->
 
 @pytest.mark.slow
 async def test_a_voter_is_added_and_another_removed_under_load(make_cluster: MakeCluster) -> None:
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     leader = await cluster.leader()
     follower = next(i for i in (1, 2) if i != leader)
     async with Workload(cluster, seed=12) as load:
@@ -149,7 +142,7 @@ async def test_a_voter_is_added_and_another_removed_under_load(make_cluster: Mak
 @pytest.mark.parametrize("asked", ["itself", "another"])
 async def test_the_leader_is_removed(make_cluster: MakeCluster, asked: str) -> None:
     """The leader transfers its role. Then its process ends and says why, also at each later start."""
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     leader = await cluster.leader()
     others = [i for i in range(3) if i != leader]
     at = leader if asked == "itself" else others[0]
@@ -170,7 +163,7 @@ async def test_the_leader_is_removed(make_cluster: MakeCluster, asked: str) -> N
 @pytest.mark.ours
 async def test_a_follower_is_asked_for_its_own_removal(make_cluster: MakeCluster) -> None:
     """The leader no longer sends it the entry that removes it. It answers with what the others tell it."""
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     leader = await cluster.leader()
     follower = next(i for i in range(3) if i != leader)
     said = await own(cluster, "member", "remove", cluster.members[follower].name, "-o", "json", at=follower)
@@ -182,7 +175,7 @@ async def test_a_follower_is_asked_for_its_own_removal(make_cluster: MakeCluster
 @pytest.mark.slow
 @pytest.mark.ours
 async def test_a_member_that_was_down_learns_of_its_removal(make_cluster: MakeCluster) -> None:
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     await cluster.stop(2)
     await ctl(cluster, "member", "remove", await id_of(cluster, 2))
     assert "etcdserver: member not found" in await ctl(cluster, "member", "remove", "5", status=1)
@@ -195,7 +188,7 @@ async def test_a_member_that_was_down_learns_of_its_removal(make_cluster: MakeCl
 @pytest.mark.slow
 @pytest.mark.ours
 async def test_a_member_moves_to_another_address(make_cluster: MakeCluster) -> None:
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     member = cluster.members[2]
     member_id = await id_of(cluster, 2)
     moved = cluster.make_member()  # only to get free ports
@@ -216,7 +209,7 @@ async def test_a_member_moves_to_another_address(make_cluster: MakeCluster) -> N
 @pytest.mark.ours
 async def test_a_machine_is_replaced_automatically_and_then_retired(make_cluster: MakeCluster) -> None:
     cluster = await started(
-        make_cluster, extra_args=["--auto-join", "--target-voters=3", "--dead-voter-timeout=1"]
+        make_cluster(extra_args=["--auto-join", "--target-voters=3", "--dead-voter-timeout=1"])
     )
     cluster.kill(2)
     cluster.start(cluster.make_member(joins=True))
@@ -234,7 +227,7 @@ async def test_a_machine_is_replaced_automatically_and_then_retired(make_cluster
 
 @pytest.mark.slow
 async def test_leadership_is_moved(make_cluster: MakeCluster) -> None:
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     leader = await cluster.leader()
     other = next(i for i in range(3) if i != leader)
     target = await id_of(cluster, other)
@@ -248,7 +241,7 @@ async def test_leadership_is_moved(make_cluster: MakeCluster) -> None:
 @pytest.mark.slow
 @pytest.mark.ours
 async def test_quorumlog_move_leader_works_from_any_member(make_cluster: MakeCluster) -> None:
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     leader = await cluster.leader()
     target, asked = (i for i in range(3) if i != leader)
     said = await own(cluster, "move-leader", cluster.members[target].name, at=asked)
@@ -261,7 +254,7 @@ async def test_quorumlog_move_leader_works_from_any_member(make_cluster: MakeClu
 async def test_a_wiped_member_is_replaced_in_one_change(make_cluster: MakeCluster) -> None:
     """The new member has the same addresses and another id. Two members are enough for this change, but
     not for a removal and an addition."""
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     await ctl(cluster, "put", "kept", "by two")
     cluster.kill(2)
     cluster.wipe(2)
@@ -280,7 +273,7 @@ async def test_a_wiped_member_is_replaced_in_one_change(make_cluster: MakeCluste
 @pytest.mark.ours
 async def test_a_cluster_of_one_grows(make_cluster: MakeCluster) -> None:
     """The second voter counts before it runs, but the answer to the addition still comes."""
-    cluster = await started(make_cluster, size=1)
+    cluster = await started(make_cluster(size=1))
     await ctl(cluster, "put", "a", "b")
     new = cluster.make_member(joins=True)
     said = await own(cluster, "member", "add", "n2", "--peer-urls", cluster.members[new].peer_url)
@@ -300,7 +293,7 @@ async def test_a_cluster_of_one_grows(make_cluster: MakeCluster) -> None:
 async def test_wrong_settings_for_the_cluster_are_refused_at_the_first_start(
     make_cluster: MakeCluster,
 ) -> None:
-    cluster = await started(make_cluster)
+    cluster = await started(make_cluster())
     new = cluster.make_member(joins=True)
     member = cluster.members[new]
 
@@ -345,7 +338,7 @@ async def test_wrong_settings_for_the_cluster_are_refused_at_the_first_start(
 async def test_a_restored_cluster_grows(make_cluster: MakeCluster, tmp_path: Path) -> None:
     """No log contains the restored data, so the new member waits for a snapshot and gets all data from
     it."""
-    old = await started(make_cluster, size=1)
+    old = await started(make_cluster(size=1))
     await ctl(old, "put", "from", "the old one")
     file = tmp_path / "backup.snap"
     await own(old, "snapshot", "save", str(file))
@@ -362,8 +355,7 @@ async def test_a_restored_cluster_grows(make_cluster: MakeCluster, tmp_path: Pat
         words = [word for flag in wanted for word in (flag, flags[flags.index(flag) + 1])]
         status, _, err = await run(QUORUMLOG, "snapshot", "restore", str(file), *words)
         assert status == 0, err
-    cluster.start()
-    await cluster.wait_healthy()
+    await started(cluster)
     new = await add(cluster)
     await cluster.wait_healthy([new])
     assert await ctl(cluster, "get", "from", at=new) == "from\nthe old one\n"

@@ -14,7 +14,7 @@ from kvstore.client import Client, HistoryCompacted, PermissionDenied, Put, Requ
 from quorumlog import Run, Workflows
 from tests.process.conftest import MakeCluster
 from tests.soak import in_flight
-from tests.support.cluster.cluster import HANG_S, LocalCluster, etcd_tool, etcd_version
+from tests.support.cluster.cluster import HANG_S, LocalCluster, etcd_tool, etcd_version, started
 from tests.support.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
 from tests.support.cluster.migration import QUORUMLOG, move, must, restore, save
 
@@ -39,12 +39,6 @@ def client_of(cluster: LocalCluster, user: str = "") -> Client:
 
 async def etcdctl(cluster: LocalCluster, *words: str) -> str:
     return await must(etcd_tool("etcdctl"), f"--endpoints={cluster.endpoints[0]}", *words)
-
-
-async def started(cluster: LocalCluster) -> LocalCluster:
-    cluster.start()
-    await cluster.wait_healthy()
-    return cluster
 
 
 async def write(client: Client, seed: int) -> int:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, ClientError
-from tests.support.cluster.cluster import HANG_S, LocalCluster
+from tests.support.cluster.cluster import HANG_S, LocalCluster, started
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs Linux")]
 
@@ -20,8 +20,7 @@ def take_descriptors(cluster: LocalCluster) -> None:
 
 async def test_it_ends_with_advice_and_keeps_its_data(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, size=1, extra_args=["--log-segment-bytes=65536"]) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         async with Client(cluster.endpoints, timeout_s=HANG_S) as client:
             await client.put("kept", "yes")
             take_descriptors(cluster)
@@ -31,15 +30,13 @@ async def test_it_ends_with_advice_and_keeps_its_data(tmp_path: Path) -> None:
             assert await cluster.wait_exit(0) == 1
             log = cluster.members[0].log_path.read_text()
             assert "Traceback" not in log and "run out of file descriptors" in log.splitlines()[-1], log
-            cluster.start()
-            await cluster.wait_healthy()
+            await started(cluster)
             assert (await client.get("kept")).value == b"yes"
 
 
 async def test_it_obeys_sigterm(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, size=1) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         take_descriptors(cluster)
         await cluster.stop(0)
         log = cluster.members[0].log_path.read_text()

@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, raw
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import run
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import run, started
 from tests.support.etcd import ETCDCTL
 
 pytestmark = pytest.mark.slow

@@ -14,8 +14,8 @@ import psycopg
 import pytest
 
 from quorumlog_cli.cluster.child import start_child
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import LocalCluster, run, wait_until
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, run, started, wait_until
 from tests.support.etcd import ETCDCTL
 from tests.support.ports import free_port
 from tests.support.servers import Postgres

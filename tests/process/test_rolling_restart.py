@@ -12,8 +12,8 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, started, wait_until
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.cluster.workload import Workload
 

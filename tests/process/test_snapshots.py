@@ -15,7 +15,7 @@ from quorumlog_cli.history.rpc import ALL, Rpc
 from tests.cluster_simulator.scripted import on_virtual_time
 from tests.process.backups import restore, snapshot
 from tests.process.conftest import MakeCluster
-from tests.support.cluster.cluster import LocalCluster, Member, wait_until
+from tests.support.cluster.cluster import LocalCluster, Member, started, wait_until
 from tests.support.cluster.lagging_member import (
     INSTALLED,
     LOST,
@@ -61,8 +61,7 @@ async def filled(
         election_ms=election_ms,
         extra_args=[*SMALL_LOG, "--snapshot-bytes-per-second", str(bytes_per_s)],
     )
-    cluster.start()
-    await cluster.wait_healthy()
+    await started(cluster)
     filler = Filler(cluster)
     await filler.write(txns)
     return cluster, filler
@@ -281,8 +280,7 @@ async def test_a_restored_member_that_lost_its_state_comes_back(
     cluster = make_cluster(token="another", extra_args=SMALL_LOG)
     for index in range(3):
         await restore(cluster, index, file)
-    cluster.start()
-    await cluster.wait_healthy()
+    await started(cluster)
     filler.cluster = cluster
     await filler.write(3)
     victim = (await cluster.leader() + 1) % 3

@@ -11,7 +11,7 @@ from aiohttp.test_utils import TestServer
 from dtmcli import msg, saga
 
 from tests.soak import in_flight
-from tests.support.cluster.cluster import HANG_S, wait_until
+from tests.support.cluster.cluster import HANG_S, started, wait_until
 from tests.support.cluster.coordinators import Coordinators
 from tests.support.coordinator.real import Services, Shop, query, run_tcc
 
@@ -23,8 +23,7 @@ async def test_another_node_goes_on_when_the_leader_is_killed(tmp_path: Path) ->
     transactions = 20
     participant = in_flight.Participant()
     with Coordinators(tmp_path) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         await in_flight.submit(cluster, f"http://127.0.0.1:{participant.port}/", transactions)
         leader = await cluster.leader()
         cluster.kill(leader)
@@ -81,8 +80,7 @@ async def leader_but(cluster: Coordinators, entry: int) -> int:
 @pytest.mark.parametrize("entry", [0, 1, 2])
 async def test_transactions_that_begin_at_this_node_survive_the_leader(tmp_path: Path, entry: int) -> None:
     with Coordinators(tmp_path) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         for run in (submit_saga, submit_message, run_tcc):
             leader = await leader_but(cluster, entry)
             shop = FatalShop(cluster, leader)

@@ -11,8 +11,8 @@ from contextlib import aclosing, suppress
 import pytest
 
 from kvstore.client import Client, ClientError, WatchEvent
-from tests.process.conftest import MakeCluster, started
-from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.process.conftest import MakeCluster
+from tests.support.cluster.cluster import LocalCluster, started, wait_until
 from tests.support.etcd import ETCDCTL
 
 pytestmark = pytest.mark.slow

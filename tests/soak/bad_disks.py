@@ -33,7 +33,7 @@ from tests.support.cluster.bad_disk import (
     state_logs,
     strike,
 )
-from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.cluster import LocalCluster, started, wait_until
 from tests.support.cluster.judge import verify
 from tests.support.cluster.workload import Workload
 
@@ -96,8 +96,7 @@ async def run_round(directory: Path, number: int, seed: int) -> int:
     ]
     chance.shuffle(turns)
     with LocalCluster(directory / f"round{number}", extra_args=["--log-stall-exit", "12"]) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         async with Workload(cluster, seed=number) as load:
             await load.wait_acknowledged(LOAD)
             for fault, is_leader in turns:

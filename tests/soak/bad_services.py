@@ -30,7 +30,7 @@ from aiohttp import web
 from quorumlog_cli.bench.histogram import Histogram
 from tests.soak.common import AFTER_ERROR_S, parser_of, run, say
 from tests.support.cluster import netns
-from tests.support.cluster.cluster import HANG_S
+from tests.support.cluster.cluster import HANG_S, started
 from tests.support.cluster.coordinators import Coordinators
 from tests.support.ports import free_port
 
@@ -181,12 +181,10 @@ class Load:
         self._services = services
         self._rate = rate
         self._count = 0
-        self.latencies = Histogram()
-        """In microseconds."""
 
     async def run(self, seconds: float) -> Histogram:
-        """Run for a while, and return the latencies of the good sagas."""
-        self.latencies = latencies = Histogram()
+        """Run for a while, and return the latencies of the good sagas in microseconds."""
+        latencies = Histogram()
         begin = time.monotonic()
         async with (
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session,
@@ -236,8 +234,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
         return found
 
     with Coordinators(directory / "nodes") as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         for service in services:
             await service.start()
         load = Load(cluster.urls, services, arguments.rate)

@@ -23,7 +23,7 @@ from typing import Any
 from quorumlog_cli.history.rpc import Rpc
 from tests.soak import common
 from tests.soak.common import MB, Memory, Sampler, megabytes, say
-from tests.support.cluster.cluster import LocalCluster
+from tests.support.cluster.cluster import LocalCluster, started
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.cluster.lagging_member import SENDS, Output
 
@@ -94,8 +94,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
     flags = ["--snapshot-bytes-per-second", rate, "--log-bytes-max", log_bytes]
     flags += ["--log-segment-bytes", str(min(64 * 1024 * 1024, arguments.log_bytes_max // 4))]
     with LocalCluster(directory, extra_args=flags) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         leader = await cluster.leader()
         away = (leader + 1) % 3
         cluster.kill(away)

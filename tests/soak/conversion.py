@@ -21,7 +21,7 @@ from typing import Any
 
 from kvstore.client import Client, Put, Txn
 from tests.soak.common import MB, parser_of, run, say
-from tests.support.cluster.cluster import LocalCluster, etcd_version
+from tests.support.cluster.cluster import LocalCluster, etcd_version, started
 from tests.support.cluster.migration import QUORUMLOG, restore, save
 
 MEMORY_MB_MAX = 300
@@ -62,8 +62,7 @@ async def measured(*words: str | Path) -> tuple[int, str]:
 async def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     figures: dict[str, Any] = {"etcd": etcd_version()}
     with LocalCluster(directory / "first", kind="etcd", size=1, extra_args=ETCD_FLAGS) as etcd:
-        etcd.start()
-        await etcd.wait_healthy()
+        await started(etcd)
         figures["puts"] = await fill(etcd, arguments.bytes, arguments.value_bytes)
         expected, snapshot = await hash_of(etcd), await save(etcd)
     etcd.remove_data()

@@ -34,7 +34,7 @@ from typing import Any, Final
 
 from quorumlog_cli.history.rpc import Rpc
 from tests.soak import common
-from tests.support.cluster.cluster import LocalCluster, Member, wait_until
+from tests.support.cluster.cluster import LocalCluster, Member, started, wait_until
 from tests.support.cluster.judge import Judge
 from tests.support.cluster.lagging_member import (
     SMALL_LOG,
@@ -115,8 +115,7 @@ class Rounds:
             await strike.wait()
             await self._gone()
             hit += [f"{one} (at the start)" for one in self._look()]
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         await self._check()
         if number % COMPACT_EVERY == 0:
             async with Rpc(cluster.endpoints[rng.randrange(3)]) as rpc:
@@ -218,8 +217,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
     flags = [*SMALL_LOG, "--snapshot-bytes-per-second", "6000000"]
     with LocalCluster(directory, heartbeat_ms=50, election_ms=300, extra_args=flags) as cluster:
         rounds = Rounds(cluster, arguments.seed)
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         return {
             **await common.in_parts("kill_rounds", arguments, rounds.run, rounds.judge),
             "snapshots_put_in_place": rounds.snapshots,

@@ -25,7 +25,7 @@ from typing import Any
 from kvstore.client import Client
 from tests.soak.common import parser_of, run, say
 from tests.support.cluster import netns
-from tests.support.cluster.cluster import HANG_S, LocalCluster, etcd_version
+from tests.support.cluster.cluster import HANG_S, LocalCluster, etcd_version, started
 from tests.support.cluster.migration import move
 from tests.support.servers.kubernetes import CONFIG_MAPS, Api, api_server
 
@@ -76,8 +76,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
         LocalCluster(directory / "quorumlog") as ours,
         LocalCluster(directory / "etcd-again", kind="etcd") as last,
     ):
-        first.start()
-        await first.wait_healthy()
+        await started(first)
         objects, earlier, earlier_list = {}, "", []
         for cluster, following in ((first, ours), (ours, last), (last, None)):
             name = cluster.directory.name

@@ -37,7 +37,7 @@ from quorumlog_cli.history.rpc import Rpc
 from tests.soak import common
 from tests.soak.common import say
 from tests.support.cluster.changing_members import ChangingCluster
-from tests.support.cluster.cluster import wait_until
+from tests.support.cluster.cluster import started, wait_until
 from tests.support.cluster.lagging_member import segments
 from tests.support.cluster.netns import Namespaces, enter, missing
 from tests.support.cluster.trial import (
@@ -271,8 +271,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
         election_ms=arguments.election_timeout,
     ) as (cluster, networks):
         rounds = Rounds(cluster, networks, arguments)
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         await cluster.learn_ids()
         figures = await common.in_parts("members", arguments, rounds.run, rounds.judge)
         rounds.totals.snapshots = rounds.said(b"by a snapshot")

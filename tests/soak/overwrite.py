@@ -20,7 +20,7 @@ from typing import Any
 from quorumlog_cli.history.rpc import Rpc
 from tests.soak import common
 from tests.soak.common import Sampler, megabytes, say
-from tests.support.cluster.cluster import LocalCluster
+from tests.support.cluster.cluster import LocalCluster, started
 from tests.support.cluster.judge import verify_equal_members
 
 COMPACT_PARTS = 4
@@ -63,8 +63,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
     flags = [] if arguments.log_bytes_max is None else small_flags(arguments.log_bytes_max)
     begin_s = time.monotonic()
     with LocalCluster(directory, extra_args=flags) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         away = (await cluster.leader() + 1) % 3
         cluster.kill(away)
         up = [index for index in range(3) if index != away]

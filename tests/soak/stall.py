@@ -34,7 +34,7 @@ from kvstore.pb import backup_pb2, rpc_pb2
 from quorumlog_cli.history.rpc import ALL, CHANNEL_OPTIONS, Rpc, raw
 from tests.soak import common
 from tests.soak.common import say
-from tests.support.cluster.cluster import LocalCluster
+from tests.support.cluster.cluster import LocalCluster, started
 from tests.support.cluster.judge import verify_equal_members
 
 LIMIT_MS = 50.0
@@ -217,8 +217,7 @@ async def long_works(run: Run, rpc: Rpc, old_revision: int, keys: int) -> None:
 
 async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     with LocalCluster(directory, has_sessions=False) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         leader = cluster.members[await cluster.leader()].endpoint
         async with AsyncExitStack() as stack:
             rpcs = [await stack.enter_async_context(Rpc(endpoint)) for endpoint in cluster.endpoints]

@@ -39,7 +39,7 @@ from tests.soak.common import MB, Memory, say
 from tests.soak.topology import Topology
 from tests.support.cluster import faults
 from tests.support.cluster.changing_members import ChangingCluster
-from tests.support.cluster.cluster import patiently
+from tests.support.cluster.cluster import patiently, started
 from tests.support.cluster.netns import Namespaces, enter, missing
 from tests.support.cluster.trial import (
     FAULTS,
@@ -313,8 +313,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
         networks,
     ):
         storm = Storm(cluster, networks, arguments.seed, topology)
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         await cluster.learn_ids()
         figures = await common.in_parts("storm", arguments, storm.part, storm.judge)
         figures |= figures_of(storm, cluster) | topology.counts

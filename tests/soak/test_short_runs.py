@@ -12,7 +12,7 @@ from tests.soak import kill_rounds, watch_and_lock
 from tests.soak.beside_etcd import beside_etcd
 from tests.soak.common import run_briefly
 from tests.support.cluster import wires
-from tests.support.cluster.cluster import LocalCluster
+from tests.support.cluster.cluster import LocalCluster, started
 from tests.support.cluster.lagging_member import SMALL_LOG
 
 pytestmark = pytest.mark.slow
@@ -28,8 +28,7 @@ async def test_five_rounds_of_kills(tmp_path: Path) -> None:
 async def test_a_round_finds_a_write_lost_in_an_earlier_one(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "data", heartbeat_ms=50, election_ms=300, extra_args=SMALL_LOG) as cluster:
         rounds = kill_rounds.Rounds(cluster, seed=1)
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         await rounds.run(1)
         before = rounds.judge.history.initial
         kv = next(iter(before.values()))

@@ -43,7 +43,7 @@ from tests.soak.topology import Topology
 from tests.soak.watch_and_lock_clients import Candidate, Holder, Locker, Watch, Writer
 from tests.soak.watch_and_lock_judge import DATA, LEASED, LOCKS, Judge, Told, compare
 from tests.support.cluster import faults
-from tests.support.cluster.cluster import HANG_S, LocalCluster, wait_until
+from tests.support.cluster.cluster import HANG_S, LocalCluster, started, wait_until
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.cluster.lagging_member import SMALL_LOG
 from tests.support.cluster.links import FAULT_INJECTION
@@ -226,8 +226,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
     topology = Topology(arguments)
     flags = [*SMALL_LOG, *FAULT_INJECTION]
     with LocalCluster(directory, size=topology.size, extra_args=flags) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         run = Run(cluster, arguments.seed, topology)
         return {
             **await run.go(arguments),

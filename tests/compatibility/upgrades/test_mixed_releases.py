@@ -13,7 +13,7 @@ from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc, is_certainly_not_applied, raw
 from tests.compatibility.upgrades.later_release import METHOD
 from tests.support import ROOT
-from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.cluster import LocalCluster, started, wait_until
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.releases import FIRST, python_arguments
 
@@ -80,8 +80,7 @@ async def test_an_upgrade_may_be_undone_until_something_new_is_used(
     tmp_path: Path, first_release: list[str]
 ) -> None:
     with MixedCluster(tmp_path, first_release) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         for index in (0, 1):
             await cluster.restart(index, "later")
             await cluster.wait_healthy()
@@ -101,8 +100,7 @@ async def test_all_releases_apply_a_delete_that_spares_the_records(
 ) -> None:
     record, everything = b"quorumlog/tx/record", {"key": b"\0", "range_end": b"\0"}
     with MixedCluster(tmp_path, first_release) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         await cluster.restart(0, "today")
         await cluster.wait_healthy()
         for key in (b"a", record, b"z"):
@@ -117,8 +115,7 @@ async def test_all_releases_apply_a_delete_that_spares_the_records(
 
 async def test_a_member_never_skips_an_unknown_command(tmp_path: Path, first_release: list[str]) -> None:
     with MixedCluster(tmp_path, first_release) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         # A new cluster would allow at once what the first release does not know.
         await cluster.roll("later")
         await cluster.wait_published()

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.client import Client
 from tests.compatibility.upgrades.two_releases import TwoReleases
-from tests.support.cluster.cluster import run, wait_until
+from tests.support.cluster.cluster import run, started, wait_until
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.releases import python_arguments, since
 
@@ -124,8 +124,7 @@ async def test_an_upgrade_may_be_undone_until_the_operator_ends_it(cluster: Clus
     assert "format 5" in cluster.members[1].log_tail().splitlines()[-1]
     cluster.kill(0, 2)
     cluster.is_new[1] = True
-    cluster.start()
-    await cluster.wait_healthy()
+    await started(cluster)
     await cluster.verify([5, 5, 5])
 
 

@@ -14,6 +14,7 @@ from coordinator.participants.circuit_breaker import INITIAL_BACKOFF_S
 from coordinator.participants.concurrency_limit import INITIAL_LIMIT
 from coordinator.participants.throttle import INTERVAL_S, LOOP_LAG_S_MAX
 from coordinator.transaction import Result
+from tests.support.clock import Clock
 from tests.support.virtual_loop import run_virtually, virtually
 
 PAY = "http://pay/in"
@@ -21,22 +22,14 @@ OTHER_ROUTE = "http://PAY:80/out?x=1"
 ELSEWHERE = "http://stock/take"
 
 
-class Clock:
-    def __init__(self) -> None:
-        self.now = 1000.0
-
-    def __call__(self) -> float:
-        return self.now
-
-
 @pytest.fixture
 def clock():
-    return Clock()
+    return Clock(1000.0)
 
 
 @pytest.fixture
 def admission(clock):
-    return Admission(now=clock, unix_ms=lambda: round(clock.now * 1000), jitter=lambda: 0, slots=512)
+    return Admission(now=clock, unix_ms=lambda: round(clock.now_s * 1000), jitter=lambda: 0, slots=512)
 
 
 def answer(result=Result.DONE, *, took_ms=1, **fields):
@@ -70,7 +63,7 @@ def warm_up(admission, url=PAY):
 
 def open_breaker_and_wait(admission, clock):
     fail(admission, 5)
-    clock.now += admission.breaker_open_for_s(PAY)
+    clock.now_s += admission.breaker_open_for_s(PAY)
 
 
 # --- concurrency limits -------------------------------------------------------------------------------------
@@ -189,10 +182,10 @@ def test_the_backoff_doubles_until_a_probe_succeeds(admission, clock):
     fail(admission, 5)
     while len(backoffs) < 7:
         backoffs.append(admission.breaker_open_for_s(PAY))
-        clock.now += backoffs[-1]
+        clock.now_s += backoffs[-1]
         fail(admission)
     assert backoffs == [1, 2, 4, 8, 16, 30, 30]
-    clock.now += 30
+    clock.now_s += 30
     enter(admission).release(answer(), 3)
     fail(admission, 5)
     assert admission.breaker_open_for_s(PAY) == 1
@@ -207,7 +200,7 @@ def test_jitter_shortens_the_backoff(clock):
 async def test_retry_after_opens_the_breaker(admission, clock):
     enter(admission).release(answer(Result.BAD_ANSWER, retry_after_s=15), 3)
     assert admission.breaker_open_for_s(PAY) == 15
-    clock.now += 15
+    clock.now_s += 15
     assert len(take_all(admission)) == 1
 
 
@@ -223,7 +216,7 @@ async def test_stale_calls_are_ignored_but_count_towards_the_maximum(admission, 
     old = take_all(admission)
     for slot in old[:5]:
         slot.release(answer(Result.TIMEOUT), 3)
-    clock.now += admission.breaker_open_for_s(PAY)
+    clock.now_s += admission.breaker_open_for_s(PAY)
     old[5].release(answer(Result.TIMEOUT), 3)
     assert admission.breaker_open_for_s(PAY) == 0
     [probe] = take_all(admission)
@@ -383,7 +376,7 @@ async def test_the_queue_shrinks_though_others_join_it_and_this_process_is_busy(
 
 def test_the_reported_state_of_an_open_breaker(admission, clock):
     fail(admission, 1)
-    clock.now += 5
+    clock.now_s += 5
     fail(admission, 4)
     admission.admit("a", [OTHER_ROUTE])
     address, route = admission.participants()
@@ -400,7 +393,7 @@ def report_of(admission):
 
 
 def test_executors_share_the_slots_of_a_participant(admission, clock):
-    other = Admission(now=clock, unix_ms=lambda: round(clock.now * 1000), jitter=lambda: 0, slots=512)
+    other = Admission(now=clock, unix_ms=lambda: round(clock.now_s * 1000), jitter=lambda: 0, slots=512)
     alone = len(take_all(other))
     assert alone == INITIAL_LIMIT
     admission.receive_reports([report_of(other)])
@@ -412,16 +405,16 @@ def test_executors_share_the_slots_of_a_participant(admission, clock):
 
 
 async def test_executors_follow_the_open_breakers_of_others_until_these_close(admission, clock):
-    other = Admission(now=clock, unix_ms=lambda: round(clock.now * 1000), jitter=lambda: 0, slots=512)
+    other = Admission(now=clock, unix_ms=lambda: round(clock.now_s * 1000), jitter=lambda: 0, slots=512)
     fail(other, 5)
     admission.receive_reports([report_of(other)])
     assert admission.breaker_open_for_s(PAY) and not enter(admission)
     assert not any(each.failing_since_unix_ms for each in admission.participants()), "it has not seen that"
-    clock.now += INITIAL_BACKOFF_S
+    clock.now_s += INITIAL_BACKOFF_S
     enter(other).release(answer())
     other.receive_reports([report_of(admission)])
     assert not other.breaker_open_for_s(PAY), "its own failures were reported back to it"
-    clock.now -= INITIAL_BACKOFF_S / 2
+    clock.now_s -= INITIAL_BACKOFF_S / 2
     admission.receive_reports([report_of(other)])
     assert enter(admission)
 

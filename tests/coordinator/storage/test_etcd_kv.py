@@ -14,7 +14,7 @@ from coordinator.storage.keys import MARKER
 from coordinator.storage.keys import PREFIX as P
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write, prefix_end
 from kvstore.client import Client, OutcomeUnknown, Put, Txn
-from tests.support.cluster.cluster import HANG_S, LocalCluster, wait_until
+from tests.support.cluster.cluster import HANG_S, LocalCluster, started, wait_until
 from tests.support.coordinator.on_etcd import etcd_kv, private_etcd
 
 pytestmark = pytest.mark.slow
@@ -186,8 +186,7 @@ async def test_a_watch_resumes_after_a_restart_of_etcd(kv, feed, cluster) -> Non
     with pytest.raises(KVUnavailable):
         await kv.catch_up()
     assert await kv.get(A) == Item(A, b"1", first)
-    cluster.start()
-    await cluster.wait_healthy()
+    await started(cluster)
     async with etcd_kv(Client(cluster.endpoints)) as second:
         revision = await second.write(Write(deletes=[A]))
 

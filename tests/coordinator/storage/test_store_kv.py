@@ -51,8 +51,8 @@ class Log:
         return asyncio.ensure_future(asyncio.sleep(takes_s, DONE))
 
 
-@virtually
-async def test_writes_during_a_group_form_the_next_group() -> None:
+async def sent_at(*times_s: float) -> list[float]:
+    """Write at these times, and return when each write has reached the log."""
     log = Log()
     kv = StoreKV(Mock(Store), log)
 
@@ -60,21 +60,18 @@ async def test_writes_during_a_group_form_the_next_group() -> None:
         await asyncio.sleep(at_s)
         await kv.write(Write())
 
-    await asyncio.gather(*(write(at_s) for at_s in (0, 0.001, 0.004, 0.009)))
-    assert log.came_at == [0, 0.01, 0.01, 0.01]
+    await asyncio.gather(*map(write, times_s))
+    return log.came_at
+
+
+@virtually
+async def test_writes_during_a_group_form_the_next_group() -> None:
+    assert await sent_at(0, 0.001, 0.004, 0.009) == [0, 0.01, 0.01, 0.01]
 
 
 @virtually
 async def test_a_group_is_sent_when_it_is_as_large_as_the_last_one_or_has_waited_as_long() -> None:
-    log = Log()
-    kv = StoreKV(Mock(Store), log)
-
-    async def write(at_s: float) -> None:
-        await asyncio.sleep(at_s)
-        await kv.write(Write())
-
-    await asyncio.gather(*(write(at_s) for at_s in (0, 0, 0, 0.011, 0.012, 0.013, 0.024)))
-    assert log.came_at == [0, 0, 0, 0.013, 0.013, 0.013, 0.033]
+    assert await sent_at(0, 0, 0, 0.011, 0.012, 0.013, 0.024) == [0, 0, 0, 0.013, 0.013, 0.013, 0.033]
 
 
 @pytest.mark.parametrize(("callers", "last_groups"), [(4, [2, 2]), (10, [10, 10]), (40, [20, 20])])

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvstore.client import Client, Compare, OutcomeUnknown, Put, RequestRefused, Txn, Unavailable
-from tests.support.cluster.cluster import LocalCluster
+from tests.support.cluster.cluster import LocalCluster, started
 from tests.support.users import APP_PASSWORD, etcdctl, require_login
 
 TTL_S = 3600
@@ -132,8 +132,7 @@ async def test_a_put_whose_lease_is_in_doubt_is_not_applied(client, key) -> None
 @pytest.mark.parametrize("kind", ["etcd", "quorumlog"])
 async def test_a_rewrite_needs_only_the_permission_to_write(tmp_path, kind: str) -> None:
     with LocalCluster(tmp_path, kind=kind, size=1) as cluster:
-        cluster.start()
-        await cluster.wait_healthy()
+        await started(cluster)
         endpoint = cluster.members[0].endpoint
         require_login(endpoint)
         etcdctl(endpoint, "role", "grant-permission", "app", "write", "inbox")

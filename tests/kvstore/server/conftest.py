@@ -1,4 +1,4 @@
-"""Servers that the tests of one module share."""
+"""A client of the local server, and servers that the tests of one module share."""
 
 from __future__ import annotations
 
@@ -29,3 +29,10 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
         pair.ours.close()
         pair.theirs.close()
         server.stop()
+
+
+@pytest.fixture
+def client(server: LocalServer) -> Iterator[Client]:
+    client = Client(server.port)
+    yield client
+    client.close()

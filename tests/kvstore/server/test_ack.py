@@ -52,13 +52,6 @@ WRITES = (("KV/Put", PUT), ("KV/DeleteRange", DELETE), ("KV/Txn", TXN), ("KV/Com
 ONE = AckRequirement(replicas=1)
 
 
-@pytest.fixture
-def client(server: LocalServer) -> Any:
-    client = Client(server.port)
-    yield client
-    client.close()
-
-
 def set_policy(server: LocalServer, policy: AckPolicy, *others: int, state: AckState = AckState.SYNC) -> None:
     """Set a policy, with other members that have acknowledged everything."""
     replica = server.replica

@@ -58,13 +58,6 @@ URL = "http://127.0.0.1:5"
 
 
 @pytest.fixture
-def client(server: LocalServer) -> Any:
-    client = Client(server.port)
-    yield client
-    client.close()
-
-
-@pytest.fixture
 def three(server: LocalServer) -> LocalServer:
     """A cluster of three voters and a learner, 0xD."""
     server.replica.members = {

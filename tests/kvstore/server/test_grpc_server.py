@@ -39,14 +39,6 @@ from tests.support.etcd import ETCDCTL
 from tests.support.kvstore.replicas import LocalServer, LocalStatus
 from tests.support.kvstore.rpc import Client, Failure
 
-
-@pytest.fixture
-def client(server: LocalServer) -> Any:
-    client = Client(server.port)
-    yield client
-    client.close()
-
-
 PUT = PutRequest(key=b"k", value=b"v")
 GET = RangeRequest(key=b"k")
 READ_TXN = TxnRequest(success=[RequestOp(request_range=GET)])

@@ -32,13 +32,6 @@ def server(tmp_path: Path) -> Iterator[LocalServer]:
 
 
 @pytest.fixture
-def client(server: LocalServer) -> Iterator[Client]:
-    client = Client(server.port)
-    yield client
-    client.close()
-
-
-@pytest.fixture
 def watch(client: Client) -> Iterator[WatchClient]:
     watch = WatchClient(client.channel, metadata=(("hasleader", "true"),))
     yield watch

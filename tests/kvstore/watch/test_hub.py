@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -282,11 +283,8 @@ async def test_planted_bugs_are_found(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(*PLANTED[name])
     with pytest.raises(AssertionError):
         for seed in range(SEEDS_MAX):
-            store = Store(str(tmp_path / str(seed)))
-            try:
+            with closing(Store(str(tmp_path / str(seed)))) as store:
                 await run(store, monkeypatch, seed)
-            finally:
-                store.close()
 
 
 @pytest.mark.parametrize("is_delete", [False, True])
@@ -350,9 +348,8 @@ async def test_requested_progress_is_not_older_than_the_request(store: Store) ->
     hub.close(stream)
 
 
-async def test_a_state_that_is_replaced_loses_and_repeats_nothing(store: Store, tmp_path: Path) -> None:
+async def test_a_state_that_is_replaced_loses_and_repeats_nothing(store: Store, other: Store) -> None:
     """A snapshot brings what this member has missed. Some of it was dispatched before, some only queued."""
-    other = Store(str(tmp_path / "other"))
     hub, model = WatchHub(store, 400, lambda: True), Model()
     client = Client(hub, random.Random(1))
     client.watch(Span(b"a", b"b"), 1)
@@ -374,7 +371,6 @@ async def test_a_state_that_is_replaced_loses_and_repeats_nothing(store: Store, 
     assert not client.compacted
     client.task.cancel()
     hub.close(client.stream)
-    other.close()
 
 
 async def test_a_delete_of_too_many_keys_cancels_only_the_watches_of_them_all(

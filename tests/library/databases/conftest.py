@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +9,7 @@ import pytest
 from tests.library.databases.drivers import Way
 from tests.library.databases.shop import GID, SOURCES, Shop, close
 from tests.library.fake_coordinator import FakeCoordinator
+from tests.library.workflows.serving import coordinator_in_thread
 
 
 @pytest.fixture
@@ -40,3 +41,10 @@ async def way(request: pytest.FixtureRequest, servers: Any, tmp_path: Path) -> A
     way = Way(request.param, servers, tmp_path)
     yield way
     await way.close()
+
+
+@pytest.fixture(scope="module")
+def url() -> Iterator[str]:
+    """That of a real coordinator, which the tests of a module share."""
+    with coordinator_in_thread() as url:
+        yield url

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -22,7 +21,6 @@ from quorumlog.databases import Database, transact, use
 from quorumlog.databases.drivers import completed
 from tests.library.databases.drivers import EVERY_LAYER, TAKE, Way, execute, ways
 from tests.library.databases.everything import use_everything
-from tests.library.workflows.serving import coordinator_in_thread
 
 
 @ways(layers=EVERY_LAYER)
@@ -98,12 +96,6 @@ async def test_a_message_through_a_cursor_that_hides_its_connection(way: Way) ->
 
 
 # --- pgbouncer ----------------------------------------------------------------------------------------------
-
-
-@pytest.fixture(scope="module")
-def url() -> Iterator[str]:
-    with coordinator_in_thread() as url:
-        yield url
 
 
 def options_for_pgbouncer(way: Way) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import Any, Literal
 
 import psycopg
@@ -24,18 +24,11 @@ from quorumlog.databases.dbapi import DbApi
 from quorumlog.databases.django import Django
 from quorumlog.databases.sqlalchemy import Alchemy
 from tests.library.databases.shop import MYSQL_SOURCES, QUICK_SOURCES, SLOW_MYSQL, close, sql
-from tests.library.workflows.serving import coordinator_in_thread
 from tests.support import ROOT
 from tests.support.servers import Mariadb, Postgres, Server
 
 Death = Literal["before the commit", "after the commit"]
 PATIENCE_S = 2.0
-
-
-@pytest.fixture(scope="module")
-def url() -> Iterator[str]:
-    with coordinator_in_thread() as url:
-        yield url
 
 
 def order_on(source: Any, url: str, name: str, meet: Callable[[], object] = lambda: None) -> Any:

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import closing
 from contextvars import ContextVar
 from pathlib import Path
@@ -29,14 +29,7 @@ from quorumlog import (
 from quorumlog.workflows.attempts import Attempts
 from quorumlog.workflows.steps import StepThreads
 from tests.library.workflows.diary import Diary
-from tests.library.workflows.serving import coordinator_in_thread
 from tests.support import ROOT
-
-
-@pytest.fixture(scope="module")
-def url() -> Iterator[str]:
-    with coordinator_in_thread() as url:
-        yield url
 
 
 def double(number: int) -> int:

@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 import weakref
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,14 +24,7 @@ from quorumlog import (
     WorkflowNotFound,
 )
 from tests.library.workflows.diary import Diary
-from tests.library.workflows.serving import coordinator_in_thread
 from tests.support import ROOT
-
-
-@pytest.fixture(scope="module")
-def url() -> Iterator[str]:
-    with coordinator_in_thread() as url:
-        yield url
 
 
 @dataclass

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import closing
 from contextvars import ContextVar
 from pathlib import Path
@@ -18,15 +17,8 @@ import pytest
 from quorumlog import Refused, Retry, RolledBack, SyncRun, SyncWorkflows
 from quorumlog.workflows.steps import StepThreads
 from tests.library.web import set_up_django
-from tests.library.workflows.serving import coordinator_in_thread
 
 ONCE = Retry(attempts=1)
-
-
-@pytest.fixture(scope="module")
-def url() -> Iterator[str]:
-    with coordinator_in_thread() as url:
-        yield url
 
 
 def application_name() -> str:

@@ -273,8 +273,9 @@ async def test_each_attempt_has_the_timeout(world: World, diary: Diary) -> None:
     assert diary.lines[:3] == ["pay"] * 3
 
 
-@virtually
-async def test_the_compensation_waits_for_the_cleanup_of_an_attempt(world: World, diary: Diary) -> None:
+def slow_to_cancel(diary: Diary):
+    """Return the step `pay`, which writes its line 30 s after it was cancelled."""
+
     async def pay(line: str) -> None:
         try:
             await asyncio.Event().wait()
@@ -282,8 +283,13 @@ async def test_the_compensation_waits_for_the_cleanup_of_an_attempt(world: World
             await asyncio.sleep(30)
             diary.write(line)
 
+    return pay
+
+
+@virtually
+async def test_the_compensation_waits_for_the_cleanup_of_an_attempt(world: World, diary: Diary) -> None:
     async def order(run: Run) -> None:
-        await run.step(pay, "late", undo=diary.strike, timeout_s=1, retry=ONCE)
+        await run.step(slow_to_cancel(diary), "late", undo=diary.strike, timeout_s=1, retry=ONCE)
 
     async with running(world, order) as flow:
         await flow.start("1")
@@ -317,15 +323,8 @@ async def test_a_cancelled_attempt_that_goes_on_is_reported_after_its_timeout(
 ) -> None:
     """Like a thread, which ends only for a second cancellation: that abandons it."""
 
-    async def pay(line: str) -> None:
-        try:
-            await asyncio.Event().wait()
-        except asyncio.CancelledError:
-            await asyncio.sleep(30)
-            diary.write(line)
-
     async def order(run: Run) -> None:
-        await run.step(pay, "late", undo=diary.strike, timeout_s=5)
+        await run.step(slow_to_cancel(diary), "late", undo=diary.strike, timeout_s=5)
 
     async with running(world, order) as flow:
         await flow.start("1")
@@ -343,15 +342,8 @@ async def test_a_cancelled_attempt_that_goes_on_is_reported_after_its_timeout(
 async def test_a_worker_that_regains_a_workflow_still_waits_for_its_overdue_attempt(
     world: World, diary: Diary
 ) -> None:
-    async def pay(line: str) -> None:
-        try:
-            await asyncio.Event().wait()
-        except asyncio.CancelledError:
-            await asyncio.sleep(30)
-            diary.write(line)
-
     async def order(run: Run) -> None:
-        await run.step(pay, "late", undo=diary.strike, timeout_s=1, retry=ONCE)
+        await run.step(slow_to_cancel(diary), "late", undo=diary.strike, timeout_s=1, retry=ONCE)
 
     async with running(world, order) as flow:
         await flow.start("1")

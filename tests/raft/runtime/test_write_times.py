@@ -8,14 +8,8 @@ from pathlib import Path
 from raft import AckView, MemberAcks
 from raft.core.types import Membership
 from raft.runtime.write_times import SAMPLE_INTERVAL_S, SAMPLE_TIMEOUT_S, WriteTimes
+from tests.support.clock import Clock
 from tests.support.raft.cluster import Cluster, until
-
-
-class Clock:
-    now_s = 100.0
-
-    def __call__(self) -> float:
-        return self.now_s
 
 
 def view(persisted: Mapping[int, int], *, term: int = 3, silent: int = 0) -> AckView:
@@ -28,7 +22,7 @@ def taken_s(times: WriteTimes) -> dict[int, float]:
 
 
 def test_each_stage_is_timed() -> None:
-    clock = Clock()
+    clock = Clock(100.0)
     times = WriteTimes(clock)
     assert times.due_s <= clock.now_s
     times.begin(view({1: 6, 2: 6, 3: 6}), 7)
@@ -50,7 +44,7 @@ def test_each_stage_is_timed() -> None:
 
 
 def test_a_silent_member_does_not_count_as_slow() -> None:
-    clock = Clock()
+    clock = Clock(100.0)
     times = WriteTimes(clock)
     times.begin(view({1: 6, 2: 6, 3: 6}), 7)
     clock.now_s += SAMPLE_TIMEOUT_S
@@ -61,7 +55,7 @@ def test_a_silent_member_does_not_count_as_slow() -> None:
 
 
 def test_another_term_begins_anew() -> None:
-    clock = Clock()
+    clock = Clock(100.0)
     times = WriteTimes(clock)
     times.begin(view({1: 6, 2: 6}), 7)
     times.update(view({1: 7, 2: 6}), 6, 6)

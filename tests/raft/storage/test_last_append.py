@@ -15,20 +15,14 @@ from raft.storage.log_store import LogOptions, LogStore
 from raft.storage.record import Identity
 from raft.storage.recovery import open_log
 from raft.storage.starts import Starts
+from tests.support.clock import Clock
 
 APPENDED_S, NOW_S = 8.25, 100.0
 
 
-class Clock:
-    now_s = 7.0
-
-    def __call__(self) -> float:
-        return self.now_s
-
-
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    clock = Clock()
+    clock = Clock(7.0)
     monkeypatch.setattr(last_append, "machine_s", clock)
     return clock
 

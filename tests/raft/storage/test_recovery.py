@@ -58,6 +58,20 @@ def small_log() -> tuple[MemoryDisk, list[Image], list[tuple[int, int, int]]]:
     return build_small_log()
 
 
+@pytest.fixture
+def log(disk) -> LogStore:
+    """A log with one entry."""
+    log = open_log(disk)
+    write(log, make_append(make_entries(1, 1)))
+    return log
+
+
+def put(disk: MemoryDisk, path: str, offset: int, data: bytes) -> None:
+    content = bytearray(disk.content(path))
+    content[offset : offset + len(data)] = data
+    disk.replace_content(path, bytes(content))
+
+
 def check_prefix(log: LogStore, images: list[Image]) -> int:
     """Return how many batches the log holds, all of them exactly."""
     assert image(log) == images[log.report.batches]
@@ -206,16 +220,11 @@ def test_torn_copies_are_limited(small_log):
     disk, _, _ = small_log
     damaged = clone(disk)
     for _ in range(TORN_COPIES_MAX + 3):
-        offset = open_log(damaged)._offset
-        content = bytearray(damaged.content(SEGMENTS[1]))
-        content[offset] = 1
-        damaged.replace_content(SEGMENTS[1], bytes(content))
+        put(damaged, SEGMENTS[1], open_log(damaged)._offset, b"\1")
     assert sum(".torn-" in name for name in damaged.listdir(DIRECTORY)) == TORN_COPIES_MAX
 
 
-def test_two_whole_batches_swapped(disk):
-    log = open_log(disk)
-    write(log, make_append(make_entries(1, 1)))
+def test_two_whole_batches_swapped(disk, log):
     first = log._offset
     write(log, make_append(make_entries(2, 1)))
     second = log._offset
@@ -229,10 +238,8 @@ def test_two_whole_batches_swapped(disk):
     assert caught.value.offset == first
 
 
-def test_a_batch_doubled_in_place_of_the_next(disk):
+def test_a_batch_doubled_in_place_of_the_next(disk, log):
     """A write that went to the wrong place must not repeat entries."""
-    log = open_log(disk)
-    write(log, make_append(make_entries(1, 1)))
     first = log._offset
     write(log, make_append(make_entries(2, 1)))
     second = log._offset
@@ -244,17 +251,9 @@ def test_a_batch_doubled_in_place_of_the_next(disk):
     assert log.last_index == 2 and log.report.torn_bytes > 0
 
 
-def put(disk: MemoryDisk, path: str, offset: int, data: bytes) -> None:
-    content = bytearray(disk.content(path))
-    content[offset : offset + len(data)] = data
-    disk.replace_content(path, bytes(content))
-
-
-def test_a_record_that_follows_another_past(disk):
+def test_a_record_that_follows_another_past(disk, log):
     """Right number, right generation, right checksum, and yet it was written after other entries: the
     chain shows it."""
-    log = open_log(disk)
-    write(log, make_append(make_entries(1, 1)))
     other = clone(disk)
     write(log, make_append(make_entries(2, 1)))
     past = open_log(other)
@@ -267,9 +266,7 @@ def test_a_record_that_follows_another_past(disk):
     assert found.report.torn_bytes > 0
 
 
-def test_a_number_left_out_is_a_batch_lost(disk):
-    log = open_log(disk)
-    write(log, make_append(make_entries(1, 1)))
+def test_a_number_left_out_is_a_batch_lost(disk, log):
     payload = encode_entries(make_entries(2, 1))
     frame, _ = encode_record(RecordType.ENTRIES, payload, 3, 1, log._chain, True, identity_seed(IDENTITY))
     put(disk, SEGMENTS[0], log._offset, frame + payload)
@@ -278,10 +275,8 @@ def test_a_number_left_out_is_a_batch_lost(disk):
     assert caught.value.offset == log._offset
 
 
-def test_a_batch_does_not_go_on_in_the_next_segment(disk):
+def test_a_batch_does_not_go_on_in_the_next_segment(disk, log):
     """A batch is one write to one file. An incomplete one stays incomplete, whatever the next segment has."""
-    log = open_log(disk)
-    write(log, make_append(make_entries(1, 1)))
     seed = identity_seed(IDENTITY)
     payload = encode_entries(make_entries(2, 1))
     frame, chain = encode_record(RecordType.ENTRIES, payload, 2, 1, log._chain, False, seed)
@@ -347,16 +342,13 @@ def test_a_newer_format(small_log):
     header = SegmentHeader(FORMAT_VERSION_WITH_KINDS + 1, Identity(0, 0, 0), 1, 1, 0)
     payload = encode_segment_header(header) + b"and what a later version adds"
     frame, _ = encode_record(RecordType.SEGMENT_HEADER, payload, 1, 1, 0, False, 0)
-    content = frame + payload
-    disk.replace_content(SEGMENTS[0], content + disk.content(SEGMENTS[0])[len(content) :])
+    put(disk, SEGMENTS[0], 0, frame + payload)
     assert isinstance(open_or_refuse(disk), FormatTooNew)
 
 
-def test_records_of_an_earlier_use_of_the_file_are_ignored(disk):
+def test_records_of_an_earlier_use_of_the_file_are_ignored(disk, log):
     """A file used again has whole records of its old generation after the new ones, chain and batch numbers
     and all. They neither continue the log nor count as a later batch."""
-    log = open_log(disk)
-    write(log, make_append(make_entries(1, 1)))
     seed = identity_seed(IDENTITY)
     content = bytearray(disk.content(SEGMENTS[0]))
     for generation, batch in ((0, 2), (7, 2), (0, 9)):
@@ -372,21 +364,15 @@ def test_records_of_an_earlier_use_of_the_file_are_ignored(disk):
         open_log(disk)
 
 
-def test_a_record_type_of_the_future_is_refused(disk):
-    log = open_log(disk)
-    write(log, make_append(make_entries(1, 1)))
+def test_a_record_type_of_the_future_is_refused(disk, log):
     frame, _ = encode_record(99, b"", 2, 1, log._chain, True, identity_seed(IDENTITY))
-    content = bytearray(disk.content(SEGMENTS[0]))
-    content[log._offset : log._offset + len(frame)] = frame
-    disk.replace_content(SEGMENTS[0], bytes(content))
+    put(disk, SEGMENTS[0], log._offset, frame)
     with pytest.raises(CorruptLog, match="record type 99"):
         open_log(disk)
 
 
-def test_entries_with_a_gap_are_refused(disk):
+def test_entries_with_a_gap_are_refused(disk, log):
     """The records and the chain are intact, so only a bug can have written them."""
-    log = open_log(disk)
-    write(log, make_append(make_entries(1, 1)))
     log._written.last_index = 5
     log.write([make_append(make_entries(6, 1))])
     with pytest.raises(CorruptLog, match="entry 6 does not follow 1"):
@@ -490,10 +476,7 @@ def test_a_torn_write_with_a_foreign_segment_header_in_a_value_is_only_torn() ->
     write(log, make_append([Entry(4, 1, EntryKind.COMMAND, b"x" * 100 + frame + foreign)]))
 
     # The last write was never synced. Its first bytes did not reach the disk, but its later ones did.
-    path = segment_path(DIRECTORY, 1)
-    content = bytearray(disk.content(path))
-    content[start : start + 40] = bytes(40)
-    disk.replace_content(path, bytes(content))
+    put(disk, segment_path(DIRECTORY, 1), start, bytes(40))
 
     found = open_log(disk)  # it was taken for a later batch, and the log for corrupt
     assert found.last_index == 3 and found.report.torn_bytes > 0

@@ -427,3 +427,13 @@ class LocalCluster:
     def logs(self) -> dict[str, str]:
         """Return the end of the output of each member, by name."""
         return {member.name: member.log_tail() for member in self.members}
+
+
+_Cluster = TypeVar("_Cluster", bound=LocalCluster)
+
+
+async def started(cluster: _Cluster) -> _Cluster:
+    """Start all members, and return the cluster when they serve."""
+    cluster.start()
+    await cluster.wait_healthy()
+    return cluster

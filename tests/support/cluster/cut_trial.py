@@ -195,14 +195,11 @@ def cut_cluster(
     directory: Path,
     *,
     size: int = 5,
-    heartbeat_ms: int = 100,
-    election_ms: int = 1000,
     flags: Sequence[str] = (),
     make: Callable[[ChangingCluster, Namespaces], Made],
 ) -> Iterator[Made]:
     """Make a cluster and the object that `make` returns for it. It is not started. Use it only inside the
     namespaces of netns.enter."""
-    with changing_cluster(
-        directory, seed=1, size=size, heartbeat_ms=heartbeat_ms, election_ms=election_ms, flags=flags
-    ) as (cluster, networks):
+    timing = {"heartbeat_ms": 100, "election_ms": 1000}
+    with changing_cluster(directory, seed=1, size=size, flags=flags, **timing) as (cluster, networks):
         yield make(cluster, networks)

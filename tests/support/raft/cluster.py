@@ -211,6 +211,12 @@ class Shelves(Cluster):
         self.make_machine = lambda node_id: ShelfMachine(self.shelves[node_id])
         self.added: Counter[str] = Counter()
 
+    def lost_machine(self, node_id: NodeId) -> ShelfMachine:
+        """A `make_machine` for nodes that start with their states marked as lost."""
+        machine = ShelfMachine(self.shelves[node_id])
+        machine.is_lost = True
+        return machine
+
     async def __aenter__(self) -> Shelves:
         await super().__aenter__()
         if self.network is None:

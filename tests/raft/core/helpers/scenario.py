@@ -7,7 +7,7 @@ outputs: then review the diff.
     nodes 3 [option=n ...]      new nodes 1..3 instead of all before; options of Config (pre_vote=0 ...)
       [spares=2] [learners=4]   4 and 5 are there too, and no members, or learners
     disk 2 terms=1,1,2 [term=5] [vote=1] [commit=2]   give a node this log (or: keep)
-    campaign 1                  tick 2 [n=20]         timeout 2 15  (election timeout in ticks)
+    campaign 1                  tick 2 [n=20]
     propose 1 a b               read 2
     change 1 [add=4,5] [promote=4] [learner=6] [demote=2] [remove=3] [explicit] [not-strict]
     ack 1 2 [before] [degrade]  set the ack policy: so many others; timeout and hold in ticks; 0: off
@@ -211,13 +211,6 @@ class Scenario:
 
     def do_campaign(self, words: list[str]) -> None:
         self._live(words[0]).core.campaign()
-
-    def do_timeout(self, words: list[str]) -> None:
-        """Holds from the next draw on."""
-        node = self.nodes[int(words[0])]
-        assert isinstance(node.random, FixedTimeout)
-        node.random.extra_ticks = int(words[1]) - node.config.election_timeout_ticks
-        node.core.election_timer._draw()
 
     def do_tick(self, words: list[str]) -> None:
         node = self._live(words[0])

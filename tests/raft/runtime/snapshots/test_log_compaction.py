@@ -11,7 +11,6 @@ from raft.core.messages import AppendEntries, Message
 from raft.runtime.snapshots.sender import Pin
 from raft.transport.memory_network import DROP
 from tests.support.raft.cluster import Shelves, away, until
-from tests.support.raft.machines import ShelfMachine
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 
@@ -121,15 +120,7 @@ async def test_the_log_is_not_cut_behind_a_state_marked_as_lost(tmp_path: Path) 
         await cluster.stop(victim)
         assert cluster.shelves[victim].state[0] > 200
         cluster.settings["log_bytes_max"] = 8192
-        make = cluster.make_machine
-
-        def lost(node_id: int) -> ShelfMachine:
-            machine = make(node_id)
-            assert isinstance(machine, ShelfMachine)
-            machine.is_lost = True
-            return machine
-
-        cluster.make_machine = lost
+        cluster.make_machine = cluster.lost_machine
         assert cluster.network is not None
         cluster.network.pipe_fault = lambda _, to, __: to == victim
         node = await cluster.start(victim)

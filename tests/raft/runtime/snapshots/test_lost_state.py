@@ -8,14 +8,13 @@ import pytest
 
 from raft import (
     Node,
-    NodeId,
     StorageError,
 )
 from raft.core.messages import AppendEntries, Message
 from raft.transport.memory_network import DROP
 from tests.raft.runtime.workers import HeldWorkers
 from tests.support.raft.cluster import Shelves, steady, until
-from tests.support.raft.machines import Shelf, ShelfMachine
+from tests.support.raft.machines import Shelf
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 
@@ -88,14 +87,8 @@ async def test_a_state_marked_as_lost_is_replaced_at_the_start(tmp_path: Path) -
         await cluster.applied_everywhere()
         victim = await cluster.a_follower()
         await cluster.stop(victim)
-
-        def lost(node_id: NodeId) -> ShelfMachine:
-            machine = ShelfMachine(cluster.shelves[node_id])
-            machine.is_lost = True
-            return machine
-
         cluster.shelves[victim].state = (0, {}, 0)
-        cluster.make_machine = lost
+        cluster.make_machine = cluster.lost_machine
         node = await cluster.start(victim)
         await node.wait_replayed()
         assert cluster.machine(victim).restores and not cluster.machine(victim).is_lost
@@ -174,15 +167,7 @@ async def test_a_state_that_is_lost_is_sent_to_nobody(tmp_path: Path) -> None:
         index, sums, count = cluster.shelves[2].state
         cluster.shelves[2].state = (index, {"wrong": 1, **sums}, count + 1)
         cluster.shelves[3].state = (0, {}, 0)
-        make = cluster.make_machine
-
-        def lost(node_id: int) -> ShelfMachine:
-            machine = make(node_id)
-            assert isinstance(machine, ShelfMachine)
-            machine.is_lost = True
-            return machine
-
-        cluster.make_machine = lost
+        cluster.make_machine = cluster.lost_machine
         cluster.network.pipe_fault = lambda sender, to, frame: 1 in (sender, to)
         for i in (2, 3):
             await cluster.start(i)
