@@ -33,7 +33,7 @@ var (
 )
 
 // watcher returns the login of a client whose watch must outlast the leader. A client with a password logs in
-// again to resume a watch. In etcd, that login fails with "leader changed", and the client ends the watch.
+// again to resume a watch. In etcd, that login often fails with "leader changed", which ends the watch.
 func watcher() login {
 	if *isEtcd {
 		return byCertificate

@@ -1,6 +1,7 @@
 package interop
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -34,15 +35,14 @@ func TestMutex(t *testing.T) {
 	first, second := concurrency.NewMutex(holder, name), concurrency.NewMutex(waiter, name)
 	require.NoError(t, first.Lock(ctx))
 	require.ErrorIs(t, second.TryLock(ctx), concurrency.ErrLocked)
-	locked := inBackground(func() error { return second.Lock(ctx) })
-	awaitKeys(t, holder.Client(), name, 2)
+	locked := contend(t, waiter, func() error { return second.Lock(ctx) })
 
 	cluster.killLeader()
 
 	renewals, err := holder.Client().KeepAlive(ctx, holder.Lease())
 	require.NoError(t, err)
 	receive(t, renewals)
-	require.Empty(t, locked, "the waiter must still wait")
+	requireWaiting(t, locked)
 	isFirstOwner := first.IsOwner() // Unlock forgets the key
 	require.True(t, holds(t, holder, isFirstOwner))
 	require.NoError(t, first.Unlock(ctx))
@@ -50,7 +50,7 @@ func TestMutex(t *testing.T) {
 	require.False(t, holds(t, holder, isFirstOwner))
 	require.True(t, holds(t, waiter, second.IsOwner()))
 
-	locked = inBackground(func() error { return first.Lock(ctx) })
+	locked = contend(t, holder, func() error { return first.Lock(ctx) })
 	require.NoError(t, waiter.Close()) // revokes the lease, and so releases the lock
 	require.NoError(t, receive(t, locked))
 }
@@ -59,11 +59,11 @@ func TestElection(t *testing.T) {
 	const name = appPrefix + "election"
 	ctx, cluster := secure(t)
 	first := concurrency.NewElection(newSession(t, cluster.connect(byPassword)), name)
-	second := concurrency.NewElection(newSession(t, cluster.connect(byCertificate)), name)
+	candidate := newSession(t, cluster.connect(byCertificate))
+	second := concurrency.NewElection(candidate, name)
 	observer := newSession(t, cluster.connect(watcher()))
 	require.NoError(t, first.Campaign(ctx, "first"))
-	elected := inBackground(func() error { return second.Campaign(ctx, "second") })
-	awaitKeys(t, observer.Client(), name, 2)
+	elected := contend(t, candidate, func() error { return second.Campaign(ctx, "second") })
 	leaders := concurrency.NewElection(observer, name).Observe(ctx)
 	next := func() string { return string(receive(t, leaders).Kvs[0].Value) }
 	require.Equal(t, "first", next())
@@ -72,7 +72,7 @@ func TestElection(t *testing.T) {
 
 	require.NoError(t, first.Proclaim(ctx, "still first"))
 	require.Equal(t, "still first", next())
-	require.Empty(t, elected, "the second candidate must still wait")
+	requireWaiting(t, elected)
 	require.NoError(t, first.Resign(ctx))
 	require.NoError(t, receive(t, elected))
 	require.Equal(t, "second", next())
@@ -106,7 +106,7 @@ func TestSTM(t *testing.T) {
 				if err == nil {
 					i++
 					total.Add(1)
-				} else if !isUnavailable(err) {
+				} else if !isTemporary(err) {
 					return err
 				}
 			}
@@ -242,14 +242,45 @@ func inBackground(call func() error) <-chan error {
 	return result
 }
 
-func awaitKeys(t *testing.T, client *clientv3.Client, prefix string, count int64) {
-	await(t, "the keys of all contenders exist", func() bool {
-		found, err := client.Get(t.Context(), prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
-		return err == nil && found.Count == count
-	})
+// contend starts a call that must wait its turn, and returns when it watches its predecessor. That its key
+// exists is not enough: a kill could still cut off the answer to that write, which the client never repeats.
+func contend(t *testing.T, session *concurrency.Session, call func() error) <-chan error {
+	watches := announcingWatcher{session.Client().Watcher, make(chan struct{}, 1)}
+	session.Client().Watcher = watches
+	result := inBackground(call)
+	receive(t, watches.opened)
+	return result
 }
 
-func isUnavailable(err error) bool {
+type announcingWatcher struct {
+	clientv3.Watcher
+	opened chan struct{}
+}
+
+func (w announcingWatcher) Watch(
+	ctx context.Context, key string, options ...clientv3.OpOption,
+) clientv3.WatchChan {
+	events := w.Watcher.Watch(ctx, key, options...)
+	select {
+	case w.opened <- struct{}{}:
+	default:
+	}
+	return events
+}
+
+func requireWaiting(t *testing.T, call <-chan error) {
+	t.Helper()
+	select {
+	case err := <-call:
+		t.Fatalf("the second contender must still wait, but its call has returned %v", err)
+	default:
+	}
+}
+
+func isTemporary(err error) bool {
+	if errors.Is(err, rpctypes.ErrFutureRev) {
+		return *isEtcd // a member that lags refuses STM's reads at a revision. quorumlog waits for it
+	}
 	if known, ok := errors.AsType[rpctypes.EtcdError](err); ok {
 		return known.Code() == codes.Unavailable
 	}
