@@ -24,6 +24,7 @@ FILES = {
         kvstore/server/test_gateway.py""",
     "client": "kvstore/client/test_*.py",
     "commands": "cli/test_export.py cli/test_history_and_undo.py process/test_etcdctl.py",
+    "flags": "server/test_etcd_settings.py",
     "migration": "process/test_migration.py",
 }
 """Patterns of paths in tests/, by topic."""

@@ -1,4 +1,4 @@
-"""What becomes of each flag of etcd 3.5 and 3.6. A flag that restricts access is implemented or refused."""
+"""What becomes of each flag of etcd 3.5 to 3.7. A flag that restricts access is implemented or refused."""
 
 from __future__ import annotations
 
