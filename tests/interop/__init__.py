@@ -1,4 +1,4 @@
-"""Other people's clients against a real member.
+"""Other people's clients against real members, and comparisons with newer releases of etcd.
 
-So far that is grpcio, which sends the requests of DTM's gRPC clients. DTM's own code does not run here.
+grpcio sends the requests of DTM's gRPC clients. DTM's own code does not run here.
 """
