@@ -38,6 +38,13 @@ def alerts_of(world, sent, answers=(), engineers=ENGINEERS):
     return Alerts(node, node.coordinator, [OPERATORS, engineers], notify, node.tools.unix_ms)
 
 
+async def fail_payment(world):
+    """Let the saga `pay` fail until it needs attention."""
+    world.participants.answers["action"] = [Result.BAD_ANSWER]
+    await world.client.submit(saga_at("pay", "pay.example"))
+    await asyncio.sleep(100)
+
+
 async def scan_for(alerts, seconds):
     for _ in range(seconds // 60):
         await alerts.scan()
@@ -70,9 +77,7 @@ async def test_operators_are_notified_once_for_each_cause_and_engineers_later() 
 @virtually
 async def test_a_notice_that_did_not_arrive_is_retried_with_its_id_also_by_another_node() -> None:
     async with World() as world:
-        world.participants.answers["action"] = [Result.BAD_ANSWER]
-        await world.client.submit(saga_at("pay", "pay.example"))
-        await asyncio.sleep(100)
+        await fail_payment(world)
         sent = []
         await alerts_of(world, sent, [Undelivered()]).scan()
         await alerts_of(world, sent).scan()
@@ -84,9 +89,7 @@ async def test_a_notice_that_did_not_arrive_is_retried_with_its_id_also_by_anoth
 @virtually
 async def test_a_cause_that_comes_back_is_notified_again() -> None:
     async with World() as world:
-        world.participants.answers["action"] = [Result.BAD_ANSWER]
-        await world.client.submit(saga_at("pay", "pay.example"))
-        await asyncio.sleep(100)
+        await fail_payment(world)
         sent = []
         alerts = alerts_of(world, sent)
         await alerts.scan()
@@ -102,9 +105,7 @@ async def test_a_cause_that_comes_back_is_notified_again() -> None:
 @virtually
 async def test_a_call_in_flight_is_not_a_cause_of_its_own() -> None:
     async with World() as world:
-        world.participants.answers["action"] = [Result.BAD_ANSWER]
-        await world.client.submit(saga_at("pay", "pay.example"))
-        await asyncio.sleep(100)
+        await fail_payment(world)
         sent = []
         alerts = alerts_of(world, sent)
         await alerts.scan()
@@ -119,9 +120,7 @@ async def test_a_call_in_flight_is_not_a_cause_of_its_own() -> None:
 @virtually
 async def test_a_notice_sent_before_a_crash_is_sent_again_with_the_same_id() -> None:
     async with World() as world:
-        world.participants.answers["action"] = [Result.BAD_ANSWER]
-        await world.client.submit(saga_at("pay", "pay.example"))
-        await asyncio.sleep(100)
+        await fail_payment(world)
         sent = []
         node = world.nodes[0]
 

@@ -13,15 +13,10 @@ import pytest
 from kvstore.client import AckSettings
 from quorumlog_cli.doctor.metrics import samples
 from tests.support.cluster.cluster import run, wait_until
-from tests.support.cluster.troubles import LEARNER, VOTERS, TroubledCluster, hanging_flush
+from tests.support.cluster.troubles import LEARNER, VOTERS, NeverExiting, hanging_flush
 from tests.support.etcd import ETCDCTL
 
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
-
-
-class NeverExiting(TroubledCluster):
-    def command(self, index: int, **changed: str) -> list[str]:
-        return super().command(index, log_stall_exit="3600", **changed)
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from quorumlog_cli.history.rpc import Rpc
 from tests.cluster_simulator.scripted import on_virtual_time
 from tests.process.conftest import MakeCluster
 from tests.support.cluster.changing_members import ChangingCluster
-from tests.support.cluster.cluster import LocalCluster, Member, started
+from tests.support.cluster.cluster import LocalCluster, Member, put, started
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.cluster.lagging_member import Output
 
@@ -24,16 +24,6 @@ WELL = "has its vote back"
 REFUSED = "refuses this member"
 ALLOW_MISSING = "--initial-cluster-allow-missing"
 FAST = {"heartbeat_ms": 50, "election_ms": 300}
-
-
-async def put(member: Member, *keys: str) -> int:
-    """Write all of `keys`, and return the last revision."""
-    revision = 0
-    async with Rpc(member.endpoint) as rpc:
-        for key in keys:
-            reply = await rpc.put(rpc_pb2.PutRequest(key=key.encode(), value=b"x"))
-            revision = reply.header.revision
-    return revision
 
 
 async def is_written(member: Member, timeout_s: float) -> bool:

@@ -3,7 +3,6 @@ everything again."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from pathlib import Path
 
 import grpc.aio
@@ -16,7 +15,7 @@ from raft.storage.high_water import HighWater
 from raft.storage.recovery import LogScan, close_files, scan_log
 from raft.storage.segment import segment_path
 from tests.process.conftest import MakeCluster
-from tests.support.cluster.cluster import LocalCluster, Member, started
+from tests.support.cluster.cluster import LocalCluster, Member, put, started
 from tests.support.cluster.judge import verify, verify_equal_members
 from tests.support.cluster.lagging_member import INSTALLED, Output
 from tests.support.cluster.workload import Workload
@@ -68,16 +67,6 @@ class LogEnd:
         with Path(segment_path(self._path, scan.end_generation)).open("r+b") as file:
             file.seek(offset)
             file.write(data)
-
-
-async def put(cluster: LocalCluster, member: int, keys: Iterable[str]) -> int:
-    """Write all of `keys`, and return the last revision."""
-    revision = 0
-    async with Rpc(cluster.members[member].endpoint) as rpc:
-        for key in keys:
-            reply = await rpc.put(rpc_pb2.PutRequest(key=key.encode(), value=b"x"))
-            revision = reply.header.revision
-    return revision
 
 
 @pytest.mark.slow
@@ -132,9 +121,9 @@ async def test_with_one_more_member_down_it_elects_nobody(make_cluster: MakeClus
     cluster = await started(make_cluster(heartbeat_ms=50, election_ms=300))
     leader = await cluster.leader()
     victim, third = (leader + 1) % 3, (leader + 2) % 3
-    await put(cluster, leader, (f"all-{i}" for i in range(20)))
+    await put(cluster.members[leader], *(f"all-{i}" for i in range(20)))
     cluster.kill(third)  # not paused: new messages would wait in its socket
-    revision = await put(cluster, leader, (f"two-{i}" for i in range(20)))
+    revision = await put(cluster.members[leader], *(f"two-{i}" for i in range(20)))
     assert await cluster.stop(victim) == 0
     cluster.kill(leader)
     # It loses more than the third member lacks, so that member would win the vote.
@@ -161,7 +150,7 @@ async def test_with_one_more_member_down_it_elects_nobody(make_cluster: MakeClus
 @pytest.mark.slow
 async def test_a_cluster_of_one_says_what_to_do(make_cluster: MakeCluster) -> None:
     cluster = await started(make_cluster(size=1))
-    await put(cluster, 0, "abc")
+    await put(cluster.members[0], "a", "b", "c")
     assert await cluster.stop(0) == 0
     LogEnd(cluster.members[0]).flip()
     for _ in range(2):

@@ -20,7 +20,14 @@ from quorumlog import Coordinator, Saga
 from tests.soak.in_flight import Participant
 from tests.support.cluster.cluster import HANG_S, run, wait_until
 from tests.support.cluster.lagging_member import Output
-from tests.support.cluster.troubles import LEARNER, TROUBLES, VOTERS, TroubledCluster, hanging_flush
+from tests.support.cluster.troubles import (
+    LEARNER,
+    TROUBLES,
+    VOTERS,
+    NeverExiting,
+    TroubledCluster,
+    hanging_flush,
+)
 from tests.support.etcd import ETCDCTL
 from tests.support.ports import free_port
 
@@ -87,11 +94,6 @@ async def test_the_majority_goes_on_and_the_member_returns(cluster, trouble, rol
         while not found.keys() >= caller.written.keys():  # a learner serves only serializable reads
             found = {kv.key: kv.value for kv in await client.get_prefix("k/", serializable=True)}
         assert found.items() >= caller.written.items()
-
-
-class NeverExiting(TroubledCluster):
-    def command(self, index: int, **changed: str) -> list[str]:
-        return super().command(index, log_stall_exit=str(HOUR_S), **changed)
 
 
 async def test_the_majority_does_not_wait_for_a_leader_with_a_hung_disk_to_exit(make_cluster) -> None:

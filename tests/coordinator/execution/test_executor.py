@@ -45,30 +45,26 @@ def test_a_participant_gets_all_its_slots_back() -> None:
 TRANSACTIONS = 100
 
 
-def test_an_executor_yields_while_it_starts_many_transactions() -> None:
+@virtually
+async def test_an_executor_yields_while_it_starts_many_transactions() -> None:
     """The other tasks of its member must run too, above all those for the log."""
+    async with World(nodes=2) as world:
+        world.leader = None
+        for number in range(TRANSACTIONS):
+            await world.client.submit(saga(f"g{number}", steps=1))
+        executor = world.nodes[0]
+        read, turns = executor.get, [0]
 
-    async def main() -> list[int]:
-        async with World(nodes=2) as world:
-            world.leader = None
-            for number in range(TRANSACTIONS):
-                await world.client.submit(saga(f"g{number}", steps=1))
-            executor = world.nodes[0]
-            read, turns = executor.get, [0]
+        async def count(key: str) -> Item | None:
+            if not turns[-1]:
+                asyncio.get_running_loop().call_soon(turns.append, 0)
+            turns[-1] += 1
+            return await read(key)
 
-            async def count(key: str) -> Item | None:
-                if not turns[-1]:
-                    asyncio.get_running_loop().call_soon(turns.append, 0)
-                turns[-1] += 1
-                return await read(key)
-
-            executor.get = count
-            world.leader = executor
-            for number in range(TRANSACTIONS):
-                await world.finished(f"g{number}")
-        return turns
-
-    turns = run_virtually(main())
+        executor.get = count
+        world.leader = executor
+        for number in range(TRANSACTIONS):
+            await world.finished(f"g{number}")
     assert sum(turns) >= TRANSACTIONS
     assert max(turns) < 10
 

@@ -166,21 +166,18 @@ async def test_what_is_stopped_before_its_executor_knows_calls_nobody() -> None:
         assert not world.participants.count("g")
 
 
-def test_new_transactions_do_not_wait_for_the_calls_of_a_dead_leader() -> None:
+@virtually
+async def test_new_transactions_do_not_wait_for_the_calls_of_a_dead_leader() -> None:
     """No other node can have made the recorded calls."""
-
-    async def main() -> float:
-        async with World(nodes=2) as world:
-            await world.client.submit(saga("earlier"))
-            await world.finished("earlier")
-            world.leader.kill()
-            world.leader = world.nodes[1]
-            begun = asyncio.get_running_loop().time()
-            await world.client.submit(saga())
-            await world.finished("g")
-            return asyncio.get_running_loop().time() - begun
-
-    assert run_virtually(main()) < 1
+    async with World(nodes=2) as world:
+        await world.client.submit(saga("earlier"))
+        await world.finished("earlier")
+        world.leader.kill()
+        world.leader = world.nodes[1]
+        begun = asyncio.get_running_loop().time()
+        await world.client.submit(saga())
+        await world.finished("g")
+        assert asyncio.get_running_loop().time() - begun < 1
 
 
 @virtually
@@ -196,26 +193,24 @@ async def test_the_transactions_of_a_dead_executor_go_on_within_two_seconds() ->
 
 
 @pytest.mark.parametrize("is_only_late", [False, True])
-def test_an_executor_is_reported_as_fenced_only_if_it_was(caplog, is_only_late: bool) -> None:
-    async def main() -> None:
-        async with World(nodes=2) as world:
-            await world.client.submit(saga())
-            await world.finished("g")
-            first, second = world.nodes
-            write, has_tried = first.write, asyncio.Event()
+@virtually
+async def test_an_executor_is_reported_as_fenced_only_if_it_was(caplog, is_only_late: bool) -> None:
+    async with World(nodes=2) as world:
+        await world.client.submit(saga())
+        await world.finished("g")
+        first, second = world.nodes
+        write, has_tried = first.write, asyncio.Event()
 
-            async def racing(wanted: Write) -> int | None:
-                heartbeats = [key for key in wanted.conditions if key.startswith(keys.HEARTBEAT)]
-                if heartbeats and is_only_late:
-                    world.disk.write(Write(puts={heartbeats[0]: b'{"participants":[]}'}))
-                revision = await write(wanted)
-                if heartbeats:
-                    has_tried.set()
-                return revision
+        async def racing(wanted: Write) -> int | None:
+            heartbeats = [key for key in wanted.conditions if key.startswith(keys.HEARTBEAT)]
+            if heartbeats and is_only_late:
+                world.disk.write(Write(puts={heartbeats[0]: b'{"participants":[]}'}))
+            revision = await write(wanted)
+            if heartbeats:
+                has_tried.set()
+            return revision
 
-            first.write = racing
-            second.kill()
-            await has_tried.wait()
-
-    run_virtually(main())
+        first.write = racing
+        second.kill()
+        await has_tried.wait()
     assert ("fenced n2 after missed heartbeats" in caplog.text) is not is_only_late

@@ -263,8 +263,7 @@ async def test_a_failed_slice_ends_the_store(store: Store, monkeypatch: pytest.M
         store.apply([], store.applied_index + 1)
 
 
-async def test_waiting_callers_get_an_error_when_the_store_closes(tmp_path: Path) -> None:
-    store = Store(str(tmp_path / "state"))
+async def test_waiting_callers_get_an_error_when_the_store_closes(store: Store) -> None:
     store.start()
     fill(store, PutRequest(key=b"a"), PutRequest(key=b"a"), compact_request(3))
     waiting = asyncio.ensure_future(store.wait_swept(3))

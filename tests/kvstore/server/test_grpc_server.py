@@ -175,7 +175,7 @@ def test_the_status_names_the_members_that_are_out_of_reach(server: LocalServer,
     assert status.unreached == {0xB: "127.0.0.1:1: Connection refused"}
 
 
-def test_a_good_answer_has_trailers_only_where_the_handler_sets_some(tmp_path: Path) -> None:
+async def test_a_good_answer_has_trailers_only_where_the_handler_sets_some() -> None:
     async def plain(request: RangeRequest, call: Call) -> RangeResponse:
         return RangeResponse()
 
@@ -192,21 +192,16 @@ def test_a_good_answer_has_trailers_only_where_the_handler_sets_some(tmp_path: P
         await call.code()
         return dict(await call.trailing_metadata() or ())
 
-    async def run() -> None:
-        methods = {
-            path: Method(path, RangeRequest, it) for path, it in (("/a/P", plain), ("/a/T", talkative))
-        }
-        grpc_server = GrpcServer(methods)
-        port = await grpc_server.start("127.0.0.1:0")
-        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-            assert await trailers_of(channel, "/a/P", RangeRequest()) == {}
-            found = {"found": "3", "first": "('x-b', '1')"}
-            assert await trailers_of(channel, "/a/T", RangeRequest()) == found
-            failed = await trailers_of(channel, "/a/T", RangeRequest(key=b"k"))
-            assert failed == {"quorumlog-applied": "yes", "quorumlog-retryable": "false", "why": "so"}
-        await grpc_server.stop(0.1)
-
-    asyncio.run(run())
+    methods = {path: Method(path, RangeRequest, it) for path, it in (("/a/P", plain), ("/a/T", talkative))}
+    grpc_server = GrpcServer(methods)
+    port = await grpc_server.start("127.0.0.1:0")
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        assert await trailers_of(channel, "/a/P", RangeRequest()) == {}
+        found = {"found": "3", "first": "('x-b', '1')"}
+        assert await trailers_of(channel, "/a/T", RangeRequest()) == found
+        failed = await trailers_of(channel, "/a/T", RangeRequest(key=b"k"))
+        assert failed == {"quorumlog-applied": "yes", "quorumlog-retryable": "false", "why": "so"}
+    await grpc_server.stop(0.1)
 
 
 async def test_a_refused_request_leaves_nothing_in_memory() -> None:

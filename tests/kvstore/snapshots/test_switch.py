@@ -463,8 +463,7 @@ async def test_reads_come_to_their_end_in_any_order(store: Store, other: Store) 
     await until_removed(store)
 
 
-def test_other_files_beside_the_slots_are_left_alone(tmp_path: Path) -> None:
-    store = Store(str(tmp_path / "state"))
+def test_other_files_beside_the_slots_are_left_alone(store: Store) -> None:
     for name in ("slot-1", "lost+found"):
         os.mkdir(os.path.join(store._path, name))
     assert store.begin_restore().slot.endswith("slot-000002")  # type: ignore[attr-defined]

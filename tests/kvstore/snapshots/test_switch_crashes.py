@@ -18,7 +18,7 @@ from kvstore.storage.errors import StateCorrupt, StateFailed
 from kvstore.store import Store, open_provisionally
 from tests.kvstore.transfer import committed, records, taken, written
 from tests.support.kvstore.files import active_slot, copy_state, tables
-from tests.support.kvstore.helpers import fill, put
+from tests.support.kvstore.helpers import fill, put, state_with_one_put
 
 
 class Crashes:
@@ -131,10 +131,7 @@ def test_at_each_step_of_the_first_start(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_at_each_step_of_a_rebuild(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next start finds the corrupt state again, or the new one. It never opens half of one."""
-    path = str(tmp_path / "state")
-    store = Store(path)
-    store.apply([put(1)], 1)
-    store.close()
+    path = state_with_one_put(tmp_path)
     os.unlink(tables(path)[0])
     crashes = Crashes(path, tmp_path / "crashes")
     crashes.install(monkeypatch)
@@ -174,10 +171,7 @@ def test_at_each_step_into_a_state_that_was_lost(tmp_path: Path, monkeypatch: py
     "content", [b"", b"slot-000001x\n", b"slot-000009\n", b"../slot-000001\n", b"\xff" * 999]
 )
 def test_a_damaged_pointer_is_never_guessed(tmp_path: Path, content: bytes) -> None:
-    path = str(tmp_path / "state")
-    store = Store(path)
-    store.apply([put(1)], 1)
-    store.close()
+    path = state_with_one_put(tmp_path)
     Path(path, "active").write_bytes(content)
     with pytest.raises(StateCorrupt, match="active"):
         Store(path)
@@ -190,10 +184,7 @@ def test_a_damaged_pointer_is_never_guessed(tmp_path: Path, content: bytes) -> N
 
 def test_a_slot_without_its_own_pointer_is_no_empty_state(tmp_path: Path) -> None:
     """Without its file CURRENT, LevelDB makes a new database, whatever else is there."""
-    path = str(tmp_path / "state")
-    store = Store(path)
-    store.apply([put(1)], 1)
-    store.close()
+    path = state_with_one_put(tmp_path)
     os.unlink(os.path.join(active_slot(path), "CURRENT"))
     with pytest.raises(StateCorrupt, match="no state is there"):
         Store(path)

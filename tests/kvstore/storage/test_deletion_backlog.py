@@ -96,10 +96,9 @@ def test_markers_of_long_keys_are_merged_sooner(level_db: Any, monkeypatch: pyte
 
 
 async def test_history_that_is_removed_while_somebody_reads_is_forgotten(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deletion_backlog, "HISTORY_BACKLOG_RECORDS_MAX", 200)
-    store = Store(str(tmp_path / "state"))
     keys = [b"%05d" % i for i in range(100)]
     fill(store, *(PutRequest(key=key, value=os.urandom(1000)) for _ in range(10) for key in keys))
     store.flush()
@@ -112,4 +111,3 @@ async def test_history_that_is_removed_while_somebody_reads_is_forgotten(
     assert store._db.approximate_size(EVENT, bound) == 0
     assert sum(1 for _ in view.keys(EVENT, EVENT_END)) == 10 * len(keys)
     view.close()
-    store.close()

@@ -27,7 +27,7 @@ from kvstore.storage.errors import StateCorrupt, StateFailed, StateFormatUnknown
 from kvstore.store import MIB, Store, open_or_rebuild
 from raft import Command, SnapshotMachine
 from tests.support.kvstore.files import active_slot, copy_state, flip, tables, tables_in
-from tests.support.kvstore.helpers import fill, put
+from tests.support.kvstore.helpers import fill, put, state_with_one_put
 from tests.support.kvstore.replicas import command_of
 
 
@@ -100,16 +100,14 @@ def test_what_leveldb_moves_to_disk_by_itself_is_a_prefix(tmp_path: Path) -> Non
     store.close()
 
 
-def test_leveldb_moves_nothing_to_disk_by_itself(tmp_path: Path) -> None:
+def test_leveldb_moves_nothing_to_disk_by_itself(store: Store, tmp_path: Path) -> None:
     """While the previous table is being written, or level 0 is full, the write that fills the memtable blocks
     the event loop, for up to ten seconds."""
-    store = Store(str(tmp_path / "state"))
     for index in range(1, 601):
         store.apply([put(index, b"%04d" % index, os.urandom(64 * 1024))], index)
     assert not list(tmp_path.glob("state/*/*.ldb")), "75 MiB, and all in memory"
     store.flush()
     assert list(tmp_path.glob("state/*/*.ldb"))
-    store.close()
 
 
 def test_applying_rests_while_a_flush_is_far_behind_and_goes_on_behind_it(tmp_path: Path) -> None:
@@ -239,10 +237,7 @@ def test_a_flipped_bit_ends_it_and_the_next_start_rebuilds(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("damage", ["manifest", "table gone", "current"])
 def test_damage_found_at_open(tmp_path: Path, damage: str) -> None:
-    path = str(tmp_path / "state")
-    store = Store(path)
-    store.apply([put(1)], 1)
-    store.close()
+    path = state_with_one_put(tmp_path)
     if damage == "manifest":
         slot = active_slot(path)
         [manifest] = [name for name in os.listdir(slot) if name.startswith("MANIFEST")]
@@ -259,10 +254,7 @@ def test_damage_found_at_open(tmp_path: Path, damage: str) -> None:
 
 
 def test_a_wipe_that_was_cut_short_is_done_again(tmp_path: Path) -> None:
-    path = str(tmp_path / "state")
-    store = Store(path)
-    store.apply([put(1)], 1)
-    store.close()
+    path = state_with_one_put(tmp_path)
     leveldb.mark_corrupt(active_slot(path), "damaged by this test")
     with pytest.raises(StateCorrupt, match="marker"):
         Store(path)

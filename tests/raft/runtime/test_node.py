@@ -33,7 +33,7 @@ from raft import (
 from raft.core import messages as m
 from raft.runtime import native_worker
 from raft.transport.memory_network import DROP
-from tests.raft.runtime.workers import HeldWorkers
+from tests.raft.runtime.workers import start_held
 from tests.support.raft.cluster import Cluster, until
 from tests.support.raft.machines import DictMachine, Refused, add
 
@@ -145,11 +145,7 @@ async def test_nothing_that_promises_durability_leaves_before_its_sync(tmp_path:
         assert cluster.network is not None
         slow = await cluster.a_follower()
         await cluster.stop(slow)
-        workers = HeldWorkers()
-        machine = cluster.machines[slow] = DictMachine()
-        cluster.nodes[slow] = node = await Node.start(
-            cluster.config(slow), machine, transport=cluster.network.transport(slow), make_worker=workers.make
-        )
+        node, worker = await start_held(cluster, slow)
         leader = cluster.nodes[await cluster.leader()]
         await cluster.applied_everywhere()
         acknowledged = 0
@@ -162,16 +158,16 @@ async def test_nothing_that_promises_durability_leaves_before_its_sync(tmp_path:
 
         cluster.network.fault = watch
         before = node.status().last_index
-        workers[0].held = True
+        worker.held = True
         for total in range(1, 11):
             assert await add(leader) == total
         await until(lambda: node.status().last_index >= before + 10, "it has the entries")
         assert acknowledged <= before and node.status().applied_index <= before
-        assert machine.sums == {}
-        workers[0].held = False
+        assert cluster.machines[slow].sums == {}
+        worker.held = False
         await until(lambda: acknowledged >= before + 10, "it acknowledges them")
         await cluster.applied_everywhere()
-        assert machine.sums == {"x": 10}
+        assert cluster.machines[slow].sums == {"x": 10}
 
 
 # Leaders come and go --------------------------------------------------------------------------------

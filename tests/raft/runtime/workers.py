@@ -6,7 +6,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from raft import Node, NodeId
 from raft.runtime.worker import Done, Job, ThreadWorker
+from tests.support.raft.cluster import Cluster
 
 
 class HeldWorker(ThreadWorker):
@@ -29,9 +31,15 @@ class HeldWorker(ThreadWorker):
         super().submit(job, report)
 
 
-class HeldWorkers(list[HeldWorker]):
-    """The workers of a node that was started with `make_worker=workers.make`."""
+async def start_held(cluster: Cluster, node_id: NodeId) -> tuple[Node, HeldWorker]:
+    """Start a node of a cluster in memory. Also return the worker that writes its log."""
+    workers: list[HeldWorker] = []
 
-    def make(self, name: str) -> HeldWorker:
-        self.append(HeldWorker(name))
-        return self[-1]
+    def make_worker(name: str) -> HeldWorker:
+        workers.append(HeldWorker(name))
+        return workers[-1]
+
+    config, transport = cluster.config(node_id), cluster.network.transport(node_id)
+    machine = cluster.machines[node_id] = cluster.make_machine(node_id)
+    cluster.nodes[node_id] = await Node.start(config, machine, transport=transport, make_worker=make_worker)
+    return cluster.nodes[node_id], workers[0]

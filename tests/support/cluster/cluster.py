@@ -231,7 +231,6 @@ class LocalCluster:
         """
         self.kind: Kind = kind
         self.directory = directory
-        self.election_s = election_ms / 1000
         self.token = token
         self._args = [
             *("--heartbeat-interval", str(heartbeat_ms), "--election-timeout", str(election_ms)),
@@ -437,3 +436,13 @@ async def started(cluster: _Cluster) -> _Cluster:
     cluster.start()
     await cluster.wait_healthy()
     return cluster
+
+
+async def put(member: Member, *keys: str) -> int:
+    """Write all of `keys`, and return the last revision."""
+    revision = 0
+    async with Rpc(member.endpoint) as rpc:
+        for key in keys:
+            reply = await rpc.put(rpc_pb2.PutRequest(key=key.encode(), value=b"x"))
+            revision = reply.header.revision
+    return revision

@@ -420,3 +420,8 @@ TROUBLES = {
 }
 VOTERS_ONLY = {evicted_voter.__name__}
 """The troubles that a learner cannot have."""
+
+
+class NeverExiting(TroubledCluster):
+    def command(self, index: int, **changed: str) -> list[str]:
+        return super().command(index, log_stall_exit="3600", **changed)

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -169,3 +170,12 @@ def sweep_all(store: Store) -> None:
 
 def put(index: int, key: bytes = b"k", value: bytes = b"v") -> Command:
     return Command(index, 1, command_of(PutRequest(key=key, value=value)))
+
+
+def state_with_one_put(directory: Path) -> str:
+    """Return the path of a closed store that has applied one put."""
+    path = str(directory / "state")
+    store = Store(path)
+    store.apply([put(1)], 1)
+    store.close()
+    return path

@@ -13,13 +13,12 @@ import pytest
 from raft import (
     Command,
     LogIndex,
-    Node,
     OutcomeUnknown,
     StateMachineError,
 )
 from raft.core.messages import AppendEntries, Message
 from raft.transport.memory_network import DROP
-from tests.raft.runtime.workers import HeldWorkers
+from tests.raft.runtime.workers import start_held
 from tests.support.raft.cluster import Shelves, away, steady, until
 from tests.support.raft.machines import ShelfMachine, ShelfSink, ShelfSource
 
@@ -152,23 +151,18 @@ async def test_a_snapshot_sent_during_an_installation_has_the_right_term(
             cluster.machine(leader).wants_flush = True
             await cluster.add(20, cluster.nodes[leader])
         assert cluster.nodes[leader].status().last_index < length
-        workers = HeldWorkers()
         network.pipe_fault = lambda _, to, __: to == 1
-        machine = cluster.machines[1] = cluster.make_machine(1)
-        node = cluster.nodes[1] = steady(
-            await Node.start(
-                cluster.config(1), machine, transport=network.transport(1), make_worker=workers.make
-            )
-        )
+        node, worker = await start_held(cluster, 1)
+        steady(node)
         network.heal()
         await until(lambda: cluster.nodes[leader].stats.snapshots_failed, "it is to be sent a state")
-        workers[0].held = True
+        worker.held = True
         network.pipe_fault = None
         await until(lambda: cluster.machine(1).restores, "the state is there, the log is not")
-        assert node.status().applied_index < machine.applied_index <= length
+        assert node.status().applied_index < cluster.machine(1).applied_index <= length
         assert node._driver.snapshots is not None
         held = node._driver.snapshots._sender._hold(leader, 1)
-        workers[0].held = False
+        worker.held = False
         assert held is None or held.meta.term == cluster.nodes[leader].status().term
         await cluster.same_everywhere()
 

@@ -6,13 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from raft import (
-    Node,
-    StorageError,
-)
+from raft import StorageError
 from raft.core.messages import AppendEntries, Message
 from raft.transport.memory_network import DROP
-from tests.raft.runtime.workers import HeldWorkers
+from tests.raft.runtime.workers import start_held
 from tests.support.raft.cluster import Shelves, steady, until
 from tests.support.raft.machines import Shelf
 
@@ -49,20 +46,13 @@ async def test_a_lost_state_waits_for_the_disk_of_the_log_that_goes_on_behind_it
         await cluster.applied_everywhere()
         await cluster.stop(victim)
         shelf = cluster.shelves[victim] = Shelf()
-        workers = HeldWorkers()
         cluster.network.pipe_fault = lambda _, to, __: to == victim
-        machine = cluster.machines[victim] = cluster.make_machine(victim)
-        node = cluster.nodes[victim] = await Node.start(
-            cluster.config(victim),
-            machine,
-            transport=cluster.network.transport(victim),
-            make_worker=workers.make,
-        )
+        node, worker = await start_held(cluster, victim)
         assert node.status().first_index > 1, "the log is whole, and tells the state"
         await until(
             lambda: node.status().last_index == cluster.nodes[1].status().last_index, "it has the log"
         )
-        workers[0].held = True
+        worker.held = True
         try:
             durable_index = node.status().last_index
             await cluster.add(10, cluster.nodes[1])
@@ -75,7 +65,7 @@ async def test_a_lost_state_waits_for_the_disk_of_the_log_that_goes_on_behind_it
             await until(lambda: node.stats.turns > turns + 20, "some turns")
             assert shelf.commits == 0
         finally:
-            workers[0].held = False  # else the node could not be stopped
+            worker.held = False  # else the node could not be stopped
         await cluster.same_everywhere()
         assert shelf.commits == 1
 
@@ -124,24 +114,19 @@ async def test_a_lost_state_is_replaced_only_after_the_end_of_the_log(tmp_path: 
         leader = cluster.nodes[await cluster.leader()]
         await cluster.add(10, leader)
         shelf = cluster.shelves[1] = Shelf()
-        workers = HeldWorkers()
 
         def no_entries(message: Message) -> float:
             return DROP if isinstance(message, AppendEntries) and message.to == 1 else 0.0
 
         network.fault = no_entries
         network.pipe_fault = lambda _, to, __: to == 1
-        machine = cluster.machines[1] = cluster.make_machine(1)
-        node = cluster.nodes[1] = steady(
-            await Node.start(
-                cluster.config(1), machine, transport=network.transport(1), make_worker=workers.make
-            )
-        )
+        node, worker = await start_held(cluster, 1)
+        steady(node)
         assert node.status().last_index == length > leader.status().last_index
         network.heal()
         await until(lambda: node.status().leader == leader.node_id, "it follows")
         await until(lambda: node.stats.log_writes, "the term is written")
-        workers[0].held = True
+        worker.held = True
         network.fault = None
         await until(lambda: node.status().last_index < length, "its end is replaced, in memory")
         network.pipe_fault = None
@@ -149,7 +134,7 @@ async def test_a_lost_state_is_replaced_only_after_the_end_of_the_log(tmp_path: 
         turns = node.stats.turns
         await until(lambda: node.stats.turns > turns + 20, "some turns")
         commits = shelf.commits
-        workers[0].held = False
+        worker.held = False
         assert commits == 0
         await cluster.same_everywhere()
         assert shelf.commits == 1
