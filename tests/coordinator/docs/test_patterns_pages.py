@@ -48,4 +48,4 @@ def test_both_languages_compare_the_same_patterns() -> None:
         return [f"#{links.index(link)}" if link.startswith("#") else link for link in links]
 
     assert len(examples(ENGLISH)) >= 7
-    assert examples(ENGLISH) == examples(CHINESE)
+    assert examples(ENGLISH) == examples(CHINESE.partition("## 术语对照")[0])  # its glossary is extra
