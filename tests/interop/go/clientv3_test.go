@@ -32,6 +32,7 @@ func TestMutex(t *testing.T) {
 	ctx, cluster := secure(t)
 	holder := newSession(t, cluster.connect(byPassword))
 	waiter := newSession(t, cluster.connect(watcher()))
+	latecomer := newSession(t, cluster.connect(byCertificate))
 	first, second := concurrency.NewMutex(holder, name), concurrency.NewMutex(waiter, name)
 	require.NoError(t, first.Lock(ctx))
 	require.ErrorIs(t, second.TryLock(ctx), concurrency.ErrLocked)
@@ -50,7 +51,7 @@ func TestMutex(t *testing.T) {
 	require.False(t, holds(t, holder, isFirstOwner))
 	require.True(t, holds(t, waiter, second.IsOwner()))
 
-	locked = contend(t, holder, func() error { return first.Lock(ctx) })
+	locked = contend(t, latecomer, func() error { return concurrency.NewMutex(latecomer, name).Lock(ctx) })
 	require.NoError(t, waiter.Close()) // revokes the lease, and so releases the lock
 	require.NoError(t, receive(t, locked))
 }
