@@ -8,8 +8,7 @@ import hashlib
 from typing import Final
 
 JOB_BYTES: Final = 1024 * 1024
-"""How much the thread hashes at a time. Each job takes the GIL from the event loop, and `bytes.join` releases
-it from this size on."""
+"""How much the thread gets at a time, since handing over a job takes the event loop's time."""
 
 
 class BackgroundHash:
@@ -41,4 +40,5 @@ class BackgroundHash:
         return self._hash
 
     def _add(self, pieces: list[bytes]) -> None:
-        self._hash.update(b"".join(pieces))
+        for piece in pieces:  # joining them first would be slower
+            self._hash.update(piece)
