@@ -179,7 +179,7 @@ COMPACTED = Fault(Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has be
 FUTURE_REVISION = Fault(Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
 LEASE_TTL_TOO_LARGE = Fault(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
 
-# Unavailable. The three in the middle are FailedPrecondition since etcd 3.6: see `learner_refusal`.
+# Unavailable. In etcd 3.6, the three in the middle became FailedPrecondition. `learner_refusal` sends either.
 NO_LEADER = _unavailable("no leader")
 LEADER_CHANGED = _unavailable("leader changed")
 SERVER_STOPPED = _unavailable("server stopped")

@@ -24,7 +24,10 @@ BENCHMARKS: Final = {
         "bench.workloads --only put-alone,put-spread,get,get-spread,list-pages --rounds 3 --duration 1",
         "--rounds 1 --duration 0.2 --keys 1000",
     ),
-    "steady": Benchmark("bench.workloads.steady", "--keys 1000 --phases 1000:2,1000+backup:2,1000+join:2"),
+    "steady": Benchmark(
+        "bench.workloads.steady --phases 10:60,100:10,1000:15,1000+backup:15,1000+relist:10,1000+join:20",
+        "--keys 1000 --phases 1000:2,1000+backup:2,1000+join:2",
+    ),
     "distance": Benchmark(
         "bench.distance --link-delay 0,1,15 --rate 200 --duration 4 --auth off", "--rounds 1 --duration 1"
     ),
