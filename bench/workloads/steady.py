@@ -106,34 +106,38 @@ def _measure(system: System, keys: int, phases: list[dict[str, Any]]) -> None:
     """Add the system's figures to each phase."""
     load = Load("steady", Keys(count=keys), Clients(timeouts=f"{samples.TIMEOUT_US}us"))
     measured: dict[Path, dict[str, Any]] = {}
+    pool = ThreadPoolExecutor()  # outlasts the phases, since a member dies with the thread that started it
     try:
         with system.running(load) as ask:
             for number, phase in enumerate(phases):
                 progress(f"{system.name}: {phase['name']}")
                 path = system.cluster.directory / f"samples-{number}.csv"
-                figures = _run_phase(system, ask, phase | {"samples": str(path)})
+                figures = _run_phase(system, pool, ask, phase | {"samples": str(path)})
                 measured[path] = phase["figures"][system.name] = figures
     finally:  # not between the phases, where it would give the cluster a rest
+        pool.shutdown(wait=False)
         for path, figures in measured.items():
             with path.open(encoding="utf-8", newline="") as lines:
                 figures |= samples.summarize(lines, figures["seconds"])
 
 
-def _run_phase(system: System, ask: Callable[[str], str], phase: dict[str, Any]) -> dict[str, Any]:
+def _run_phase(
+    system: System, pool: ThreadPoolExecutor, ask: Callable[[str], str], phase: dict[str, Any]
+) -> dict[str, Any]:
     """Return what the generator reports of a phase, and the resources that the members have used."""
     members, directory = list(system.cluster.members), system.cluster.directory
     cpu_before_s, written_before_mib = sum(cpu_s(one.pid) for one in members), _written_mib(directory)
     memory_mib = space_mib = 0.0
-    pool = ThreadPoolExecutor()
     reply = pool.submit(ask, json.dumps(phase))
     joining = pool.submit(catch_up_s, system.cluster) if phase["activity"] == "join" else None
-    pool.shutdown(wait=False)
     is_over = False
     while not is_over:
         is_over = bool(wait([reply], SAMPLING_INTERVAL_S).done)
         system.turns.check_members(members)
         memory_mib = max(memory_mib, *(rss_mib(one.pid, "RssAnon") for one in members))
         space_mib = max(space_mib, *(disk_mib(one.data_dir) for one in members))
+    if joining and joining.done():
+        system.turns.check_members(system.cluster.members)
     figures: dict[str, Any] = json.loads(reply.result())
     return figures | {
         "server_cores": (sum(cpu_s(one.pid) for one in members) - cpu_before_s) / figures["seconds"],

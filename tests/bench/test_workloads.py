@@ -131,7 +131,7 @@ def test_both_programs_measure_both_systems(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_steady_load_measures_both_systems(tmp_path: Path) -> None:
-    whole = measured("bench.workloads.steady", tmp_path, "--phases=100+backup:2,100+relist:1,100+join:1")
+    whole = measured("bench.workloads.steady", tmp_path, "--phases=100+backup:2,100+relist:1,100+join:6")
     compared = {mean["measure"] for mean in whole["means"]}
     assert compared >= {"write p99, ms", "watch p50, ms", "relist p50, ms", "catch-up, s"}
     assert all("backup" in one for one in whole["phases"][1]["figures"].values())
