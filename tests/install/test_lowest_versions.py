@@ -49,16 +49,21 @@ TESTS = {
 NEEDED = [each for each in REQUIREMENTS if each.name != "plyvel-next"]
 
 
+def lower_bounds(requirement: Requirement) -> list[str]:
+    return [bound.version for bound in requirement.specifier if bound.operator == ">="]
+
+
 def test_each_dependency_has_a_lower_bound_and_tests() -> None:
     assert {each.name for each in NEEDED} == TESTS.keys()
-    assert all([bound.operator for bound in each.specifier] == [">="] for each in REQUIREMENTS)
+    assert all(len(lower_bounds(each)) == 1 for each in REQUIREMENTS)
+    assert {each.name for each in REQUIREMENTS if len(each.specifier) > 1} == {"aio-pika"}
     assert all((ROOT / test.partition("::")[0]).exists() for test in TESTS.values())
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="the lowest versions have no wheels for this Python")
 def test_the_lowest_versions_work(tmp_path: Path) -> None:
-    lowest = [f"{each.name}=={bound.version}" for each in NEEDED for bound in each.specifier]
+    lowest = [f"{each.name}=={version}" for each in NEEDED for version in lower_bounds(each)]
     install = ["pip", "install", "--quiet", "--only-binary=:all:", f"--target={tmp_path / 'lowest'}", *lowest]
     subprocess.run([sys.executable, "-m", *install], check=True)
     # They come before the packages of this environment, which still provides the tools for tests.
