@@ -131,7 +131,8 @@ class _Gap:
     """The period from the failure of a stream until the next stream has caught up."""
 
     def __init__(self, wanted: rpc_pb2.WatchCreateRequest) -> None:
-        """`wanted`: the watch, whose start advances. The user is permitted to read its first key."""
+        """`wanted`: the watch's request, whose `start_revision` the caller advances. The user is permitted to
+        read its first key."""
         self._wanted = wanted
         self._key = wanted.key or b"\0"
         self.is_open = False
@@ -142,8 +143,9 @@ class _Gap:
         """While there is a gap, send progress requests. Before each, a linearizable read finds the latest
         acknowledged revision, and shows that the member has a majority.
 
-        From 3.5.22 on, etcd ignores them until the store has reached the start of the watch, which takes a
-        write. Then nothing is missing, and a probe provides the response at which the watch can say so.
+        From 3.5.22 on, etcd ignores progress requests while the watch starts after the store's revision. Such
+        a watch has missed nothing, but `watch` can report that only when a response arrives. So this also
+        creates and cancels a second watch, which the server always answers.
         """
         read, was_ignored = rpc_pb2.RangeRequest(key=self._key, count_only=True), False
         while self.is_open:

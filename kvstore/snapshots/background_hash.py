@@ -1,5 +1,7 @@
-"""A SHA-256 that a thread computes. On a CPU without instructions for it, that is a third of a backup's
-work."""
+"""Computes a backup's SHA-256 in a thread, so that the event loop need not.
+
+On a CPU without SHA instructions, hashing is a third of the work of a backup.
+"""
 
 from __future__ import annotations
 
