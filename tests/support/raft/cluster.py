@@ -253,7 +253,7 @@ class Shelves(Cluster):
 
 async def away(cluster: Shelves) -> tuple[NodeId, NodeId]:
     """Cut one follower off until the leader's log no longer reaches it. Return the ids of both, the leader
-    first."""
+    first. The leader's `snapshots_failed` omits the attempts that a slow run makes during the cut."""
     await cluster.leader()
     await cluster.add(50)
     await cluster.applied_everywhere()
@@ -263,4 +263,5 @@ async def away(cluster: Shelves) -> tuple[NodeId, NodeId]:
     last_index = cluster.nodes[follower].status().last_index
     cluster.network.isolate(follower, [i for i in cluster.members if i != follower])
     await cluster.cut(leader, last_index)
+    cluster.nodes[leader].stats.snapshots_failed = 0
     return leader, follower

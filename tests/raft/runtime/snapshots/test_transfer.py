@@ -260,12 +260,10 @@ async def test_a_source_may_skip_much_data_between_two_pieces(tmp_path: Path, be
             return frames == (3 if before == b"0" else 6) and to == follower
 
         cluster.network.pipe_fault = fault
-        failed_while_cut = cluster.nodes[leader].stats.snapshots_failed
         cluster.network.heal()
         await cluster.same_everywhere()
         stats = cluster.nodes[leader].stats
-        failed = stats.snapshots_failed - failed_while_cut
-        assert failed == stats.snapshots_resumed == 1, "by the fault, among the heartbeats"
+        assert stats.snapshots_failed == stats.snapshots_resumed == 1, "by the fault, among the heartbeats"
 
 
 class PatientSink(ShelfSink):
