@@ -32,6 +32,7 @@ from tests.support.cluster.cluster import LocalCluster, patiently
 
 SCHEMA = "quorumlog-bench-growth/1"
 CATCH_UP_TIMEOUT_S = 1800.0
+WRITE_INTERVAL_S = 0.1
 LABELS = {
     "fill_s": "writing the keys, s",
     "rss_mib": "a follower's resident memory, MiB",
@@ -69,7 +70,7 @@ def _measure(system: System, keys: int, figures: dict[str, float]) -> None:
 
     progress(f"{system.name}: restarting a follower")
     cluster.kill(follower)
-    figures["restart_s"] = _seconds_until_serving(cluster, follower)
+    figures["restart_s"] = asyncio.run(_seconds_until_serving(cluster, follower))
 
     progress(f"{system.name}: adding a member")
     figures["catch_up_s"] = catch_up_s(cluster)
@@ -90,15 +91,28 @@ def disk_mib(directory: Path) -> float:
 
 def catch_up_s(cluster: LocalCluster) -> float:
     """Add a member, and return the time from its start until it serves."""
-    return _seconds_until_serving(cluster, asyncio.run(_add_member(cluster)))
+    return asyncio.run(_seconds_until_serving(cluster, asyncio.run(_add_member(cluster))))
 
 
-def _seconds_until_serving(cluster: LocalCluster, index: int) -> float:
+async def _seconds_until_serving(cluster: LocalCluster, index: int) -> float:
     """Start a member, and wait until it answers a linearizable read."""
-    begun_s = time.monotonic()
-    cluster.start(index)
-    asyncio.run(cluster.wait_healthy([index], CATCH_UP_TIMEOUT_S))
-    return time.monotonic() - begun_s
+    writing = asyncio.create_task(_keep_writing(cluster.members[cluster.others(index)[0]].endpoint))
+    try:
+        begun_s = time.monotonic()
+        cluster.start(index)
+        await cluster.wait_healthy([index], CATCH_UP_TIMEOUT_S)
+        return time.monotonic() - begun_s
+    finally:
+        writing.cancel()
+
+
+async def _keep_writing(endpoint: str) -> None:
+    """A new member of etcd 3.7.4 that has received a snapshot does not serve until another write arrives."""
+    async with Rpc(endpoint) as rpc:
+        while True:
+            with suppress(grpc.aio.AioRpcError):
+                await rpc.put(rpc_pb2.PutRequest(key=b"catch-up"))
+            await asyncio.sleep(WRITE_INTERVAL_S)
 
 
 async def _add_member(cluster: LocalCluster) -> int:
