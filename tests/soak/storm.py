@@ -63,7 +63,9 @@ BETWEEN_S: Final = (0.0, 2.0)
 
 WARM_WRITES: Final = 12_000
 """About this many writes fill the 64 MiB of entries that a process caches. Its memory is compared from
-then on."""
+then on. Installing a snapshot empties that cache, so the count begins again."""
+INSTALLED: Final = b"by a snapshot"
+"""In a member's log, once for each snapshot that it has installed."""
 COMPARED_PARTS: Final = 3
 """The smallest value of this many parts counts, both then and at the end, because the last requests may
 still hold memory."""
@@ -82,7 +84,8 @@ class Lives:
 
     def __init__(self) -> None:
         self._of: dict[int, list[int]] = {}
-        self._writes: Counter[int] = Counter()
+        self._writes: dict[tuple[int, int], int] = {}
+        """By process id and the number of snapshots that the member had installed before them."""
         self.names: dict[int, str] = {}
 
     def look(self, cluster: ChangingCluster, writes: int) -> tuple[int, int]:
@@ -93,10 +96,11 @@ class Lives:
             member = cluster.members[index]
             now[member.pid] = Memory.of(member).anonymous
             self.names[member.pid] = member.name
-        for pid, size in now.items():
-            self._writes[pid] += writes if pid in self._writes else 0  # it may have missed most of this part
-            if self._writes[pid] >= WARM_WRITES:
-                self._of.setdefault(pid, []).append(size)
+            cache = (member.pid, member.log_path.read_bytes().count(INSTALLED))
+            # A new cache may have missed most of this part.
+            self._writes[cache] = self._writes[cache] + writes if cache in self._writes else 0
+            if self._writes[cache] >= WARM_WRITES:
+                self._of.setdefault(member.pid, []).append(now[member.pid])
         return max(now.values()), now[cluster.members[VETERAN].pid]
 
     def growths(self) -> list[tuple[str, int, int, int]]:
@@ -284,7 +288,7 @@ def figures_of(storm: Storm, cluster: ChangingCluster) -> dict[str, Any]:
         "refused_changes": sum(cluster.outcomes.refused.values()),
         "changes_of_unknown_outcome": sum(cluster.outcomes.unknown.values()),
         "longest_pause_of_writes": f"{storm.longest_pause_s:.2f} s",
-        "snapshots_put_in_place": storm.said(b"by a snapshot"),
+        "snapshots_put_in_place": storm.said(INSTALLED),
         "ids_used": len(cluster.ids_ever),
     }
 
