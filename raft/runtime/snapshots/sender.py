@@ -236,8 +236,7 @@ class SnapshotSender:
         except Exception as error:
             # From the state machine. If it is broken, that will surface elsewhere. The error's text is left
             # out, since it may quote data.
-            self._release(node_id)
-            return None, f"the state could not be read: {type(error).__name__}"
+            return Outcome.FAILED, f"the state could not be read: {type(error).__name__}"
 
     def _hold(self, node_id: NodeId, index: LogIndex) -> _Held | None:
         now_s = asyncio.get_running_loop().time()

@@ -134,8 +134,7 @@ async def test_a_member_that_was_away_gets_its_snapshot_when_it_is_back() -> Non
     assert sender.backoffs == [1, 2, 4]
 
 
-async def test_a_transfer_that_failed_on_its_way_backs_off_even_if_its_receiver_restarts() -> None:
-    """Otherwise a member that crashes because of the state would be sent it again at once, each time."""
+async def assert_that_a_connection_does_not_end_the_backoff() -> None:
     sender = Sender([[ACCEPT], None])
     sender.real_backoff_s = 1000.0
     sender.want(2)
@@ -146,3 +145,20 @@ async def test_a_transfer_that_failed_on_its_way_backs_off_even_if_its_receiver_
         await asyncio.sleep(0)
     assert not task.done()
     await sender.stop()
+
+
+async def test_a_transfer_that_failed_on_its_way_backs_off_even_if_its_receiver_restarts() -> None:
+    """Otherwise a member that crashes because of the state would be sent it again at once, each time."""
+    await assert_that_a_connection_does_not_end_the_backoff()
+
+
+async def test_a_state_that_cannot_be_read_is_retried_only_after_the_backoff(monkeypatch) -> None:
+    """The repair of a damaged value opens pipes to the receiver. Each used to end the backoff, and sending
+    the state from its beginning again and again slowed the repair down."""
+
+    def damaged(source: Source, after: bytes | None) -> Iterator[SnapshotChunk]:
+        yield SnapshotChunk(b"data", b"position")
+        raise ValueError("a damaged value")
+
+    monkeypatch.setattr(Source, "chunks", damaged)
+    await assert_that_a_connection_does_not_end_the_backoff()
