@@ -141,6 +141,15 @@ async def test_a_member_that_moved_is_dialled_although_its_old_address_hangs(sta
         await exchange(moved, peer)
 
 
+async def test_a_member_that_moved_gets_pipes_before_its_new_address_is_configured(start, ports) -> None:
+    """Otherwise it would get no snapshot, and never serve if it had fallen behind during the move."""
+    peer = await start(2, ports)
+    moved = await elsewhere(start, ports)
+    await exchange(moved, peer)
+    async with peer.transport.open_pipe(1):
+        await until(lambda: moved.handler.senders == [2], "it serves the pipe")
+
+
 async def test_a_peer_with_an_outdated_address_cannot_stop_the_member(start, ports) -> None:
     left_over = await start(1, ports, dialled={})
     peer = await start(2, ports)
