@@ -107,10 +107,13 @@ async def _seconds_until_serving(cluster: LocalCluster, index: int) -> float:
 
 
 async def _keep_writing(endpoint: str) -> None:
-    """A new member of etcd 3.7.4 that has received a snapshot does not serve until another write arrives."""
+    """Put a small key at intervals, until cancelled.
+
+    A new member of etcd 3.7.4 that has received a snapshot does not serve until another write arrives.
+    """
     async with Rpc(endpoint) as rpc:
         while True:
-            with suppress(grpc.aio.AioRpcError):
+            with suppress(grpc.aio.AioRpcError):  # such as during an election: the next put will do
                 await rpc.put(rpc_pb2.PutRequest(key=b"catch-up"))
             await asyncio.sleep(WRITE_INTERVAL_S)
 

@@ -85,7 +85,7 @@ class Lives:
     def __init__(self) -> None:
         self._of: dict[int, list[int]] = {}
         self._writes: dict[tuple[int, int], int] = {}
-        """By process id and the number of snapshots that the member had installed before them."""
+        """The writes since a cache was last empty, by process id and number of installed snapshots."""
         self.names: dict[int, str] = {}
 
     def look(self, cluster: ChangingCluster, writes: int) -> tuple[int, int]:

@@ -235,7 +235,7 @@ class SnapshotSender:
             return None, str(error)
         except Exception as error:
             # From the state machine. If it is broken, that will surface elsewhere. The error's text is left
-            # out, since it may quote data.
+            # out, since it may quote data. As after a refusal, the snapshot is released and not resumed.
             return Outcome.FAILED, f"the state could not be read: {type(error).__name__}"
 
     def _hold(self, node_id: NodeId, index: LogIndex) -> _Held | None:
