@@ -43,12 +43,14 @@ _TOO_MANY_OPERATIONS_TEXT = "etcdserver: too many operations in txn request"
 _NO_USER_TEXT = "etcdserver: user name is empty"
 LOGIN_FAILED_TEXT = "etcdserver: authentication failed, invalid user ID or password"
 PERMISSION_DENIED_TEXT = "etcdserver: permission denied"
-TOKEN_REJECTED_TEXTS = (
-    _NO_USER_TEXT,
-    "etcdserver: invalid auth token",
-    "etcdserver: revision of auth store is old",
-)
-"""The answers to a request whose token is missing, has expired, or is outdated. A new login helps."""
+TOKEN_REJECTED_CODES = {
+    _NO_USER_TEXT: "INVALID_ARGUMENT",
+    "etcdserver: invalid auth token": "UNAUTHENTICATED",
+    "etcdserver: revision of auth store is old": "INVALID_ARGUMENT",
+}
+"""The answers to a request whose token is missing, has expired, or is outdated, with their status codes. A
+new login helps."""
+TOKEN_REJECTED_TEXTS = tuple(TOKEN_REJECTED_CODES)
 
 
 class ClientError(Exception):

@@ -15,7 +15,7 @@ from typing import Final, Literal
 from kvstore.client import connection as wire
 from kvstore.client.arguments import StrOrBytes, build, to_bytes
 from kvstore.client.connection import Connection, Deadline
-from kvstore.client.errors import ClientError, RequestRefused, refusal_for
+from kvstore.client.errors import TOKEN_REJECTED_CODES, ClientError, RequestRefused, refusal_for
 from kvstore.client.failover import Failover
 from kvstore.client.results import KeyValue, key_value_from
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -178,7 +178,7 @@ def raise_if_canceled(response: rpc_pb2.WatchResponse) -> None:
     if response.canceled:
         # etcd formats some reasons as "rpc error: code = ... desc = REASON".
         reason = response.cancel_reason.rpartition(" desc = ")[2] or "the server cancelled the watch"
-        raise refusal_for(reason)(reason, code="CANCELLED")
+        raise refusal_for(reason)(reason, code=TOKEN_REJECTED_CODES.get(reason, "CANCELLED"))
 
 
 def _event_from(message: kv_pb2.Event) -> WatchEvent:

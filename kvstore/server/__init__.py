@@ -32,6 +32,7 @@
     auth.py           etcdserverpb.Auth: logging in, users and roles
     access.py         authenticates and authorizes a caller
     guards.py         does so for every call, by the rules in access_rules.py
+    refused_watches.py  answers the watches of a caller that is not authenticated
     propagation.py    waits until the other members enforce authentication, or an alarm
     grpc_server.py    listens for clients, and gives each request to direct.py or dispatch.py
     gateway.py        does the same for JSON over HTTP, with gateway_parser.py and gateway_json.py
@@ -99,7 +100,6 @@ def build_methods(context: ApiContext) -> dict[str, AnyMethod]:
         *HistoryService(context).methods(),
         *BackupService(context).methods(),
     ]
-    settings = context.settings
-    guards = Guards(context.store, context.access, settings.auth_allow_anonymous, settings.max_txn_ops)
-    leader = LeaderMonitor(lambda: reaches_leader(context.replica), settings.election_timeout_s)
+    guards = Guards(context)
+    leader = LeaderMonitor(lambda: reaches_leader(context.replica), context.settings.election_timeout_s)
     return {method.path: leader.monitor(guards.guard(method)) for method in served}

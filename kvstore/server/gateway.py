@@ -126,6 +126,8 @@ _FROM_BROWSER: Final = "requests from web pages are refused: this one has an Ori
 class JsonCall:
     """Implements `kvstore.Call`."""
 
+    is_json = True
+
     def __init__(self, request: Request) -> None:
         self.request_bytes = b""
         self.trailers: Trailers = ()

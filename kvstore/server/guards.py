@@ -1,7 +1,7 @@
 """Wraps the handlers of methods, so that they run only for callers that meet the rules in access_rules.py.
 
 A stream is checked when it opens, and again after each change of users or roles. Once open, it outlasts the
-expiry of its token.
+expiry of its token. A watch stream that fails the first check stays open, too (refused_watches.py).
 
 A client that cannot renew its lease loses its locks while it may still be working. So renewals accept more
 than other requests do, always within the user's current permissions:
@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Collection
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
 from typing import Any, Final
 
@@ -26,6 +26,8 @@ from kvstore.pb.rpc_pb2 import LeaseKeepAliveResponse, TxnRequest
 from kvstore.server.access import Access, OptimisticCall, reconnect_error, token_of
 from kvstore.server.access_rules import ANONYMOUS, LEASE_RENEWAL, RULES, USER_READ, Required, Rule
 from kvstore.server.calls import AnyMethod, BidiMethod, Call, Method, Reply, StreamMethod
+from kvstore.server.context import ApiContext
+from kvstore.server.refused_watches import RefusedWatches
 from kvstore.store import Store
 from kvstore.validation import check_txn
 
@@ -36,12 +38,12 @@ HINT_INTERVAL_S: Final = 600.0
 
 
 class Guards:
-    def __init__(self, store: Store, access: Access, anonymous: Collection[str], max_txn_ops: int) -> None:
-        """`anonymous`: the keys of ANONYMOUS for the requests that anybody may make."""
-        self._store = store
-        self._access = access
-        self._open_paths = {ANONYMOUS[kind] for kind in anonymous}
-        self._max_txn_ops = max_txn_ops
+    def __init__(self, context: ApiContext) -> None:
+        self._store = context.store
+        self._access = context.access
+        self._open_paths = {ANONYMOUS[kind] for kind in context.settings.auth_allow_anonymous}
+        self._max_txn_ops = context.settings.max_txn_ops
+        self._refused_watches = RefusedWatches(context)
         self._hinted_s: dict[str, float] = {}
 
     def guard(self, method: AnyMethod) -> AnyMethod:
@@ -56,7 +58,7 @@ class Guards:
             return self._guard_stream(method, rule)
         if method.path == ANONYMOUS[LEASE_RENEWAL]:
             return self._guard_renewals(method, rule)
-        return self._guard_bidi(method, rule)
+        return self._guard_watches(method, rule)
 
     def _guard_unary(self, method: Method, rule: Rule) -> Method:
         access = self._access
@@ -100,7 +102,7 @@ class Guards:
 
         return method._replace(handler=handler)
 
-    def _guard_bidi(self, method: BidiMethod, rule: Rule) -> BidiMethod:
+    def _guard_watches(self, method: BidiMethod, rule: Rule) -> BidiMethod:
         access = self._access
 
         async def checked(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Any, None]:
@@ -112,9 +114,17 @@ class Guards:
                         raise reconnect_error(error) from None
                 yield request
 
+        guarded = method._replace(
+            handler=lambda requests, call: method.handler(checked(requests, call), call)
+        )
+
         async def handler(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Reply, None]:
-            await self._authenticate(method, call)
-            async with aclosing(method.handler(checked(requests, call), call)) as replies:
+            try:
+                await self._authenticate(method, call)
+                replies = guarded.handler(requests, call)
+            except ApiError as error:
+                replies = self._refused_watches.serve(guarded, requests, call, error)
+            async with aclosing(replies):
                 async for reply in replies:
                     yield reply
 

@@ -25,7 +25,6 @@ REFUSED_ID: Final = -1
 
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
-DENIED: Final = f"rpc error: code = PermissionDenied desc = {PERMISSION_DENIED.message}"
 
 WATCHERS_MAX: Final = 200_000
 """The limit for the watches of one member. Each takes about a kilobyte."""
@@ -40,6 +39,19 @@ LARGE_REPLY_S_MAX: Final = 5.0
 AWAITED_ELECTIONS: Final = 1.5
 """For this many election timeouts, a new stream that requires a leader waits for one. With the default, that
 is less than our own client waits before it asks another member."""
+
+
+def refusal(reason: str) -> WatchResponse:
+    """Return the response to a create request that is refused."""
+    return WatchResponse(watch_id=REFUSED_ID, created=True, canceled=True, cancel_reason=reason)
+
+
+def reason_for(error: ApiError) -> str:
+    """Return `error` as the reason of a cancellation, in the format of grpc-go, as etcd does."""
+    return f"rpc error: code = {error.code.name.title().replace('_', '')} desc = {error.message}"
+
+
+DENIED: Final = reason_for(PERMISSION_DENIED.error())
 
 
 class WatchService:
@@ -153,22 +165,21 @@ class WatchService:
 
     async def _create(self, request: WatchCreateRequest, stream: WatchStream, call: Call) -> None:
         span = request_span(request.key or b"\x00", request.range_end)
-        access, refusal = self._context.access, ""
+        access, reason = self._context.access, ""
         if not await self._may_watch(span, call):
-            refusal = DENIED
+            reason = DENIED
         elif span.is_empty:
-            refusal = EMPTY_RANGE
+            reason = EMPTY_RANGE
         elif request.watch_id and request.watch_id in stream.watchers:
-            refusal = DUPLICATE_ID
+            reason = DUPLICATE_ID
         elif request.start_revision < 0:
-            refusal = COMPACTED.message
+            reason = COMPACTED.message
         elif self._hub.watcher_count >= WATCHERS_MAX:
             if not stream.watchers:
                 raise TOO_MANY_WATCHES.error()  # so that its client tries another member
-            refusal = TOO_MANY_WATCHES.message
-        if refusal:
-            refused = WatchResponse(watch_id=REFUSED_ID, created=True, canceled=True, cancel_reason=refusal)
-            self._send(stream, refused)
+            reason = TOO_MANY_WATCHES.message
+        if reason:
+            self._send(stream, refusal(reason))
             return
         self._check_again(None)  # so that all watches of a stream are checked against the same permissions
         watch_id = request.watch_id or stream.free_id()

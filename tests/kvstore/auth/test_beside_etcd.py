@@ -6,7 +6,8 @@ from contextlib import closing
 
 from kvstore.commands import CommandKind
 from kvstore.pb import rpc_pb2 as pb
-from tests.support.etcd import running_etcd
+from tests.kvstore.watching import WatchClient
+from tests.support.etcd import etcd_release, running_etcd
 from tests.support.kvstore.auth import READ, READWRITE, WRITE
 from tests.support.kvstore.replicas import LocalServer
 from tests.support.kvstore.rpc import Client, Failure
@@ -82,6 +83,15 @@ def managing(steps):
         yield f"Auth/{name}", getattr(pb, f"Auth{name.removeprefix('Auth')}Request")(**fields)
 
 
+def refused_watch(client: Client, token: str) -> list:
+    """Return the responses to two create requests on one stream."""
+    with closing(WatchClient(client.channel, metadata=(("token", token),) if token else ())) as watches:
+        responses = [watches.begin(b"one", watch_id=watch_id) for watch_id in (0, 7)]
+    for response in responses:
+        response.ClearField("header")
+    return responses
+
+
 def conversation(client: Client) -> list:
     def told(method: str, request, token: str = ""):
         answer = client.call(method, request, metadata=(("token", token),) if token else ())
@@ -98,6 +108,8 @@ def conversation(client: Client) -> list:
         for name in ("ada", "root")
     )
     answers += [told("KV/Put", pb.PutRequest(key=b"one"), token) for token in ("", "abc.1")]
+    if etcd_release() >= (3, 6):  # 3.5.1 gives "permission denied" as the reason
+        answers += [refused_watch(client, token) for token in ("", "abc.1")]
     answers += [told(*step, ada) for step in AS_ADA]
     answers += [told(*step, root) for step in managing(AS_ROOT)]
     return [*answers, told("Auth/AuthStatus", pb.AuthStatusRequest())]

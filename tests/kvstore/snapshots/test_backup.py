@@ -361,7 +361,7 @@ async def test_a_reader_that_takes_nothing_is_given_up(store: Store) -> None:
     do(store, *(PutRequest(key=b"%06d" % number, value=b"v" * 20_000) for number in range(1000)))
     context = ApiContext(store, LocalReplica(store))
     service = BackupService(context)
-    guards = Guards(store, context.access, (), context.settings.max_txn_ops)
+    guards = Guards(context)
     methods = {method.path: guards.guard(method) for method in service.methods()}
     grpc_server = GrpcServer(methods, GrpcServerSettings(stalled_write_s=0.2))
     async with grpc.aio.insecure_channel(f"127.0.0.1:{await grpc_server.start('127.0.0.1:0')}") as channel:
