@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 import ngrpc
 from coordinator.participants.connections import NoConnection, first_to_answer, why_not_connected
 from coordinator.participants.target import Address, Origin, Target, host_and_port
-from quorumlog._protocol.grpc_calls import Metadata
+from quorumlog._protocol.grpc_calls import TRAILER_BYTES_MAX, Metadata
 
 RESPONSE_BYTES_MAX: Final = 4 << 20
 """The default of gRPC, and so of DTM. The status follows the response, so that must be received in full."""
@@ -36,6 +36,7 @@ DEADLINE_MARGIN_S: Final = 0.1
 
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX),
+    ("grpc.max_metadata_size", TRAILER_BYTES_MAX),
     ("grpc.primary_user_agent", "quorumlog"),
     # Where grpcio stands in for ngrpc: a proxy would bypass the allow list, and a new channel must not
     # inherit the reconnect backoff of another.

@@ -305,6 +305,17 @@ async def test_tries(bank, tmp_path, urls):
                 await asyncio.to_thread(reserve, url, START)
 
 
+async def test_a_refusal_with_a_long_reason_rolls_back(urls):
+    reason = "余" * 2_000
+    async with Recorder().running() as recorder, Coordinator(urls) as coordinator:
+        with pytest.raises(RolledBack, match=reason[:200]):
+            await coordinator.run(Saga().check(recorder.url("ABORTED"), payload=reason.encode()))
+        with pytest.raises(RollingBack) as caught:
+            async with coordinator.tcc() as tries:
+                await tries.call(recorder.url("ABORTED"), "", "", reason.encode())
+    assert (caught.value.reason, caught.value.may_be_committed) == (reason, False)
+
+
 async def test_a_branch_of_xa_learns_where_to_register(urls):
     async with (
         Recorder().running() as recorder,

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ._protocol.grpc_calls import URL, to_metadata
+from ._protocol.grpc_calls import TRAILER_BYTES_MAX, URL, to_metadata
 from ._protocol.signing import Keys
 from ._protocol.trace_context import with_trace
 from .io import Io
@@ -20,8 +20,11 @@ from .tracing import current_trace
 CHANNELS_MAX: Final = 100
 """Each channel holds a connection. At this limit, the pool is cleared."""
 
-_OPTIONS: Final = (("grpc.use_local_subchannel_pool", 1),)
-"""A new channel must not inherit the reconnect backoff of the one that it replaces."""
+_OPTIONS: Final = (
+    ("grpc.max_metadata_size", TRAILER_BYTES_MAX),
+    # A new channel must not inherit the reconnect backoff of the one that it replaces.
+    ("grpc.use_local_subchannel_pool", 1),
+)
 _WAIT_MARGIN_S: Final = 5.0
 """grpcio enforces a call's deadline. As a fallback, waiting for the result times out this much later."""
 

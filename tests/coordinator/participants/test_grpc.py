@@ -88,6 +88,15 @@ async def test_what_each_status_means(participants, service):
     assert (await participants.call(request(service.url("RESOURCE_EXHAUSTED")))).retry_after_s == 2.5
 
 
+@pytest.mark.parametrize(("characters", "is_kept"), [(2_000, True), (7_000, True), (300_000, False)])
+async def test_a_refusal_with_a_long_reason_is_a_refusal(participants, service, characters, is_kept):
+    """nghttp2 drops a trailer of over 64 KiB, together with the connection. The status comes before it."""
+    answer = await participants.call(request(service.url("ABORTED"), "余".encode() * characters))
+    assert answer.result is Result.REFUSED
+    assert not is_kept or answer.detail == "余" * 297 + "..."
+    assert (await participants.call(request(service.url()))).result is Result.DONE
+
+
 async def test_an_unknown_method_and_an_oversized_response(participants, service):
     answer = await participants.call(request(f"127.0.0.1:{service.port}/t.Other/Do"))
     assert (answer.result, answer.detail[:18]) == (Result.BAD_ANSWER, "gRPC UNIMPLEMENTED")

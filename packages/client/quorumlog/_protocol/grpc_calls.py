@@ -30,6 +30,10 @@ URL: Final = re.compile(
 go-zero builds direct:///HOST:PORT,... for fixed `endpoints`. For a key in etcd it builds etcd://HOSTS/KEY, or
 since release 1.10.2 etcd:///HOSTS?key=KEY."""
 
+TRAILER_BYTES_MAX: Final = 4 << 20
+"""How much metadata a caller accepts. Beyond it, the status is lost, so a refusal looks like a failure. Its
+reason is in a trailer, where a character takes up to twelve bytes, and gRPC's default is only 8 KiB."""
+
 _PREFIX: Final = "dtm-"
 _NAME: Final = re.compile(rf"(?!{_PREFIX}|grpc-)[0-9a-z_.-]+")
 _HTTP_ONLY: Final = frozenset({"content-type", "user-agent"})
