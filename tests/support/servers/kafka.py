@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from tests.support.ports import free_ports
+from tests.support.servers.java import SMALL_JVM
 from tests.support.servers.process import INSTALLED, START_S_MAX, Process, find
 
 PRODUCE: Final = 0
@@ -19,11 +20,7 @@ INIT_PRODUCER_ID: Final = 22
 """The API keys of requests."""
 
 _JARS: Final = Path(INSTALLED, "kafka")
-_JAVA_OPTIONS: Final = (
-    *("-Xmx384m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:-UsePerfData"),
-    *("-Djava.net.preferIPv4Stack=true", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"),
-    *("-cp", f"{_JARS}/*"),
-)
+_JAVA_OPTIONS: Final = (*SMALL_JVM, "-cp", f"{_JARS}/*")
 _BROKER_SETTINGS: Final = {
     "process.roles": "broker,controller",
     "controller.listener.names": "CONTROLLER",
