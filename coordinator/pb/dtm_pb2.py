@@ -22,43 +22,47 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18\x63oordinator/pb/dtm.proto\x12\rquorumlog.dtm\"\xac\x02\n\x0bTransaction\x12\x0b\n\x03gid\x18\x01 \x01(\t\x12\x12\n\ntrans_type\x18\x02 \x01(\t\x12\'\n\x07options\x18\x03 \x01(\x0b\x32\x16.quorumlog.dtm.Options\x12\x13\n\x0b\x63ustom_data\x18\x04 \x01(\t\x12\x10\n\x08payloads\x18\x05 \x03(\x0c\x12\x16\n\x0equery_prepared\x18\x06 \x01(\t\x12\r\n\x05steps\x18\x07 \x01(\t\x12;\n\treq_extra\x18\x08 \x03(\x0b\x32(.quorumlog.dtm.Transaction.ReqExtraEntry\x12\x17\n\x0frollback_reason\x18\t \x01(\t\x1a/\n\rReqExtraEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x93\x02\n\x07Options\x12\x13\n\x0bwait_result\x18\x01 \x01(\x08\x12\x17\n\x0ftimeout_to_fail\x18\x02 \x01(\x03\x12\x16\n\x0eretry_interval\x18\x03 \x01(\x03\x12\x1b\n\x13passthrough_headers\x18\x04 \x03(\t\x12\x41\n\x0e\x62ranch_headers\x18\x05 \x03(\x0b\x32).quorumlog.dtm.Options.BranchHeadersEntry\x12\x17\n\x0frequest_timeout\x18\x06 \x01(\x03\x12\x13\n\x0bretry_limit\x18\x07 \x01(\x03\x1a\x34\n\x12\x42ranchHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xb8\x01\n\x06\x42ranch\x12\x0b\n\x03gid\x18\x01 \x01(\t\x12\x12\n\ntrans_type\x18\x02 \x01(\t\x12\x11\n\tbranch_id\x18\x03 \x01(\t\x12\n\n\x02op\x18\x04 \x01(\t\x12\x31\n\x06\x66ields\x18\x05 \x03(\x0b\x32!.quorumlog.dtm.Branch.FieldsEntry\x12\x0c\n\x04\x64\x61ta\x18\x06 \x01(\x0c\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\":\n\x0cSubscription\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x0e\n\x06remark\x18\x03 \x01(\t\"\x12\n\x03Gid\x12\x0b\n\x03gid\x18\x01 \x01(\t\"g\n\nProgresses\x12,\n\x0btransaction\x18\x01 \x01(\x0b\x32\x17.quorumlog.dtm.Workflow\x12+\n\nprogresses\x18\x02 \x03(\x0b\x32\x17.quorumlog.dtm.Progress\"P\n\x08Workflow\x12\x0b\n\x03gid\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x17\n\x0frollback_reason\x18\x03 \x01(\t\x12\x0e\n\x06result\x18\x04 \x01(\t\"K\n\x08Progress\x12\x0e\n\x06status\x18\x01 \x01(\t\x12\x10\n\x08\x62in_data\x18\x02 \x01(\x0c\x12\x11\n\tbranch_id\x18\x03 \x01(\t\x12\n\n\x02op\x18\x04 \x01(\t\"\x1c\n\x0cWorkflowData\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18\x63oordinator/pb/dtm.proto\x12\rquorumlog.dtm\x1a\x1bgoogle/protobuf/empty.proto\"\xac\x02\n\x0bTransaction\x12\x0b\n\x03gid\x18\x01 \x01(\t\x12\x12\n\ntrans_type\x18\x02 \x01(\t\x12\'\n\x07options\x18\x03 \x01(\x0b\x32\x16.quorumlog.dtm.Options\x12\x13\n\x0b\x63ustom_data\x18\x04 \x01(\t\x12\x10\n\x08payloads\x18\x05 \x03(\x0c\x12\x16\n\x0equery_prepared\x18\x06 \x01(\t\x12\r\n\x05steps\x18\x07 \x01(\t\x12;\n\treq_extra\x18\x08 \x03(\x0b\x32(.quorumlog.dtm.Transaction.ReqExtraEntry\x12\x17\n\x0frollback_reason\x18\t \x01(\t\x1a/\n\rReqExtraEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x93\x02\n\x07Options\x12\x13\n\x0bwait_result\x18\x01 \x01(\x08\x12\x17\n\x0ftimeout_to_fail\x18\x02 \x01(\x03\x12\x16\n\x0eretry_interval\x18\x03 \x01(\x03\x12\x1b\n\x13passthrough_headers\x18\x04 \x03(\t\x12\x41\n\x0e\x62ranch_headers\x18\x05 \x03(\x0b\x32).quorumlog.dtm.Options.BranchHeadersEntry\x12\x17\n\x0frequest_timeout\x18\x06 \x01(\x03\x12\x13\n\x0bretry_limit\x18\x07 \x01(\x03\x1a\x34\n\x12\x42ranchHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xb8\x01\n\x06\x42ranch\x12\x0b\n\x03gid\x18\x01 \x01(\t\x12\x12\n\ntrans_type\x18\x02 \x01(\t\x12\x11\n\tbranch_id\x18\x03 \x01(\t\x12\n\n\x02op\x18\x04 \x01(\t\x12\x31\n\x06\x66ields\x18\x05 \x03(\x0b\x32!.quorumlog.dtm.Branch.FieldsEntry\x12\x0c\n\x04\x64\x61ta\x18\x06 \x01(\x0c\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\":\n\x0cSubscription\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x0e\n\x06remark\x18\x03 \x01(\t\"\x12\n\x03Gid\x12\x0b\n\x03gid\x18\x01 \x01(\t\"g\n\nProgresses\x12,\n\x0btransaction\x18\x01 \x01(\x0b\x32\x17.quorumlog.dtm.Workflow\x12+\n\nprogresses\x18\x02 \x03(\x0b\x32\x17.quorumlog.dtm.Progress\"P\n\x08Workflow\x12\x0b\n\x03gid\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x17\n\x0frollback_reason\x18\x03 \x01(\t\x12\x0e\n\x06result\x18\x04 \x01(\t\"K\n\x08Progress\x12\x0e\n\x06status\x18\x01 \x01(\t\x12\x10\n\x08\x62in_data\x18\x02 \x01(\x0c\x12\x11\n\tbranch_id\x18\x03 \x01(\t\x12\n\n\x02op\x18\x04 \x01(\t\"\x1c\n\x0cWorkflowData\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32\xca\x04\n\x03\x44tm\x12\x34\n\x06NewGid\x12\x16.google.protobuf.Empty\x1a\x12.quorumlog.dtm.Gid\x12=\n\x07Prepare\x12\x1a.quorumlog.dtm.Transaction\x1a\x16.google.protobuf.Empty\x12<\n\x06Submit\x12\x1a.quorumlog.dtm.Transaction\x1a\x16.google.protobuf.Empty\x12;\n\x05\x41\x62ort\x12\x1a.quorumlog.dtm.Transaction\x1a\x16.google.protobuf.Empty\x12?\n\x0eRegisterBranch\x12\x15.quorumlog.dtm.Branch\x1a\x16.google.protobuf.Empty\x12H\n\x0fPrepareWorkflow\x12\x1a.quorumlog.dtm.Transaction\x1a\x19.quorumlog.dtm.Progresses\x12@\n\tSubscribe\x12\x1b.quorumlog.dtm.Subscription\x1a\x16.google.protobuf.Empty\x12\x42\n\x0bUnsubscribe\x12\x1b.quorumlog.dtm.Subscription\x1a\x16.google.protobuf.Empty\x12\x42\n\x0b\x44\x65leteTopic\x12\x1b.quorumlog.dtm.Subscription\x1a\x16.google.protobuf.EmptyB\tZ\x07./dtmpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.pb.dtm_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\007./dtmpb'
   _globals['_TRANSACTION_REQEXTRAENTRY']._loaded_options = None
   _globals['_TRANSACTION_REQEXTRAENTRY']._serialized_options = b'8\001'
   _globals['_OPTIONS_BRANCHHEADERSENTRY']._loaded_options = None
   _globals['_OPTIONS_BRANCHHEADERSENTRY']._serialized_options = b'8\001'
   _globals['_BRANCH_FIELDSENTRY']._loaded_options = None
   _globals['_BRANCH_FIELDSENTRY']._serialized_options = b'8\001'
-  _globals['_TRANSACTION']._serialized_start=44
-  _globals['_TRANSACTION']._serialized_end=344
-  _globals['_TRANSACTION_REQEXTRAENTRY']._serialized_start=297
-  _globals['_TRANSACTION_REQEXTRAENTRY']._serialized_end=344
-  _globals['_OPTIONS']._serialized_start=347
-  _globals['_OPTIONS']._serialized_end=622
-  _globals['_OPTIONS_BRANCHHEADERSENTRY']._serialized_start=570
-  _globals['_OPTIONS_BRANCHHEADERSENTRY']._serialized_end=622
-  _globals['_BRANCH']._serialized_start=625
-  _globals['_BRANCH']._serialized_end=809
-  _globals['_BRANCH_FIELDSENTRY']._serialized_start=764
-  _globals['_BRANCH_FIELDSENTRY']._serialized_end=809
-  _globals['_SUBSCRIPTION']._serialized_start=811
-  _globals['_SUBSCRIPTION']._serialized_end=869
-  _globals['_GID']._serialized_start=871
-  _globals['_GID']._serialized_end=889
-  _globals['_PROGRESSES']._serialized_start=891
-  _globals['_PROGRESSES']._serialized_end=994
-  _globals['_WORKFLOW']._serialized_start=996
-  _globals['_WORKFLOW']._serialized_end=1076
-  _globals['_PROGRESS']._serialized_start=1078
-  _globals['_PROGRESS']._serialized_end=1153
-  _globals['_WORKFLOWDATA']._serialized_start=1155
-  _globals['_WORKFLOWDATA']._serialized_end=1183
+  _globals['_TRANSACTION']._serialized_start=73
+  _globals['_TRANSACTION']._serialized_end=373
+  _globals['_TRANSACTION_REQEXTRAENTRY']._serialized_start=326
+  _globals['_TRANSACTION_REQEXTRAENTRY']._serialized_end=373
+  _globals['_OPTIONS']._serialized_start=376
+  _globals['_OPTIONS']._serialized_end=651
+  _globals['_OPTIONS_BRANCHHEADERSENTRY']._serialized_start=599
+  _globals['_OPTIONS_BRANCHHEADERSENTRY']._serialized_end=651
+  _globals['_BRANCH']._serialized_start=654
+  _globals['_BRANCH']._serialized_end=838
+  _globals['_BRANCH_FIELDSENTRY']._serialized_start=793
+  _globals['_BRANCH_FIELDSENTRY']._serialized_end=838
+  _globals['_SUBSCRIPTION']._serialized_start=840
+  _globals['_SUBSCRIPTION']._serialized_end=898
+  _globals['_GID']._serialized_start=900
+  _globals['_GID']._serialized_end=918
+  _globals['_PROGRESSES']._serialized_start=920
+  _globals['_PROGRESSES']._serialized_end=1023
+  _globals['_WORKFLOW']._serialized_start=1025
+  _globals['_WORKFLOW']._serialized_end=1105
+  _globals['_PROGRESS']._serialized_start=1107
+  _globals['_PROGRESS']._serialized_end=1182
+  _globals['_WORKFLOWDATA']._serialized_start=1184
+  _globals['_WORKFLOWDATA']._serialized_end=1212
+  _globals['_DTM']._serialized_start=1215
+  _globals['_DTM']._serialized_end=1801
 # @@protoc_insertion_point(module_scope)

@@ -39,7 +39,8 @@ class Call(NamedTuple):
 
 
 class Shop(grpc.GenericRpcHandler):
-    """A method that is not listed above returns its request; Slow does so late. Over HTTP, /refuse fails."""
+    """A method that is not listed above returns its request; Slow does so late. Over HTTP, /refuse, /broken
+    and /slow behave like the methods of these names."""
 
     def __init__(self):
         self.calls = []
@@ -90,4 +91,6 @@ class Shop(grpc.GenericRpcHandler):
     async def _answer(self, request):
         name, query = request.match_info["name"], request.query
         self.calls.append(Call(name, query["branch_id"], query["op"], await request.read(), {}))
-        return web.json_response({}, status=409 if name == "refuse" else 200)
+        if name == "slow":
+            await asyncio.sleep(SLOW_S)
+        return web.json_response({}, status={"refuse": 409, "broken": 500}.get(name, 200))

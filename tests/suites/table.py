@@ -94,7 +94,7 @@ SUITES: Final = {
     "interop": Suite(
         tests="interop/",
         sources="coordinator/ ngrpc/ kvstore/ proto/ quorumlog_server/",
-        needs="sql mysql etcd-3.6 etcd-3.7 jetcd dtmcli-java",
+        needs="sql mysql etcd-3.6 etcd-3.7 jetcd dtmcli-java openapi-generator",
         workers=2,  # the compiler of Go and the bank keep two cores busy
     ),
     "upgrades": Suite(
