@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coordinator.transaction import TransactionOutcome
 from quorumlog._protocol.errors import Applied as Applied
 from quorumlog._protocol.errors import BadRequest as BadRequest
 from quorumlog._protocol.errors import Conflict as Conflict
@@ -24,14 +25,11 @@ class Forbidden(Denied):
 
 
 class AlreadyDecided(Conflict):
-    """The transaction was decided otherwise. Carries its status, and the reason if it was rolled back."""
+    """The transaction was decided otherwise. Carries its outcome."""
 
-    def __init__(self, text: str, status: str, rollback_reason: str, *, is_stopped: bool) -> None:
-        """`is_stopped` means that an operator ended it, so its completed steps were not compensated."""
+    def __init__(self, text: str, outcome: TransactionOutcome) -> None:
         super().__init__(text)
-        self.status = status
-        self.rollback_reason = rollback_reason
-        self.is_stopped = is_stopped
+        self.outcome = outcome
 
 
 class UndecidedAttempt(CoordinatorError):

@@ -14,10 +14,11 @@ from coordinator.errors import BadRequest, Conflict, NotFound
 from coordinator.execution.outcomes import end_conflict
 from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACK
-from coordinator.transaction import Call, CallKey, CallStatus, Transaction
+from coordinator.transaction import Call, CallKey, CallStatus, Result, Transaction
 from quorumlog._protocol.grpc_calls import method_of
 
 _COMPENSATIONS: Final = {"action": "compensate"}
+_ROLLBACK_OPS: Final = ("compensate", "cancel", "rollback")
 
 
 def skip(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
@@ -33,6 +34,8 @@ def skip(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None
 
 def done(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
     _finish(transaction, key, unix_ms)
+    if key.op in _ROLLBACK_OPS:
+        transaction.calls[key].last_result = Result.DONE  # unlike a skipped one, it has run
 
 
 def redirect(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:

@@ -7,6 +7,9 @@ would leave the others done. So their actions are recorded as lost: they may hav
 What the original cluster has decided is not known either. A participant's barrier rejects the opposite
 decision, and the transaction then needs attention (`coordinator.execution.outcomes`).
 
+No rollback reaches the later branches of a block, the follow-up calls of a saga, or the later steps of a
+workflow. So these transactions are marked: whatever a rollback does, their work may be committed.
+
 Only its worker can ask the barriers of a workflow. So workflows get holds (`quorumlog._protocol.holds`).
 """
 
@@ -19,7 +22,7 @@ from typing import Final
 from coordinator.errors import Unreadable
 from coordinator.storage import encoding, keys, records, workflows
 from coordinator.storage.kv import KV, Write, prefix_end, together
-from coordinator.transaction import Call, CallKey, CallStatus, Result, Status
+from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Effects, Result, Status, Transaction
 from quorumlog._protocol import holds
 
 logger = logging.getLogger(__name__)
@@ -35,7 +38,7 @@ async def prepare(kv: KV, format_revision: int) -> None:
     """Record the remaining actions of all running sagas as lost, and hold all workflows. This is idempotent,
     and changes nothing once the key `format` has another revision, as it does when they are resumed."""
     is_paused = Write({keys.FORMAT: format_revision})
-    for status in (Status.SUBMITTED, Status.ABORTING):
+    for status in (Status.PREPARED, Status.SUBMITTED, Status.ABORTING):
         first = keys.status_prefix(status)
         end = prefix_end(first)
         while items := await kv.range(first, end, limit=BATCH):
@@ -51,8 +54,11 @@ async def _prepare(kv: KV, gid: str, condition: Write) -> None:
         transaction = stored.transaction
         if call := workflows.call_of(transaction):
             await _hold(kv, workflows.run_key(call.service, gid), transaction.status, condition)
-        elif transaction.model == "saga" and transaction.status is Status.SUBMITTED:
-            await _record_possible_calls(kv, stored, condition)
+        has_lost_calls = _record_possible_calls(transaction)
+        if _may_have_unknown_work(transaction):
+            transaction.effects = Effects.SOME
+        if has_lost_calls or transaction.effects:
+            await kv.write(together([condition, stored.update()]))
     except (encoding.UnknownVersion, Unreadable):
         logger.warning("transaction %s cannot be read: if it is rolled back, check its later steps", gid)
 
@@ -63,11 +69,20 @@ async def _hold(kv: KV, key: str, status: Status, condition: Write) -> None:
         await kv.write(together([condition, Write({key: item.revision}, {key: workflows.encode_run(held)})]))
 
 
-async def _record_possible_calls(kv: KV, stored: records.Stored, condition: Write) -> None:
-    transaction = stored.transaction
+def _record_possible_calls(transaction: Transaction) -> bool:
+    """Record the remaining actions of a running saga as lost. Return whether there are any."""
+    if transaction.model != "saga" or transaction.status is not Status.SUBMITTED:
+        return False
     actions = [CallKey(each.branch_id, "action") for each in transaction.branches if "action" in each.urls]
     unmade = [key for key in actions if not (transaction.call(key).was_made or transaction.is_done(key))]
     for key in unmade:
         transaction.calls[key] = Call(CallStatus.PREPARED, attempts=1, last_result=Result.LOST)
-    if unmade:
-        await kv.write(together([condition, stored.update()]))
+    return bool(unmade)
+
+
+def _may_have_unknown_work(transaction: Transaction) -> bool:
+    """Return whether the original cluster may have done work that a rollback would not compensate."""
+    if transaction.model in TWO_PHASE:
+        return transaction.status is Status.PREPARED
+    has_follow_ups = any("then" in branch.urls for branch in transaction.branches)
+    return transaction.status is Status.SUBMITTED and (transaction.model == "workflow" or has_follow_ups)

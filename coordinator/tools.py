@@ -10,9 +10,10 @@ from typing import Final, Protocol
 from coordinator.acks import AckBarrier, no_policy
 from coordinator.clock import Clock
 from coordinator.counts import Counts
+from coordinator.models import effects_of
 from coordinator.participants import Admission, Answer, Request
 from coordinator.storage.kv import KV, DeleteRange
-from coordinator.transaction import Transaction
+from coordinator.transaction import Status, Transaction
 from quorumlog._protocol.entries import FORMAT
 
 HEARTBEAT_TIMEOUT_S: Final = 1.0
@@ -60,7 +61,9 @@ class Tools:
         if not self.clock.is_current:
             await self.kv.catch_up()
 
-    def set_finish_time(self, transaction: Transaction) -> None:
-        """Record that a transaction has finished now."""
+    def finish(self, transaction: Transaction) -> None:
+        """Record that a transaction has finished now, and what is left of its work if it has failed."""
+        if transaction.status is Status.FAILED:
+            transaction.effects = effects_of(transaction)
         transaction.finished_unix_ms = self.unix_ms()
         transaction.finished_steady_ms = self.clock.steady.now()

@@ -42,14 +42,14 @@ def behind_barrier(route: Route, barrier: AckBarrier) -> Route:
         try:
             response = await handler(request)
         except (Ongoing, AlreadyDecided, UndecidedAttempt) as error:  # only these tell a transaction's state
-            request.failure, response = error, answer_error(error, request.path)
+            request.failure, response = error, answer_error(error, request)
         ack = await barrier()
         if ack is None:
             return response
         is_refused = isinstance(request.failure, AlreadyDecided)
         if not (is_refused or (ack.allows_calls if is_of_workers else ack.allows_success)):
             request.failure = await unmet(ack, request)
-            response = answer_error(request.failure, request.path)
+            response = answer_error(request.failure, request)
         return with_ack(response, ack)
 
     return route._replace(handler=handle)

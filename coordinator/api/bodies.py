@@ -68,6 +68,7 @@ class _Step(NamedTuple):
     branch_id: str
     urls: Mapping[str, str]
     check_back: str
+    is_check: bool
 
 
 def read_body(request: Request) -> Fields:
@@ -162,13 +163,13 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
         raise BadRequest(f"payloads: there are {len(payloads)} for {len(steps)} steps")
     found = _cached_steps(steps, model, check_url) or _read_steps(steps, call, check_url)
     branches = []
-    for position, (branch_id, urls, check_back) in enumerate(found):
+    for position, (branch_id, urls, check_back, is_check) in enumerate(found):
         where = f"payloads[{position}]" if payloads else f"steps[{position}].data"
         given = payloads[position] if payloads else _step(steps, position).get("data")
         payload = _payload(given, where, urls.values())
         if protocol == "json-rpc" and any(is_json_rpc(protocol, url) for url in urls.values()):
             Fields(parse(payload or "{}", where), where)  # the parameters of the call
-        branches.append(Branch(branch_id, urls, payload, check_back))
+        branches.append(Branch(branch_id, urls, payload, check_back, is_check))
     return branches
 
 
@@ -217,7 +218,7 @@ def _read_steps(steps: Sequence[object], call: Mapping[str, str], check_url: Che
             urls = {op: read_url(fields, op, check_url, own | {"op": op}) for op in ops}
             if "check" in urls:
                 urls = {"compensate": "", "action": urls["check"]}
-        found.append(_Step(branch_id, urls, read_url(fields, "check_back", check_url, own)))
+        found.append(_Step(branch_id, urls, read_url(fields, "check_back", check_url, own), "check" in ops))
     return found
 
 

@@ -167,7 +167,7 @@ class Transactions:
             self._waits -= 1
         if found.status is Status.FAILED:
             reason = found.rollback_reason or "the transaction was rolled back"
-            raise RolledBack(reason, found.status, reason, is_stopped=found.is_stopped)
+            raise RolledBack(reason, found._replace(rollback_reason=reason))
         if not found.has_succeeded:
             last_error = await self._last_error(transaction)
             raise Ongoing(f"the transaction is still running: it is {found.status}{last_error}")

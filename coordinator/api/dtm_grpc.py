@@ -295,9 +295,10 @@ async def _fail(
     if isinstance(error, IdTaken):
         facts["quorumlog-reason"] = ID_TAKEN
     if isinstance(error, AlreadyDecided):
-        facts["quorumlog-status"] = str(error.status)
-        if error.is_stopped:
+        facts["quorumlog-status"] = str(error.outcome.status)
+        facts["quorumlog-may-be-committed"] = "true" if error.outcome.may_be_committed else "false"
+        if error.outcome.is_stopped:
             facts["quorumlog-stopped"] = "true"
-        if error.status in (Status.ABORTING, Status.FAILED):
+        if error.outcome.status in (Status.ABORTING, Status.FAILED):
             code = "ABORTED"
     await context.abort(ngrpc.StatusCode[code], str(error), (*trailers.items(), *facts.items()))

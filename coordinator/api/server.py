@@ -61,7 +61,7 @@ def _answer_error(error: Exception, request: Request) -> Response:
     if isinstance(error, HttpError):
         error = _ERRORS[error.status](str(error))
     assert isinstance(error, CoordinatorError)
-    return answer_error(error, request.path)
+    return answer_error(error, request)
 
 
 def plaintext_refusal() -> bytes:

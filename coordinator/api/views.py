@@ -92,6 +92,7 @@ def dtm_transaction(transaction: Transaction, due_unix_ms: int) -> Json:
         "update_time": rfc3339(transaction.updated_unix_ms or transaction.created_unix_ms),
         **{name: value for name, value in fields.items() if value},
         "concurrent": transaction.options.concurrent,
+        "may_be_committed": transaction.may_be_committed,
     }
 
 
@@ -169,6 +170,7 @@ def summary(transaction: Transaction, context: Context) -> Json:
         "finished": rfc3339(transaction.finished_unix_ms),
         "rollback_reason": transaction.redact(transaction.rollback_reason),
         "stopped": transaction.is_stopped,
+        "may_be_committed": transaction.may_be_committed,
         "irreversible": "" if transaction.status.is_final else why_irreversible(transaction),
         "attempts": transaction.attempts,
         "next_attempt": rfc3339(context.unix_ms(transaction.due if has_due else 0)),

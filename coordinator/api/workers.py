@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from coordinator.api import bodies
 from coordinator.api.access import Role
-from coordinator.api.answers import answer, status_of
+from coordinator.api.answers import answer, reason_for, status_of
 from coordinator.api.fields import Fields
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
@@ -208,9 +208,11 @@ class _Batch:
         if not parent or not await self._flows.is_child(gid, parent, self._worker.service):
             child = await self._coordinator.get(gid)
             if child is None:
-                return responses.over()
+                return responses.missing()
             if await self._may_know_end(gid, parent):
-                return responses.over(child.status, is_stopped=child.is_stopped)
+                return responses.over(
+                    child.status, is_stopped=child.is_stopped, may_be_committed=child.may_be_committed
+                )
             return responses.over(is_stopped=child.is_stopped and self._request.scope.reaches(child.service))
         with suppress(Conflict):  # it has just ended, or is past its point of no return
             await self._coordinator.roll_back(
@@ -259,9 +261,13 @@ class _Batch:
             return responses.taken(found.arguments) if self._fits(found.arguments) else {"is": "again"}
         transaction = found.transaction
         if isinstance(found, Ended):
-            text = found.result or transaction.rollback_reason
+            text = found.result or reason_for(self._request, transaction.outcome())
             ended = responses.ended(
-                transaction.status, text, is_stopped=transaction.is_stopped, started_by=transaction.started_by
+                transaction.status,
+                text,
+                is_stopped=transaction.is_stopped,
+                may_be_committed=transaction.may_be_committed,
+                started_by=transaction.started_by,
             )
             return ended if self._fits(text) else {"is": "again"}
         run, call = found.run, workflows.call_of(transaction)

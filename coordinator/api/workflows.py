@@ -100,6 +100,9 @@ class Workflows:
     async def cancel(self, request: Request) -> Response:
         body = bodies.read_body(request)
         reason = body.text("data")[:REASON_CHARACTERS_MAX]
+        if body.flag("prevent_start"):
+            service = _bound_service(request) or read_name(body, "service")
+            await self._coordinator.workflows.prevent_start(service, bodies.read_gid(body))
         gid = await self._own_gid(request, body.text("service") or None)
         await self._coordinator.roll_back(gid, request.caller, reason, cause="cancelled")
         return answer({})
@@ -107,12 +110,17 @@ class Workflows:
     async def _own_gid(self, request: Request, service: str | None) -> str:
         """Return the id in a request, once it is known to be a workflow that the sender may reach: one of
         the service to which its token is bound, or else of `service`, if that is given."""
-        body = bodies.read_body(request)
-        gid, own = bodies.read_gid(body), request.scope.service
-        if own and body.text("service") not in ("", own):
-            raise Forbidden(f"the token is bound to the service {own}")
-        await self._coordinator.workflows.of_service(gid, own or service)
+        gid = bodies.read_gid(bodies.read_body(request))
+        await self._coordinator.workflows.of_service(gid, _bound_service(request) or service)
         return gid
+
+
+def _bound_service(request: Request) -> str:
+    """Return the service to which the token is bound, or "". Raises Forbidden if the body names another."""
+    own = request.scope.service
+    if own and bodies.read_body(request).text("service") not in ("", own):
+        raise Forbidden(f"the token is bound to the service {own}")
+    return own
 
 
 def read_start(body: Fields, service: str) -> Start:

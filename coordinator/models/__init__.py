@@ -11,7 +11,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
 from coordinator.models import message, saga, two_phase, workflow
-from coordinator.transaction import CallKey, Transaction
+from coordinator.transaction import CallKey, Effects, Transaction
+from quorumlog._protocol.refusals import Refusal
 
 
 class Model(Protocol):
@@ -39,6 +40,11 @@ class Model(Protocol):
         if it never will."""
         ...
 
+    def effects(self, transaction: Transaction) -> Effects:
+        """Return what a finished rollback has left. That is NONE only if every call that may have had an
+        effect was refused, or its compensation has run."""
+        ...
+
 
 MODELS: Final[Mapping[str, Model]] = {
     "saga": saga,
@@ -48,3 +54,10 @@ MODELS: Final[Mapping[str, Model]] = {
     "workflow": workflow,
 }
 """The models by DTM's `trans_type`."""
+
+
+def effects_of(failed: Transaction) -> Effects:
+    """Return what is left of the work under the id of a transaction that has failed."""
+    if failed.is_stopped or Refusal.parse(failed.rollback_reason).work_may_stand:
+        return Effects.SOME
+    return failed.effects or MODELS[failed.model].effects(failed)

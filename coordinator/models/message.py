@@ -17,7 +17,7 @@ from itertools import groupby, pairwise
 from typing import Final
 
 from coordinator.models.plan import Plan, at_once, complete, ready
-from coordinator.transaction import CallKey, CallStatus, Status, Transaction
+from coordinator.transaction import CallKey, CallStatus, Effects, Status, Transaction
 
 CHECK_BACK: Final = CallKey("00", "msg")
 """Asks the initiator at `query_prepared` whether it has committed. It belongs to no branch."""
@@ -53,6 +53,11 @@ def next_calls(transaction: Transaction, now: int) -> Sequence[CallKey]:
 def deadline(transaction: Transaction, now: int) -> int | None:
     until = _waits_until(transaction)
     return until if until > now else None
+
+
+def effects(transaction: Transaction) -> Effects:
+    """A message fails only before its first action, when its sender says that it has not committed."""
+    return Effects.NONE
 
 
 def _open_check_backs(transaction: Transaction) -> Sequence[CallKey]:

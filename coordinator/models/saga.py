@@ -21,7 +21,7 @@ from typing import Final
 
 from coordinator.models.orders import in_order
 from coordinator.models.plan import Plan, at_once, complete, one_by_one, ready
-from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
+from coordinator.transaction import Call, CallKey, CallStatus, Effects, Result, Status, Transaction
 
 REFUSABLE_OPS: Final = frozenset({"action"})
 FAILURES_BEFORE_FALLBACK: Final = 3
@@ -72,6 +72,27 @@ def deadline(transaction: Transaction, now: int) -> int | None:
     if transaction.last_error and transaction.status is Status.ABORTING:
         return now + HELD_MS
     return None
+
+
+def effects(transaction: Transaction) -> Effects:
+    steps = [
+        branch.branch_id
+        for branch in transaction.branches
+        if (branch.urls.get("action") or branch.urls.get("compensate")) and not branch.is_check
+    ]
+    begun = {step for step in steps if _may_have_had_effect(transaction.call(CallKey(step, "action")))}
+    if transaction.restored_unix_s:  # a lost attempt may have begun them, and only their barriers can tell
+        if not steps:
+            return Effects.SOME
+        begun.update(steps if transaction.options.concurrent else steps[:1])
+    return Effects.NONE if all(_is_undone(transaction, step) for step in begun) else Effects.SOME
+
+
+def _is_undone(transaction: Transaction, step: str) -> bool:
+    """Return whether a step was compensated, or was refused and needs no compensation."""
+    action, compensation = (transaction.call(CallKey(step, op)) for op in ("action", "compensate"))
+    is_needless = action.status is CallStatus.FAILED and not compensation.ended_unix_ms
+    return compensation.has_run or is_needless
 
 
 def _reason_to_abort(transaction: Transaction, now: int) -> str:

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from coordinator.models.plan import Plan, at_once, complete, ready
-from coordinator.transaction import TWO_PHASE, CallKey, Status, Transaction
+from coordinator.transaction import TWO_PHASE, CallKey, Effects, Status, Transaction
 
 REFUSABLE_OPS: Final[frozenset[str]] = frozenset()
 DEFAULT_TIMEOUT_S: Final = 35
@@ -48,6 +48,13 @@ def deadline(transaction: Transaction, now: int) -> int | None:
     if transaction.status is Status.PREPARED:
         return transaction.began + _timeout_s(transaction) * 1000
     return None
+
+
+def effects(transaction: Transaction) -> Effects:
+    rollbacks = [transaction.call(key) for key in _rollbacks(transaction).calls.values()]
+    if transaction.restored_unix_s and not rollbacks:  # only a barrier could tell what a lost attempt did
+        return Effects.SOME
+    return Effects.NONE if all(call.has_run for call in rollbacks) else Effects.SOME
 
 
 def _timeout_s(transaction: Transaction) -> int:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from coordinator.transaction import Call, CallKey, CallStatus, Status, Transaction
+from coordinator.transaction import Call, CallKey, CallStatus, Effects, Status, Transaction
 
 REFUSABLE_OPS: Final[frozenset[str]] = frozenset()
 NEVER: Final = 10**13
@@ -47,6 +47,11 @@ def deadline(transaction: Transaction, now: int) -> int | None:
         return NEVER
     until = _waits_until(transaction)
     return until if until > now else None
+
+
+def effects(transaction: Transaction) -> Effects:
+    """Only a journal can show what a workflow has left (`quorumlog._protocol.effects`)."""
+    return Effects.UNKNOWN
 
 
 def _calls(transaction: Transaction) -> Sequence[CallKey]:

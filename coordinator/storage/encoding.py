@@ -25,6 +25,7 @@ from typing import Any, Final
 
 import orjson
 
+from coordinator.models import effects_of
 from coordinator.steady_clock import Reading
 from coordinator.storage.kv import Item
 from coordinator.storage.packing import MAGIC
@@ -37,6 +38,7 @@ from coordinator.transaction import (
     Call,
     CallKey,
     CallStatus,
+    Effects,
     Options,
     Result,
     Status,
@@ -141,6 +143,8 @@ def state_fields(
         state["reason"] = transaction.rollback_reason
     if transaction.is_stopped:
         state["stopped"] = True
+    if transaction.effects:
+        state["effects"] = transaction.effects
     if transaction.is_decided:
         state["decided"] = True
     if transaction.last_error:
@@ -237,9 +241,11 @@ def encode_request(transaction: Transaction) -> bytes:
 
 
 def branch_fields(branch: Branch) -> dict[str, Any]:
-    fields = {"id": branch.branch_id, "urls": dict(branch.urls), "payload": branch.payload}
+    fields: dict[str, Any] = {"id": branch.branch_id, "urls": dict(branch.urls), "payload": branch.payload}
     if isinstance(branch.payload, bytes):
         fields |= {"payload": "", "base64": as_text(branch.payload)}
+    if branch.is_check:
+        fields["check"] = True
     return fields | {"check_back": branch.check_back} if branch.check_back else fields
 
 
@@ -259,7 +265,7 @@ def encode_tombstone(transaction: Transaction, result: str) -> bytes:
         "stopped": transaction.is_stopped,
         "digest": transaction.digest,
     }
-    for name in ("service", "started_by", "fingerprint_hash", "canonical_digest"):
+    for name in ("service", "started_by", "fingerprint_hash", "canonical_digest", "effects"):
         if value := getattr(transaction, name):
             fields[name] = value
     if result:
@@ -311,7 +317,13 @@ def outcome(state: bytes) -> TransactionOutcome:
     fields = decode(state)
     status = Status(fields["status"])
     is_decided = status.is_final or "decided" in fields
-    return TransactionOutcome(status, fields.get("reason", ""), is_decided, _is_stopped(fields))
+    return TransactionOutcome(
+        status, fields.get("reason", ""), is_decided, _is_stopped(fields), _effects(fields)
+    )
+
+
+def _effects(state: Mapping[str, Any]) -> Effects | None:
+    return Effects(state["effects"]) if "effects" in state else None
 
 
 def _is_stopped(state: Mapping[str, Any]) -> bool:
@@ -328,7 +340,7 @@ def transaction_from(
     results: dict[str, str],
 ) -> Transaction:
     """Build a transaction from its decoded `state` and `request`, and the parts that have their own keys."""
-    return Transaction(
+    transaction = Transaction(
         gid=gid,
         model=state["model"],
         status=Status(state["status"]),
@@ -367,7 +379,11 @@ def transaction_from(
         canonical_digest=request.get("canonical_digest", ""),
         canonical_payload_digest=request.get("canonical_payload_digest", ""),
         fingerprint_hash=request.get("fingerprint_hash", ""),
+        effects=_effects(state),
     )
+    if transaction.status is Status.FAILED and not transaction.effects:  # an earlier release has ended it
+        transaction.effects = Effects.NONE if effects_of(transaction) is Effects.NONE else Effects.UNKNOWN
+    return transaction
 
 
 def _service_in_call(request: Mapping[str, Any]) -> str:
@@ -404,7 +420,9 @@ def _options_from(fields: Mapping[str, Any]) -> Options:
 
 def branch_from(fields: Mapping[str, Any]) -> Branch:
     payload = b64decode(fields["base64"]) if "base64" in fields else fields["payload"]
-    return Branch(fields["id"], fields["urls"], payload, fields.get("check_back", ""))
+    return Branch(
+        fields["id"], fields["urls"], payload, fields.get("check_back", ""), fields.get("check", False)
+    )
 
 
 def attempt_from(fields: Mapping[str, Any]) -> Attempt:
@@ -437,4 +455,5 @@ def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
         results={WORKFLOW: fields["result"]} if "result" in fields else {},
         canonical_digest=fields.get("canonical_digest", ""),
         fingerprint_hash=fields.get("fingerprint_hash", ""),
+        effects=_effects(fields),
     )

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from coordinator.cron import MISSED
 from coordinator.models import MODELS
 from coordinator.storage import encoding, keys, packing, tombstones
-from coordinator.transaction import CallStatus, Result, Status
+from coordinator.transaction import CallStatus, Effects, Result, Status
 from quorumlog._protocol.entries import FIELDS, REQUIRED_FIELDS
 from quorumlog._protocol.state import Run
 
@@ -129,6 +129,7 @@ _STATE: Final = _object(
     **_HEAD,
     **_all(str, "reason trouble digest earlier_digest canonical_digest fingerprint_hash service started_by"),
     **_all(bool, "stopped decided"),
+    effects=_one_of([*Effects]),
     **_all(int, "owner can_look_up restored"),
     **_all(_MS, "finished created_steady finished_steady"),
     **_all(_TEXTS, "tags branches"),
@@ -138,9 +139,12 @@ _TOMBSTONE: Final = _object(
     _OF_EVERY_STATE | {"finished": _MS, "reason": str},
     **_all(str, "digest canonical_digest fingerprint_hash result service started_by"),
     stopped=bool,
+    effects=_one_of([*Effects]),
     calls=lambda _: False,
 )
-_BRANCH: Final = _object({"id": str, "urls": _map(str), "payload": str}, check_back=str, base64=_is_base64)
+_BRANCH: Final = _object(
+    {"id": str, "urls": _map(str), "payload": str}, check_back=str, check=bool, base64=_is_base64
+)
 _REQUEST: Final = _object(
     {"branches": _list(_BRANCH)},
     **_all(str, "query_prepared custom_data protocol service started_by"),

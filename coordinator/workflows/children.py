@@ -31,7 +31,16 @@ async def read_ends(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:
         size += len(text) + 200
         if child.model != "workflow" or (has_succeeded and not text) or (ends and size > ENDS_BYTES_MAX):
             continue
-        ends.append(ChildEnd.of(child.finished_unix_ms, gid, child.status, text, is_stopped=child.is_stopped))
+        ends.append(
+            ChildEnd.of(
+                child.finished_unix_ms,
+                gid,
+                child.status,
+                text,
+                is_stopped=child.is_stopped,
+                may_be_committed=child.may_be_committed,
+            )
+        )
     return ends
 
 

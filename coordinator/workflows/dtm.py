@@ -69,7 +69,7 @@ class DtmRequests:
             _check_prepared(transaction)
             transaction.status = status
             transaction.updated_unix_ms = self._tools.unix_ms()
-            self._tools.set_finish_time(transaction)
+            self._tools.finish(transaction)
             if status is Status.SUCCEED:
                 transaction.results[encoding.WORKFLOW] = text
             else:
@@ -96,7 +96,5 @@ def _check_prepared(workflow: Transaction) -> None:
     if workflow.status is not Status.PREPARED:
         raise AlreadyDecided(
             f"transaction {workflow.gid} is a workflow with the status {workflow.status}",
-            workflow.status,
-            workflow.rollback_reason,
-            is_stopped=workflow.is_stopped,
+            workflow.outcome(),
         )

@@ -18,7 +18,7 @@ from coordinator.storage.records import Stored
 from coordinator.storage.workflows import RunState
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.tools import Tools
-from coordinator.transaction import Status, Transaction
+from coordinator.transaction import Effects, Status, Transaction
 from coordinator.workflows import children
 from coordinator.workflows.census import Census, in_state
 from coordinator.workflows.dtm import DtmRequests
@@ -33,6 +33,7 @@ from quorumlog._protocol import holds, machine
 from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS, FORMAT_DIGESTS, FORMAT_FINGERPRINTS, Entry
 from quorumlog._protocol.identity import Identity, Match
 from quorumlog._protocol.machine import Append, ChildEnd, Decision, Lease
+from quorumlog._protocol.starts import CANCELLED_BEFORE_START, NEVER_STARTED
 from quorumlog._protocol.state import Run
 
 MESSAGE_IDS_MAX: Final = 10_000
@@ -327,6 +328,11 @@ class Workflows:
                 raise TooNew(
                     f"workflow {gid} needs entries that another coordinator does not know. Upgrade all"
                 )
+            if decision.status is Status.FAILED:
+                is_restored = bool((await workflow.stored()).transaction.restored_unix_s)
+                return machine.end_rollback(
+                    decision, request, await workflow.journal(), is_restored=is_restored
+                )
             if decision.run.rewinds_to and (request.is_compensated or not decision.run.process):
                 journal = await workflow.journal()
                 return machine.end_rewind(
@@ -420,6 +426,20 @@ class Workflows:
         with suppress(NotRunning, Forbidden):
             if not (run and run.parent) and await self._while_running(parent, scope) is not None:
                 await self.store.apply(caller.service, gid, decide)
+
+    async def prevent_start(self, service: str, gid: str) -> None:
+        """Store a workflow as rolled back unless its id is in use, so that a late start is rejected."""
+        cancelled = workflows.new(gid, service, NEVER_STARTED, "[[], {}]")
+        cancelled.status, cancelled.effects = Status.FAILED, Effects.NONE
+        cancelled.rollback_reason = CANCELLED_BEFORE_START
+        cancelled.created_unix_ms = cancelled.updated_unix_ms = self.tools.unix_ms()
+        self.tools.finish(cancelled)
+        with TRANSLATING_ERRORS:
+            while await self.tools.kv.get(keys.state_key(gid)) is None:
+                if await self._write(Stored(cancelled).update()) is None:
+                    await self.store.catch_up()
+                else:
+                    return
 
     async def progress(self, service: str, gid: str) -> str:
         """Return what a workflow has last published, as JSON. Raises NotFound."""
@@ -533,7 +553,9 @@ class Workflows:
             decision = Decision(run, status=transaction.status, attention="")
         elif transaction.status is Status.ABORTING and not run.is_aborting:
             try:
-                decision = machine.cancel(run, transaction.rollback_reason)
+                decision = machine.cancel(
+                    run, transaction.rollback_reason, is_restored=bool(transaction.restored_unix_s)
+                )
             except Conflict as error:
                 raise Conflict(f"workflow {transaction.gid} goes on: {error}") from None
         else:

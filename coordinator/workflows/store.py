@@ -48,6 +48,8 @@ def update_transaction(transaction: Transaction, decision: Decision) -> None:
             transaction.results[encoding.WORKFLOW] = decision.text
         else:
             transaction.rollback_reason = transaction.rollback_reason or decision.text
+        if decision.status is Status.FAILED:
+            transaction.effects = transaction.effects or decision.effects
 
 
 class WorkflowStore:
@@ -171,6 +173,6 @@ class WorkflowStore:
         update_transaction(transaction, decision)
         transaction.updated_unix_ms = self._tools.unix_ms()
         if transaction.status.is_final:
-            self._tools.set_finish_time(transaction)
+            self._tools.finish(transaction)
         recorded = [operator.record(workflow.action, transaction, self._tools.node)] if operator else []
         return together([workflow.write_for(decision), stored.update(recorded)]), transaction

@@ -39,6 +39,8 @@ _FAILED: Final = {
     "workflow": "failed, and rolled back",
 }
 
+_MAY_BE_COMMITTED: Final = "some work may be committed: do not repeat it under a new id"
+_NOT_COMMITTED: Final = "nothing: it is safe to repeat the work under a new id"
 _NO_RECORDS: Final = "No steps are recorded: there were none, or their records have been removed."
 
 _FIRST_PHASE: Final = {"tcc": "reserved", "xa": "prepared, with its locks"}
@@ -124,6 +126,8 @@ def _summary(transaction: Json, cluster: Json | None, now: datetime) -> Iterator
         yield "ended", f"{clock(finished, now)}, {ago(finished, now)}, after {took}"
     if transaction["rollback_reason"]:
         yield "reason", short(transaction["rollback_reason"])
+    if transaction["status"] in ("aborting", "failed") and "may_be_committed" in transaction:
+        yield "committed", _MAY_BE_COMMITTED if transaction["may_be_committed"] else _NOT_COMMITTED
     if transaction["tags"]:
         yield "tags", "  ".join(map(printable, transaction["tags"]))
     if trace_id := transaction.get("trace_id"):

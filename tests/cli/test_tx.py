@@ -259,6 +259,8 @@ COMPENSATING = [
             PAUSED,
             ["paused after a restore, until `quorumlog tx resume`", "operator"],
         ),
+        ({"status": "failed", "finished": at(9), "may_be_committed": True}, {}, ["may be committed: do not"]),
+        ({"status": "failed", "finished": at(9), "may_be_committed": False}, {}, ["it is safe to repeat"]),
         ({"next_attempt": at(11)}, LEADERLESS, ["no node executes transactions", "operator"]),
         ({"next_attempt": at(11)}, {}, ["continues now (due for 1 min)"]),
         (

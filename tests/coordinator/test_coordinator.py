@@ -64,8 +64,8 @@ async def test_a_decision_stands() -> None:
         await world.client.abort("g", "tcc", "again")
         with pytest.raises(AlreadyDecided, match="changed my mind") as caught:
             await world.client.submit(tcc())
-        assert caught.value.status in ("aborting", "failed")
-        assert caught.value.rollback_reason == "changed my mind"
+        assert caught.value.outcome.status in ("aborting", "failed")
+        assert caught.value.outcome.rollback_reason == "changed my mind"
         with pytest.raises(Conflict):
             await world.client.register("g", "tcc", tcc_branch(1))
         with pytest.raises(Conflict, match="cannot be aborted as msg"):

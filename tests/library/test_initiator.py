@@ -364,6 +364,24 @@ async def test_a_refused_try_cancels_all(
     assert fake.transactions["g"]["rollback_reason"] == f"{service}{path}: not enough money"
 
 
+@pytest.mark.parametrize(
+    ("cancel", "is_abort_lost", "expected"),
+    [("http://a/give", False, False), ("http://a/give", True, True), ("", False, True)],
+    ids=["ordinary", "another attempt can still commit", "an earlier try has no cancel"],
+)
+async def test_a_refused_block_is_safe_to_repeat_only_once_it_is_aborted(
+    fake: FakeCoordinator, coordinator: Coordinator, service: str, cancel, is_abort_lost, expected
+) -> None:
+    if is_abort_lost:
+        fake.faults, fake.time_is_up_at = ["", "", "", "fail"], 4
+    with pytest.raises(RollingBack, match="not enough money") as caught:
+        async with coordinator.tcc(Tcc(gid="g")) as tries:
+            await tries.call(f"{service}/take", "http://a/pay", cancel, {"sum": 30})
+            await tries.call(f"{service}/take", "http://a/pay", "http://a/give", {"sum": 130})
+    assert fake.transactions["g"]["status"] == ("prepared" if is_abort_lost else "aborting")
+    assert caught.value.may_be_committed is expected
+
+
 async def test_a_try_without_an_answer_cancels_all(
     fake: FakeCoordinator, coordinator: Coordinator, dead_url: str
 ) -> None:

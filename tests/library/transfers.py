@@ -34,6 +34,7 @@ from quorumlog import (
     barrier,
     create_table,
 )
+from quorumlog._protocol.effects import USER_AGENT
 from quorumlog.http import Reply
 from quorumlog.io import BlockingIo
 from tests.library.workflows.world import Process, World, running
@@ -153,10 +154,11 @@ class Transfers(AsyncExitStack):
         await self._event()
         if self.world.node.is_dead:
             raise asyncio.CancelledError
+        request = Request("POST", path, body=json.dumps(body).encode(), headers={"user-agent": USER_AGENT})
         try:
-            response = await self.world._handlers[path](Request("POST", path, body=json.dumps(body).encode()))
+            response = await self.world._handlers[path](request)
         except CoordinatorError as error:
-            response = answer_error(error, path)
+            response = answer_error(error, request)
         await self._event()
         return Reply(response.status, response.body.decode())
 

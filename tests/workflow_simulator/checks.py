@@ -1,5 +1,6 @@
 """What must hold after each write to the store, and at the end of a run."""
 
+import re
 from collections import Counter, defaultdict
 from math import inf
 
@@ -170,6 +171,23 @@ def _step(status, effects, is_recorded):
             yield f"has given the result {effect.result} to the undo of"
 
 
+def _nothing_stands(history, gid, record):
+    """If `may_be_committed` is false, each effect is undone: of every run, and of the children."""
+    if record.may_be_committed:
+        return
+    undone = {each.call.step.name for each in history.effects[gid] if each.op == "undo"} | history.by_hand
+    for effect in history.effects[gid]:
+        if effect.call.step.name not in undone:
+            yield f"has may_be_committed false, but {effect.call.label} stands"
+    for child in (each for each in history.programs.values() if each.parent == gid):
+        ended = history.records.get(child.gid)
+        has_undo = re.search(
+            rf"gid='{child.gid}', how='[\w ]+', has_undo=True", repr(history.programs[gid].body)
+        )
+        if ended and ended.status and ended.may_be_committed and not has_undo:
+            yield f"has may_be_committed false, but its child {child.gid} may have left work"
+
+
 def _delivered(record, kind):
     """Return the entries of events or messages, without the copies that `continue_as_new` makes."""
     return [each for each in record.entries if each["kind"] == kind and "at" in each]
@@ -232,6 +250,7 @@ def _progress(history, gid, record):
 _AT_THE_END = {
     "outcome": _outcome,
     "effects": _effects,
+    "committed": _nothing_stands,
     "rerun": check_reruns,
     "journal": _journal,
     "event": _events,

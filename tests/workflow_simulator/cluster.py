@@ -7,6 +7,7 @@ from coordinator.api.routes import Routes
 from coordinator.errors import CoordinatorError
 from coordinator.testing.cluster import UNIX_MS
 from coordinator.testing.replicated import ReplicatedCluster, ReplicatedNode
+from quorumlog._protocol.effects import USER_AGENT
 from quorumlog.http import Reply
 from tests.workflow_simulator.loop import Process, now
 
@@ -42,11 +43,17 @@ class Node(ReplicatedNode):
     async def serve(self, path, body):
         """Answer a request as the HTTP server does."""
         await self.has_started.wait()
-        request = Request("POST", *path.split("?"), body=body.encode(), caller="operator")
+        request = Request(
+            "POST",
+            *path.split("?"),
+            body=body.encode(),
+            caller="operator",
+            headers={"user-agent": USER_AGENT},
+        )
         try:
             response = await self._routes.find(request).handler(request)
         except CoordinatorError as error:
-            response = answer_error(error, path)
+            response = answer_error(error, request)
         return Reply(response.status, response.body.decode())
 
     async def ask(self, request):

@@ -63,6 +63,7 @@ class Record:
     status: str = ""
     attention: str = ""
     result: str = ""
+    may_be_committed: bool = True
     run: workflows.Run | None = None
     beginnings: int = 0
     claims: int = 0
@@ -191,6 +192,7 @@ class History:
         if key == keys.state_key(gid):
             state = encoding.decode(value)
             record.status, record.attention = state["status"], state.get("trouble", "")
+            record.may_be_committed = encoding.outcome(value).may_be_committed
             self.note(f"{gid} is {record.status} {record.attention}")
         elif key == keys.result_key(gid, encoding.WORKFLOW):
             record.result = value.decode()

@@ -18,6 +18,7 @@ from quorumlog.workflows import attempts, execution, signals, suspension, transa
 from quorumlog.workflows.actions import Actions
 from quorumlog.workflows.attempts import Attempts
 from quorumlog.workflows.branches import Branch
+from quorumlog.workflows.children import Children
 from quorumlog.workflows.divergence import Divergence
 from quorumlog.workflows.executors import Jobs
 from quorumlog.workflows.inbox import Inbox
@@ -413,6 +414,28 @@ def completion_does_not_wait():
 def child_undone_twice():
     """The undo of `child.run` also runs for a child that was rolled back."""
     return patch.object(execution.Execution, "_only_awaited", lambda *_: False)
+
+
+@plant("has_undo=False")
+def unrecorded_step_forgotten():
+    """A rollback says that nothing stands, although it has interrupted a step without an undo."""
+    return patch.object(execution.Execution, "_may_have_run_unrecorded", lambda _: False)
+
+
+@plant("Continue")
+def earlier_run_forgotten():
+    """A rollback says that nothing stands, although the workflow has continued as new."""
+
+    def of_last_run(effects_of, run, *arguments, **named):
+        return effects_of(run._replace(generation=0), *arguments, **named)
+
+    return _wrapped(machine, "effects_of_workflow", of_last_run)
+
+
+@plant("Child")
+def child_effects_forgotten():
+    """A rollback says that nothing stands, whatever its children have left."""
+    return patch.object(Children, "may_be_committed", lambda *_: False)
 
 
 @plant("refuses=True")

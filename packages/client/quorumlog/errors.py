@@ -8,7 +8,7 @@ transaction gets a `TransactionError`:
         WorkflowNotFound  no                       check the id, or wait if its start is still in an outbox
         AlreadyCommitted  yes, by an earlier call  treat it as success
       Unavailable         no                       retry later
-      RolledBack          no, all is compensated   tell your customer; `reason` says why
+      RolledBack          no, it is compensated    tell your customer; `reason` says why
         RollingBack       no                       the same, but some compensations are still running
         Stopped           partly                   tell an operator: nothing is compensated automatically
       OutcomeUnknown      perhaps                  retry with the same id, or ask `Coordinator.find`
@@ -68,7 +68,8 @@ class TransactionError(Exception):
 
     may_be_committed = True
     """Whether work under this id may be committed, by this attempt or an earlier one. If so, a new id could
-    do the work twice. It is false only after a rollback that has met no earlier work."""
+    do the work twice. It is false only if every step that may have had an effect was refused or
+    compensated."""
 
     def __init__(self, gid: str, text: str) -> None:
         super().__init__(f"transaction {gid}: {text}" if gid else text)
@@ -107,8 +108,9 @@ class Unavailable(TransactionError):
 
 
 class RolledBack(TransactionError):
-    """The transaction failed, and all its steps are compensated.
+    """The transaction failed, and its compensations have run.
 
+    `may_be_committed` says whether that has undone all its work.
     The subclasses promise less: see `RollingBack` and `Stopped`. To tell them apart, catch them first.
     """
 
@@ -122,6 +124,7 @@ class RolledBack(TransactionError):
 
     @staticmethod
     def _may_be_committed(refusal: Refusal) -> bool:
+        """Return the answer for a coordinator of release 0.11.0 or earlier, which gives only the reason."""
         return refusal.work_may_stand
 
 

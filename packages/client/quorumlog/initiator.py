@@ -249,9 +249,9 @@ class Coordinator:
                 raise phase._rolling_back(", ".join(one.reason for one in phase.pending.values()))
         except BaseException as error:
             async with self._checking_earlier_commit(transaction):
-                await self._abort(
-                    transaction, error, ", ".join(one.for_operators for one in phase.pending.values())
-                )
+                refusals = ", ".join(one.for_operators for one in phase.pending.values())
+                if await self._abort(transaction, error, refusals):
+                    phase._note_abort(error)
             raise
         phase.ack = await self._post("submit", transaction.to_wire())
 
@@ -448,12 +448,18 @@ class Coordinator:
             if status in ("submitted", "succeed"):
                 raise AlreadyCommitted(body["gid"], f"it has already committed (current status '{status}')")
             if status in _GOES_BACK:
-                raise _GOES_BACK[status](body["gid"], reason or f"its status was {status}")
+                rollback = _GOES_BACK[status](body["gid"], reason or f"its status was {status}")
+                if isinstance(content, dict):
+                    rollback.may_be_committed = content.get("may_be_committed", rollback.may_be_committed)
+                raise rollback
         raise Rejected(body["gid"], f"{reply.status}: {text}")
 
-    async def _abort(self, transaction: Transaction, error: BaseException, refusals: str = "") -> None:
-        """Roll a prepared transaction back because of `error`, which the caller then raises. Raises Stopped
-        or AlreadyCommitted if `error` promises a rollback that an operator or another attempt prevented."""
+    async def _abort(self, transaction: Transaction, error: BaseException, refusals: str = "") -> bool:
+        """Roll a prepared transaction back because of `error`, which the caller then raises.
+
+        Return whether the coordinator has stored that decision. Raises Stopped or AlreadyCommitted if `error`
+        promises a rollback that an operator or another attempt prevented.
+        """
         reason = type(error).__name__  # the message may contain sensitive values
         if isinstance(error, RolledBack):
             reason = refusals or error.reason
@@ -476,9 +482,8 @@ class Coordinator:
                 f"The coordinator rolls back after its timeout. The abort request failed: {problem}"
             )
         else:
-            if isinstance(error, Unavailable) and error.gid == transaction.gid:
-                error.is_rolled_back, error.may_be_committed = True, False
-                error.add_note("The block is rolled back, so a retry needs a new id.")
+            return True
+        return False
 
 
 class BlockingCoordinator(Coordinator):

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Final
 
 from ._protocol.backoff import backoff_s
+from ._protocol.effects import USER_AGENT
 from ._protocol.headers import merged
 from ._protocol.redeliveries import UNDECIDED_ATTEMPT, query_and_headers
 from ._protocol.signing import Keys, signature_headers
@@ -150,7 +151,8 @@ class Nodes:
     ) -> None:
         """`timeout_s` limits each request to the coordinator, including its retries."""
         self._io = io
-        self._headers = _JSON | ({"Authorization": f"Bearer {token}"} if token else {})
+        self._headers = _JSON | {"User-Agent": USER_AGENT}
+        self._headers |= {"Authorization": f"Bearer {token}"} if token else {}
         self._router = Router(urls, partial(_is_ready, tls, self._headers))
         self._timeout_s = timeout_s
         self.attempt_timeout_s = ANSWER_TIMEOUT_S

@@ -21,7 +21,7 @@ from ._protocol.redeliveries import RESTORED_PARAMETER
 from ._protocol.refusals import Refusal
 from ._protocol.signing import Keys
 from .acks import Ack
-from .errors import RollingBack
+from .errors import RollingBack, Unavailable
 from .grpc_client import check_direct
 from .http import Reply
 from .io import run_outside_loop
@@ -103,6 +103,8 @@ class FirstPhase:
         self._headers = given_headers(transaction.branch_headers)
         self._numbers = count(1)
         self._restored_unix_s = 0
+        self._has_lasting_try = False
+        """Whether a try has succeeded that has no cancel."""
         self.pending: dict[str, PendingBranch] = {}
         """The branches that have not voted yes, by branch id."""
         self.ack = Ack()
@@ -115,10 +117,28 @@ class FirstPhase:
         return {"gid": self._transaction.gid, "trans_type": self._transaction.KIND, "branch_id": branch_id}
 
     def _rolling_back(self, reason: str) -> RollingBack:
-        """Return the error for branches that have not voted yes. Those still in flight count too."""
+        """Return the error for branches that have not voted yes."""
         error = RollingBack(self._transaction.gid, reason)
-        error.may_be_committed = any(branch.may_be_committed for branch in self.pending.values())
+        error.may_be_committed = True  # until the abort is stored, another attempt can commit the block
         return error
+
+    def _note_abort(self, error: BaseException) -> None:
+        """Complete the error that has ended the block, now that the coordinator has stored the abort.
+
+        A first phase commits nothing, and no second one can follow now. That leaves an earlier use of the id,
+        which the coordinator learns of only from the cancels. A refusal rules it out at once.
+        """
+        if not isinstance(error, RollingBack | Unavailable) or error.gid != self._transaction.gid:
+            return
+        if isinstance(error, Unavailable):
+            error.is_rolled_back = True
+            error.add_note("The block is rolled back, so a retry needs a new id.")
+            has_no_earlier_work = not self._restored_unix_s
+        else:
+            branches = self.pending.values()
+            has_no_earlier_work = bool(branches) and not any(each.may_be_committed for each in branches)
+        if has_no_earlier_work and not self._has_lasting_try:
+            error.may_be_committed = False
 
     async def _request_vote(self, url: str, params: Mapping[str, str], content: Payload, returns: Any) -> Any:
         """Call a participant once, and return its response. Raises RollingBack unless it votes yes."""
@@ -212,7 +232,9 @@ class Tries(FirstPhase):
         params = branch | {"op": "try", payload_digests.PARAMETER: digest}
         if fingerprint_hash := self._transaction._fingerprint_hash():
             params[fingerprints.PARAMETER] = fingerprint_hash
-        return await self._request_vote(try_url, params, content, returns)
+        response = await self._request_vote(try_url, params, content, returns)
+        self._has_lasting_try |= not urls["cancel"]
+        return response
 
 
 class Branches(FirstPhase):

@@ -9,7 +9,16 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.bodies import REQUEST_BYTES_MAX
-from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status, TransactionOutcome
+from coordinator.transaction import (
+    Attempt,
+    Call,
+    CallKey,
+    CallStatus,
+    Effects,
+    Result,
+    Status,
+    TransactionOutcome,
+)
 from tests.coordinator.samples import SAGA, URL
 from tests.support.coordinator.idle import store, submitted
 
@@ -77,6 +86,7 @@ async def test_tcc(call, coordinator, register) -> None:
             "message": f"current status 'aborting' ({reason}), transaction t cannot be submitted",
             "status": "aborting",
             "rollback_reason": reason,
+            "may_be_committed": True,
         },
     )
 
@@ -170,6 +180,7 @@ async def test_subscribers_count_against_the_size_of_a_message(call, coordinator
                     "message": "no money",
                     "status": "failed",
                     "rollback_reason": "no money",
+                    "may_be_committed": False,
                 },
             ),
         ),
@@ -182,7 +193,7 @@ async def test_subscribers_count_against_the_size_of_a_message(call, coordinator
 async def test_the_answer_waits_for_the_result(call, coordinator, monkeypatch, status, expected) -> None:
     async def finish(gid: str, timeout_s: float):
         await store(coordinator, replace(await coordinator.get(gid), status=status))
-        return TransactionOutcome(status, "no money", status.is_final)
+        return TransactionOutcome(status, "no money", status.is_final, effects=Effects.NONE)
 
     monkeypatch.setattr(coordinator, "wait", finish)
     assert await call("submit", {**SAGA, "wait_result": True}) == expected

@@ -52,6 +52,7 @@ async def test_a_transaction_with_its_branches(get, saga, coordinator) -> None:
         "options": '{"wait_result":true,"branch_headers":{"a":"***"},"concurrent":false}',
         "next_cron_interval": 10,
         "concurrent": False,
+        "may_be_committed": True,
     }
     assert [(row["branch_id"], row["op"], row["status"], row["url"]) for row in branches] == [
         ("01", "compensate", "prepared", URL),

@@ -129,7 +129,7 @@ async def test_a_saga_that_is_refused_or_still_running(node, monkeypatch):
     assert await failure(node.stub.Submit(request)) == (
         StatusCode.ABORTED,
         "no money",
-        {"quorumlog-applied": "yes", "quorumlog-status": "failed"},
+        {"quorumlog-applied": "yes", "quorumlog-status": "failed", "quorumlog-may-be-committed": "false"},
     )
     assert [(await node.service.next()).metadata["dtm-op"] for _ in range(2)] == ["action", "compensate"]
     monkeypatch.setattr(dtm_over_http, "WAIT_S", 0.01)

@@ -49,6 +49,7 @@ SUMMARY = {
     "finished": None,
     "rollback_reason": "",
     "stopped": False,
+    "may_be_committed": True,
     "irreversible": "",
     "attempts": 0,
     "next_attempt": "2025-12-20T03:06:39.123Z",

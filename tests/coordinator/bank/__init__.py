@@ -5,7 +5,7 @@
     audit       the rules that must hold at the end
     cluster     nodes on the store of `coordinator.testing.replicated`, which can be frozen
     network     the connection to the banks: requests arrive late, twice or never
-    simulation  one seed: load with faults, then a time without faults, then the audit
+    simulation  one seed: load with faults, then a time without faults, then the audit, then a restore
 
 `python -m tests.coordinator.bank --seeds 1000` runs many seeds, and `--seed N` replays one with details.
 `tests.soak.bank` does the same with real processes.

@@ -79,9 +79,8 @@ def check(
     orders: Mapping[str, Order], outcomes: Mapping[str, Report], effects: Counter[Effect]
 ) -> Iterator[str]:
     """Yield all errors. All arguments are by the ids of transactions."""
-    done: dict[str, dict[tuple[str, int], set[str]]] = defaultdict(lambda: defaultdict(set))
+    done = _by_move(effects)
     for (gid, branch_id, op, move), times in effects.items():
-        done[gid][branch_id, move].add("action" if op == "msg" else op)
         if times > 1:
             yield f"{gid}: {branch_id}/{op}, move {move}, was done {times} times"
     for gid, order in orders.items():
@@ -103,6 +102,23 @@ def check(
                     yield f"{gid}: {outcome.status}, but branch {branch_id}, move {move} has {sorted(ops)}"
         if outcome.type != "workflow":  # whose timeline has a worker's steps, not the coordinator's attempts
             yield from (f"{gid}: {problem}" for problem in check_timeline(outcome))
+
+
+def check_nothing_stands(failed: Mapping[str, str], effects: Iterable[Effect]) -> Iterator[str]:
+    """Check transactions whose `may_be_committed` is false. `failed` has their types by their ids."""
+    done = _by_move(effects)
+    for gid, kind in failed.items():
+        for (branch_id, move), ops in done[gid].items():
+            if ops not in EFFECTS[kind, "failed"]:
+                yield f"{gid}: may_be_committed is false, but move {move} of {branch_id} has {sorted(ops)}"
+
+
+def _by_move(effects: Iterable[Effect]) -> dict[str, dict[tuple[str, int], set[str]]]:
+    """Return the operations that had an effect: by transaction, and then by branch and move."""
+    done: dict[str, dict[tuple[str, int], set[str]]] = defaultdict(lambda: defaultdict(set))
+    for gid, branch_id, op, move in effects:
+        done[gid][branch_id, move].add("action" if op == "msg" else op)
+    return done
 
 
 def check_timeline(outcome: Report) -> Iterator[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from random import Random
 
 from coordinator.participants import Answer, Request
@@ -71,8 +72,8 @@ class Node(ReplicatedNode):
 class Cluster(ReplicatedCluster):
     """`async with Cluster(random, network) as cluster` runs the nodes."""
 
-    def __init__(self, random: Random, network: Network) -> None:
-        super().__init__("bank", random)
+    def __init__(self, random: Random, network: Network, backup: Sequence[Write] = ()) -> None:
+        super().__init__("restored" if backup else "bank", random, backup)
         self.network = network
         self.unheard: set[str] = set()
         """The keys of writes that got no answer."""

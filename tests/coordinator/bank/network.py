@@ -12,9 +12,10 @@ from coordinator.participants.protocol import judge
 from coordinator.transaction import Result
 from tests.coordinator.bank import ledger
 from tests.coordinator.bank.audit import Sent
+from tests.coordinator.bank.transfers import FINAL
 
 WRONG_ANSWERS = ((500, "out of order"), (425, "at it"), (200, "ONGOING"))
-"""Everything except a check-back may also be refused without a reason."""
+"""Everything except a check-back or an action without a compensation may also be refused without a reason."""
 
 
 class Network:
@@ -82,11 +83,13 @@ class Network:
         if bank in self.down:
             return 0, "no connection"
         if self.is_disturbed and self.random.random() < 0.1:
-            return self.random.choice(WRONG_ANSWERS if request.op == "msg" else (*WRONG_ANSWERS, (409, "no")))
+            is_trusted = request.op == "msg" or url.path == FINAL
+            return self.random.choice(WRONG_ANSWERS if is_trusted else (*WRONG_ANSWERS, (409, "no")))
         query = {
             "gid": request.gid,
             "trans_type": request.trans_type,
             "branch_id": request.branch_id,
             "op": request.op,
+            **(request.more_parameters or {}),
         }
         return ledger.answer(self.banks[bank], query, request.payload)

@@ -1,5 +1,5 @@
 """Runs one seed: transactions and faults for a minute, then no faults until all is finished, then the
-audit."""
+audit. After that, a backup from the middle of the run is restored, and the orders are delivered again."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from coordinator.coordinator import Coordinator
 from coordinator.errors import Conflict, NotFound, Unavailable, Unreadable
 from coordinator.participants import Request
 from coordinator.storage import keys
-from coordinator.transaction import Attempt, Branch, Result, Transaction
+from coordinator.transaction import Attempt, Branch, CallKey, Result, Status, Transaction
 from quorumlog import Refused
 from tests.coordinator.bank import audit, ledger, transfers
 from tests.coordinator.bank.audit import Entry, Order, Report
@@ -33,6 +33,9 @@ PEACE_S_MAX = 3600
 """A transaction that is not finished after this time is stuck. The backoff reaches five minutes."""
 ANSWER_S_MAX = 8.0
 CONGESTION = 0.02
+AFTER_RESTORE_S = 5.0
+RESTORE_AHEAD_MS = 3 * 10**12
+"""Barriers date their rows by the real clock, and the restore must come after those."""
 INDEXES = (keys.MODEL, keys.STATUS, keys.LATE, keys.TAG, keys.ATTENTION)
 
 
@@ -43,6 +46,10 @@ class Simulation:
         self.banks = list(self.network.banks)
         self.cluster = Cluster(self.random, self.network)
         self.orders: dict[str, Order] = {}
+        self.requests: dict[str, dict[str, Any]] = {}
+        """The first request of each saga and TCC transaction."""
+        self.may_leave_work: set[str] = set()
+        """The transactions that lack a compensation, or of which an operator may have skipped a call."""
 
     async def run(self) -> list[str]:
         """Run the simulation, and return all errors."""
@@ -56,6 +63,7 @@ class Simulation:
             self.cluster.elect()
             await self._peace()
             problems = [problem async for problem in self._audit()]
+        problems = problems or [f"after the restore, {problem}" for problem in await self._restore()]
         self.network.close()
         return problems
 
@@ -65,10 +73,16 @@ class Simulation:
         await asyncio.sleep(self.random.uniform(0, FAULTS_S * 0.8))
         if self.random.random() < 0.2:
             tasks.create_task(self._hurry(gid))
+        if self.random.random() < 0.2:
+            tasks.create_task(self._skip(gid))
         await self.random.choice((self._saga, self._tcc, self._message))(gid)
 
     async def _saga(self, gid: str) -> None:
-        wire = transfers.saga(self.random, gid, self.banks).to_wire()
+        wire = self.requests[gid] = transfers.saga(
+            self.random, gid, self.banks, may_leave_work=True
+        ).to_wire()
+        if transfers.FINAL in json.dumps(wire):
+            self.may_leave_work.add(gid)
         order = self.orders[gid] = Order(transfers.moves(wire))
         if not await self._tell(lambda node: node.submit(_read(wire))):
             order.promised = "failed"  # it was rolled back before the initiator asked again
@@ -79,7 +93,7 @@ class Simulation:
 
     async def _tcc(self, gid: str) -> None:
         tcc, steps = transfers.tcc(self.random, gid, self.banks)
-        wire = tcc.to_wire()
+        wire = self.requests[gid] = tcc.to_wire()
         order = self.orders[gid] = Order({f"{n:02}": len(step.moves) for n, step in enumerate(steps, 1)})
         if not await self._tell(lambda node: node.prepare(_read(wire))) or self._dies():
             return
@@ -123,6 +137,15 @@ class Simulation:
             with suppress(NotFound):
                 if not await self._tell(lambda node: node.retry(gid, "somebody")):
                     return
+
+    async def _skip(self, gid: str) -> None:
+        """Skip a call of the transaction's rollback, if that takes a while, like an impatient operator."""
+        for _ in range(30):
+            await asyncio.sleep(self.random.uniform(0, 1))
+            key = CallKey(f"{self.random.randint(1, 2):02}", self.random.choice(("compensate", "cancel")))
+            with suppress(NotFound):
+                self.may_leave_work.add(gid)
+                await self._tell(lambda node, key=key: node.repair(gid, key, "skip", "somebody", "later"))
 
     def _dies(self) -> bool:
         return self.random.random() < 0.1
@@ -237,9 +260,14 @@ class Simulation:
             return
         outcomes = {one.gid: _outcome(one, await coordinator.timeline(one.gid)) for one in found}
         in_turn = {one.gid for one in found if not one.options.concurrent}
-        effects = sum(map(ledger.effects, self.network.banks.values()), Counter())
+        for problem in self._check_answers(found):
+            yield problem
+        for failed in (one for one in found if one.status is Status.FAILED and one.may_be_committed):
+            if failed.gid not in self.may_leave_work:
+                yield f"{failed.gid}: may_be_committed is true, although all its calls were compensated"
+            self._compensate_by_hand(failed)
         for problem in (
-            *audit.check(self.orders, outcomes, effects),
+            *audit.check(self.orders, outcomes, self._effects()),
             *audit.check_calls(self.network.calls),
             *audit.check_order(self.network.calls),
             *audit.check_steps(self.network.calls, self.network.done_at, in_turn),
@@ -257,6 +285,50 @@ class Simulation:
                 yield f"{node.name} still counts {state.unfinished} unfinished transactions"
             if wrong := indexes ^ {key for key in node.replica.items if key.startswith(INDEXES)}:
                 yield f"indexes of {node.name} are wrong: {sorted(wrong)}"
+
+    def _effects(self) -> Counter[ledger.Effect]:
+        return sum(map(ledger.effects, self.network.banks.values()), Counter())
+
+    def _check_answers(self, transactions: list[Transaction]) -> list[str]:
+        undone = {one.gid: one.model for one in transactions if not one.may_be_committed}
+        return [*audit.check_nothing_stands(undone, self._effects())]
+
+    def _compensate_by_hand(self, failed: Transaction) -> None:
+        op = "cancel" if failed.model == "tcc" else "compensate"
+        for branch in (each for each in failed.branches if op in each.urls):
+            bank = self.network.banks[
+                (branch.urls[op] or branch.urls["action"]).removesuffix(transfers.FINAL)
+            ]
+            query = {"gid": failed.gid, "trans_type": failed.model, "branch_id": branch.branch_id, "op": op}
+            ledger.carry_out(bank, query, json.loads(branch.payload))
+
+    # --- the restore ----------------------------------------------------------------------------------------
+
+    async def _restore(self) -> list[str]:
+        """Restore a backup, and deliver the orders again. Many then need an operator. Of those that fail, the
+        coordinator must not say that nothing stands if the original cluster has done any of their work."""
+        log = self.cluster.log
+        begun = [number for number, write in enumerate(log) if keys.FORMAT in write.puts]
+        self.cluster = Cluster(self.random, self.network, log[: self.random.randint(begun[0] + 1, len(log))])
+        async with self.cluster:
+            for node in self.cluster.nodes.values():
+                node.wall_clock_ahead_ms = RESTORE_AHEAD_MS
+            await self._tell(lambda node: node.resume("somebody"))
+            await asyncio.gather(*map(self._deliver_again, self.requests))
+            await asyncio.sleep(AFTER_RESTORE_S)
+            coordinator = self.cluster.any_node().coordinator
+            return self._check_answers([one for gid in self.orders if (one := await coordinator.get(gid))])
+
+    async def _deliver_again(self, gid: str) -> None:
+        """Repeat the first request of a transaction. A block gets no further, and a saga is soon given up."""
+        wire = self.requests[gid]
+        await asyncio.sleep(self.random.uniform(0, AFTER_RESTORE_S))
+        if wire["trans_type"] == "tcc":
+            await self._tell(lambda node: node.prepare(_read(wire)))
+        else:
+            await self._tell(lambda node: node.submit(_read(wire)))
+            await asyncio.sleep(self.random.uniform(0, 0.2))
+        await self._tell(lambda node: node.roll_back(gid, "somebody"))
 
 
 def _read(wire: dict[str, Any]) -> Transaction:
@@ -276,7 +348,7 @@ def _outcome(transaction: Transaction, timeline: list[Attempt]) -> Report:
 def simulate(seed: int) -> list[str]:
     """Return all errors for this seed. They are always the same."""
     errors = _Errors(logging.ERROR)
-    logger = logging.getLogger("coordinator")
+    logger = logging.getLogger()
     logger.addHandler(errors)
     try:
         return run_virtually(_run(seed)) + errors.texts

@@ -6,11 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from coordinator import repairs, restore
+from coordinator.coordinator import Coordinator
 from coordinator.execution.runner import Runner
 from coordinator.models import saga
 from coordinator.storage import keys
 from coordinator.storage.kv import Write
-from coordinator.transaction import CallStatus
+from coordinator.transaction import CallStatus, Effects
 from tests.coordinator.bank.cluster import Node
 from tests.coordinator.bank.simulation import simulate
 from tests.support.seeds import SEEDS_MAX
@@ -62,6 +64,22 @@ def ignore_other_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     ignore(monkeypatch, keys.STATE_END)
 
 
+def trust_every_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Say that nothing of a saga stands, also of a step without a compensation."""
+    monkeypatch.setattr(saga, "effects", lambda _: Effects.NONE)
+
+
+def take_skipped_for_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Count a compensation that an operator has skipped as one that has run."""
+    monkeypatch.setitem(repairs.REPAIRS, "skip", repairs.done)
+
+
+def forget_the_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Assume that the original cluster has got no further than its backup."""
+    monkeypatch.setattr(restore, "_may_have_unknown_work", lambda _: False)
+    monkeypatch.setattr(Coordinator, "_expect_redelivery", lambda *_: None)
+
+
 def ignore(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
     """Let the store ignore the conditions on keys with this ending when a transaction is changed."""
     write = Node.write
@@ -84,6 +102,9 @@ def ignore(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
         hurry_ahead,
         ignore_the_epoch,
         ignore_other_changes,
+        trust_every_rollback,
+        take_skipped_for_done,
+        forget_the_backup,
     ],
 )
 def test_a_planted_bug_is_found(plant, monkeypatch: pytest.MonkeyPatch) -> None:

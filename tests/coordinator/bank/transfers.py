@@ -9,6 +9,9 @@ from typing import Any, NamedTuple
 from quorumlog import Message, Saga, Tcc
 from tests.coordinator.bank.ledger import ACCOUNTS, START, Move
 
+FINAL = "/final"
+"""The path of an action that has no compensation."""
+
 
 class Step(NamedTuple):
     url: str
@@ -29,9 +32,12 @@ def transfer(random: Random, banks: list[str], *, parts: int = 2) -> tuple[Step,
     return Step(random.choice(banks), pays), gets
 
 
-def saga(random: Random, gid: str, banks: list[str]) -> Saga:
+def saga(random: Random, gid: str, banks: list[str], *, may_leave_work: bool = False) -> Saga:
     """Return a saga. The payer may be at any position, and several steps may run at the same time. Or the
-    receivers get the money only when it is paid for certain."""
+    receivers get the money only when it is paid for certain.
+
+    With `may_leave_work`, some sagas begin with a check, and some steps of one move have no compensation.
+    """
     payer, steps = transfer(random, banks)
     followers = []
     if random.random() < 0.3:
@@ -46,9 +52,14 @@ def saga(random: Random, gid: str, banks: list[str]) -> Saga:
         retry_limit=random.choice((0, 0, 1, 3)),
         concurrent=random.random() < 0.5,
     )
+    if may_leave_work and random.random() < 0.3:
+        result.check(random.choice(banks), payload=[])
     for number, step in enumerate(steps):
         earlier = [random.randrange(number)] if number and result.concurrent and random.random() < 0.3 else ()
-        result.step(step.url, compensate=step.url, payload=step.moves, after=earlier)
+        if may_leave_work and len(step.moves) == 1 and random.random() < 0.2:
+            result.step(step.url + FINAL, payload=step.moves, after=earlier)
+        else:
+            result.step(step.url, compensate=step.url, payload=step.moves, after=earlier)
     for step in followers:
         result.then(step.url, payload=step.moves)
     return result

@@ -45,7 +45,7 @@ async def test_no_branch_is_confirmed_if_an_abort_at_another_node_came_first() -
             world.nodes[0].coordinator.submit(tcc()),
             return_exceptions=True,
         )
-        assert aborted is None and submitted.status in (Status.ABORTING, Status.FAILED)
+        assert aborted is None and submitted.outcome.status in (Status.ABORTING, Status.FAILED)
         assert (await world.finished("g")).status is Status.FAILED
         assert world.participants.count("g") == {"01/cancel": 1, "02/cancel": 1}
 

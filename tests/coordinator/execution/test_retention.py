@@ -164,8 +164,8 @@ async def test_a_stopped_transaction_never_counts_as_rolled_back(new, is_old_rel
             await client.roll_back("g", "an operator")
         with pytest.raises(AlreadyDecided) as submitted:
             await client.submit(new())
-        assert submitted.value.is_stopped
+        assert submitted.value.outcome.is_stopped
         if model != "saga":
             with pytest.raises(AlreadyDecided) as aborted:
                 await client.abort("g", model, "")
-            assert aborted.value.is_stopped
+            assert aborted.value.outcome.is_stopped

@@ -51,7 +51,7 @@ class Api:
         try:
             response = await self._routes.find(request).handler(request)
         except CoordinatorError as error:
-            response = answer_error(error, path)
+            response = answer_error(error, request)
         assert response.status < 500
         return response.status, json.loads(response.body)
 

@@ -19,7 +19,7 @@ async def request(world: World, method: str, url: str, body: str = "") -> tuple[
     try:
         response = await routes.find(asked).handler(asked)
     except CoordinatorError as error:
-        response = answer_error(error, path)
+        response = answer_error(error, asked)
     return response.status, json.loads(response.body)
 
 

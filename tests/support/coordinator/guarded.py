@@ -60,7 +60,7 @@ class Api:
         try:
             response = await self._server.begin(request)(request)
         except CoordinatorError as error:
-            response = answer_error(error, path)
+            response = answer_error(error, request)
         content = response.body
         if not isinstance(content, bytes):
             content = b"".join([piece async for piece in content])

@@ -7,6 +7,7 @@ dictionary:
     state        the stored state of a workflow
     machine      its state machine, as pure functions
     rewinds      what a rewind undoes, and which entries it makes void
+    effects      what a rollback has left, and how a journal shows that
     locks        the queues of the keys that workflows lock
     commands     reads and checks the requests of workers and clients
     responses    builds the answers to their commands

@@ -86,6 +86,8 @@ class Entry(NamedTuple):
     """In the outcome of a `post`: 1 if the participant has said that it can be asked again without effect."""
     earlier_digest: str = ""
     """In an outcome that was only looked up: the digest of the attempt that did it (`redeliveries.py`)."""
+    may_be_committed: int = 0
+    """1 if a workflow or transaction that the step has run was rolled back, but may have left work."""
     at: int = 0
     """When the coordinator has added the entry, in Unix time."""
     worker: str = ""

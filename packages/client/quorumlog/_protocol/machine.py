@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Final, Literal, NamedTuple, TypeAlias
 
+from .effects import Effects, effects_of_workflow
 from .entries import CALL_KINDS, FORMAT_CALLS, Entry, Kind
 from .errors import Conflict, Replaced
 from .rewinds import Rewind
@@ -79,6 +80,8 @@ class Decision(NamedTuple):
     """With the status `failed`: not everything was compensated."""
     is_rewound: bool = False
     """Whether it ends a rewind."""
+    effects: Effects = Effects.UNKNOWN
+    """With the status `failed`: what the rollback has left."""
 
 
 class ChildEnd(NamedTuple):
@@ -89,12 +92,16 @@ class ChildEnd(NamedTuple):
     how: Literal["succeeded", "rolled back", "stopped"]
     text: str
     """Its result as JSON, or the reason."""
+    may_be_committed: bool = False
+    """Whether it was rolled back, but may have left work."""
 
     @classmethod
-    def of(cls, unix_ms: int, gid: str, status: Status, text: str, *, is_stopped: bool) -> ChildEnd:
+    def of(
+        cls, unix_ms: int, gid: str, status: Status, text: str, *, is_stopped: bool, may_be_committed: bool
+    ) -> ChildEnd:
         if status is Status.SUCCEED:
             return cls(unix_ms, gid, "succeeded", text)
-        return cls(unix_ms, gid, "stopped" if is_stopped else "rolled back", text)
+        return cls(unix_ms, gid, "stopped" if is_stopped else "rolled back", text, may_be_committed)
 
 
 class Restart(NamedTuple):
@@ -139,6 +146,8 @@ class Append(NamedTuple):
     """Replaces `Run.awaited`."""
     is_checked: bool = False
     """After a restore: the barriers agree with the journal."""
+    may_be_committed: bool | None = None
+    """With the status `failed`: whether work may stand that the journal does not show (`effects.py`)."""
 
 
 # --- ownership ----------------------------------------------------------------------------------------------
@@ -278,6 +287,15 @@ def append(
     return decision
 
 
+def end_rollback(
+    failed: Decision, request: Append, journal: Sequence[Entry], *, is_restored: bool
+) -> Decision:
+    """Complete the decision that a workflow has failed. `journal` is without the entries of the decision."""
+    entries = [*journal, *failed.entries]
+    left = effects_of_workflow(failed.run, entries, request.may_be_committed, is_restored=is_restored)
+    return failed._replace(effects=left)
+
+
 def _halted(run: Run) -> Run:
     """With tickets, it keeps its slot. Otherwise workflows that wait for its keys could take all slots."""
     return run._replace(process="", keeps_slot=bool(run.queue and run.locks) and has_slot(run))
@@ -381,6 +399,7 @@ def _end_step(decision: Decision, end: ChildEnd) -> Decision:
     if not step or run.is_aborting or run.rewinds_to or size > ENDS_BYTES_MAX:
         return decision
     entry = Entry("ended", step, end.how, end.gid, data=end.text, at=end.unix_ms)
+    entry = entry._replace(may_be_committed=int(end.may_be_committed))
     awaited = {gid: each for gid, each in run.awaited.items() if gid != end.gid}
     ended = _notify(_after(run, "ended")._replace(awaited=awaited, size=size), [entry])
     return decision._replace(run=ended.run, entries=[*decision.entries, entry])
@@ -438,15 +457,16 @@ def _deliver(run: Run, entry: Entry, now: Now, ends: Sequence[ChildEnd]) -> Deci
     return Decision(sent.run, [*before.entries, *sent.entries])
 
 
-def cancel(run: Run, reason: str) -> Decision:
+def cancel(run: Run, reason: str, *, is_restored: bool = False) -> Decision:
     """Begin the rollback. The owner keeps the workflow: only it can wait for the steps that are running.
 
-    Raises Conflict.
+    `is_restored` says that it may repeat a workflow which a restore has lost. Raises Conflict.
     """
     if run.is_irreversible:
         raise Conflict(_IRREVERSIBLE)
     if not run.starts and ROLLBACK not in run.holds:  # no worker has had it, so it has had no effect
-        return Decision(run, status=Status.FAILED, text=reason, attention="")
+        left = effects_of_workflow(run, (), reported=False, is_restored=is_restored)
+        return Decision(run, status=Status.FAILED, text=reason, attention="", effects=left)
     queue = run.queue if has_slot(run) else ""  # a rollback does not wait for a slot
     run = _aborting(_unbarred(run))._replace(queue=queue, is_flagged=False)
     cancelled = _notify(run, [Entry("cancel", data=reason)])

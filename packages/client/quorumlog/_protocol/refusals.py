@@ -15,6 +15,8 @@ ID_REUSED: Final = "id was used before"
 """Part of each message about a second use, by which `tx show` recognizes it."""
 WORK_STANDS: Final = "earlier work under this id stands, and is not undone"
 NO_WORK_STANDS: Final = "no earlier work stands at this participant"
+WORK_MAY_STAND: Final = f"it is possible that {WORK_STANDS}"
+"""What the coordinator adds to a reason for the library of release 0.11.0, which reads only words."""
 BEFORE_RESTORE: Final = f"its {ID_REUSED} the cluster was restored; {WORK_STANDS}"
 """The message with which a barrier refuses to undo or repeat work from before a restore."""
 

@@ -47,18 +47,25 @@ def taken(arguments: str) -> Json:
     return {"is": "taken", "arguments": arguments}
 
 
-def ended(status: Status, text: str, *, is_stopped: bool, started_by: str) -> Json:
+def ended(status: Status, text: str, *, is_stopped: bool, may_be_committed: bool, started_by: str) -> Json:
     """`text` is the result as JSON, or the reason for the rollback."""
-    answer = {"is": "ended", "status": status, "text": text, "stopped": is_stopped}
+    answer: Json = {"is": "ended", "status": status, "text": text, "stopped": is_stopped}
+    if status is Status.FAILED:
+        answer["may_be_committed"] = may_be_committed
     return {**answer, "started_by": started_by} if started_by else answer
 
 
-def over(status: Status | None = None, *, is_stopped: bool = False) -> Json:
-    """A rollback need not wait for a workflow: it has ended, is no child, or does not exist."""
+def over(status: Status | None = None, *, is_stopped: bool = False, may_be_committed: bool = True) -> Json:
+    """A rollback need not wait for a workflow: it has ended, or is no child."""
     answer = {"is": "over", "stopped": is_stopped}
     if status is Status.FAILED and not is_stopped:
-        return {**answer, "rolled_back": True}
+        return {**answer, "rolled_back": True, "may_be_committed": may_be_committed}
     return {**answer, "succeeded": True} if status is Status.SUCCEED else answer
+
+
+def missing() -> Json:
+    """A rollback need not wait for a workflow, since the cluster knows none with its id."""
+    return {**over(), "missing": True}
 
 
 def error(status: int, text: str, *, is_retryable: bool) -> Json:

@@ -17,6 +17,10 @@ from typing import Any, Final
 
 from . import fingerprints, payload_digests, redeliveries
 
+NEVER_STARTED: Final = "(never started)"
+CANCELLED_BEFORE_START: Final = "cancelled before its start"
+"""The function and the reason of a workflow that is stored only so that a late start is rejected."""
+
 CANONICAL_HASH: Final = "canonical_hash"
 CANONICAL_DIGEST: Final = "canonical_payload_digest"
 CANONICAL_PARAMETER: Final = "quorumlog_canonical"

@@ -22,7 +22,7 @@ from .._protocol.identity import Identity, Match
 from .._protocol.limits import REASON_CHARACTERS_MAX
 from .._protocol.locks import Locks
 from .._protocol.machine import ChildEnd, Decision, Functions, Lease, Now
-from .._protocol.state import Status
+from .._protocol.state import Run, Status
 from .._protocol.trace_context import read_trace, trace_fields
 from ..errors import Rejected
 from ..workflows.connection import Answer
@@ -147,6 +147,14 @@ class Coordinator:
                 )
                 record.messages[message_id] = message
 
+    def prevent_start(self, service: str, gid: str) -> None:
+        """Store a workflow as rolled back unless its id is in use, so that a late start is rejected."""
+        if gid not in self.records:
+            record = self.records[gid] = Record(
+                gid, service, {}, "[[], {}]", Run("", 0, function=starts.NEVER_STARTED)
+            )
+            self._store(record, machine.cancel(record.run, starts.CANCELLED_BEFORE_START))
+
     def cancel(self, gid: str, reason: str) -> None:
         """Begin the rollback of a workflow, unless it has begun. Raises Rejected."""
         with _rejecting(gid):
@@ -217,7 +225,10 @@ class Coordinator:
             is_new, now = request.number == record.run.appended + 1, self._now()
             is_alive = self._functions.__contains__
             ends = self._ends(record) if machine.has_due_timer(record.run, now) else ()
-            self._store(record, machine.append(record.run, request, now, is_alive, self._token(record), ends))
+            decision = machine.append(record.run, request, now, is_alive, self._token(record), ends)
+            if decision.status is Status.FAILED:
+                decision = machine.end_rollback(decision, request, record.entries, is_restored=False)
+            self._store(record, decision)
             if progress and is_new:
                 record.progress = progress
             if record.run.process and (token := self._token(record)):  # it has just asked for a free lock
@@ -231,9 +242,11 @@ class Coordinator:
     def _cancel_child(self, gid: str, parent: str) -> Answer:
         child = self.records.get(gid)
         if child is None:
-            return responses.over()
+            return responses.missing()
         if child.has_ended or child.run.parent != parent:
-            return responses.over(child.status, is_stopped=child.is_stopped)
+            return responses.over(
+                child.status, is_stopped=child.is_stopped, may_be_committed=child.may_be_committed
+            )
         with suppress(Rejected):  # it is past its point of no return
             self.cancel(gid, f"its parent {parent} is rolled back")
         return responses.busy()
@@ -277,7 +290,14 @@ class Coordinator:
     def _ends(self, record: Record) -> list[ChildEnd]:
         """Return how the workflows have ended for which one waits."""
         return [
-            ChildEnd.of(each.changed_unix_ms, gid, each.status, each.text, is_stopped=each.is_stopped)
+            ChildEnd.of(
+                each.changed_unix_ms,
+                gid,
+                each.status,
+                each.text,
+                is_stopped=each.is_stopped,
+                may_be_committed=each.may_be_committed,
+            )
             for gid in record.run.awaited
             if (each := self.records.get(gid)) and each.has_ended
         ]
@@ -325,7 +345,11 @@ def _result(record: Record) -> Answer:
     if record.has_ended:
         started_by = record.start.get("started_by", "")
         return responses.ended(
-            record.status, record.text, is_stopped=record.is_stopped, started_by=started_by
+            record.status,
+            record.text,
+            is_stopped=record.is_stopped,
+            may_be_committed=record.may_be_committed,
+            started_by=started_by,
         )
     trouble = record.attention if _is_halted(record) else ""
     return responses.busy(trouble, needs_attention=bool(record.attention))

@@ -141,6 +141,8 @@ class Process:
             return await coordinator.await_ends(request)
         if route == "batch":
             return {"answers": [self._command(service, worker, each) for each in request["commands"]]}
+        if request.get("prevent_start"):
+            coordinator.prevent_start(service, request["gid"])
         if request.get("gid") not in coordinator.records:  # it may be a workflow that the test does not run
             return {}
         if route == "message":

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from .._protocol.effects import Effects
 from .._protocol.entries import Entry
 from .._protocol.machine import Decision
 from .._protocol.state import Run, Status
@@ -26,6 +27,7 @@ class Record:
     text: str = ""
     """Its result as JSON, or the reason for its rollback."""
     is_stopped: bool = False
+    effects: Effects = Effects.UNKNOWN
     changed_unix_ms: int = 0
     attention: str = ""
     progress: str = "null"
@@ -37,6 +39,10 @@ class Record:
     @property
     def has_ended(self) -> bool:
         return self.status.is_final
+
+    @property
+    def may_be_committed(self) -> bool:
+        return self.is_stopped or self.effects is not Effects.NONE
 
     @property
     def locks(self) -> tuple[str, ...]:
@@ -53,6 +59,7 @@ class Record:
             self.attention = decision.attention
         if decision.status is not None:
             self.status, self.text = decision.status, self.text or decision.text
+            self.effects = decision.effects
         self.run, self.is_stopped = decision.run, self.is_stopped or decision.is_stopped
 
     def open_waits(self) -> Iterator[tuple[str, str]]:

@@ -236,13 +236,14 @@ class Attempts:
                 "error": encode_class(error),
                 "unsure": int(is_unsure),
                 "undo": undo,
+                "may_be_committed": int(isinstance(error, RolledBack) and error.may_be_committed),
             }
         except (NotStorable, WrongUse) as error:  # of a transaction, which was rolled back
             raise Halted(f"{step} in step {self.operation.id}: {error}") from error
         if self.is_undo:
             return {}
         if isinstance(result, Entry):  # the outcome of a call of another workflow
-            return {"kind": result.kind, "data": result.data, "error": result.error}
+            return {name: getattr(result, name) for name in ("kind", "data", "error", "may_be_committed")}
         try:
             return {
                 "kind": "done",

@@ -136,14 +136,29 @@ class ChildCall:
         await self._perform("send", request, body.get("message_id") or body["event"])
 
     async def cancel(self, reason: str) -> None:
-        """A compensation that cancels what its workflow has started is done only once that has ended."""
+        """A compensation that cancels what its workflow has started is done only once that has ended.
+
+        If its step has not succeeded, the other workflow may not exist. There is nothing to cancel then, but
+        the start may still be on its way, also from an earlier worker. So the coordinator reserves the id.
+        """
 
         async def request(caller: Caller) -> None:
             await self._record(caller, "cancel")
-            await self._ask(self._client.tell(self._gid, "cancel", {"data": reason}))
-            if caller.is_undo and self._gid in self._children.started:
-                ended = await self._until_ended(caller, partial(self._ask_for_result, ""))
-                self._children.is_any_stopped |= ended.is_stopped
+            may_be_missing = _compensates_unfinished_step(caller)
+            is_started = self._gid in self._children.started
+            body: dict[str, object] = {"data": reason}
+            if may_be_missing and is_started and self._execution.replay.rollback:  # a rerun needs the id
+                body["prevent_start"] = True
+            try:
+                await self._ask(self._client.tell(self._gid, "cancel", body))
+            except WorkflowNotFound:
+                if may_be_missing:
+                    return
+                raise
+            if caller.is_undo and is_started:
+                self._children.cancelled.append(
+                    await self._until_ended(caller, partial(self._ask_for_result, ""))
+                )
 
         await self._perform("cancel", request)
 
@@ -321,6 +336,13 @@ def _warn_of_resending(caller: Attempts) -> None:
     if digest and digest.function and (caller.is_undo or not is_call_of_workflow(step)):
         place = identify(digest.function), caller.is_undo
         warn_once(logger, place, _RESENT, caller.execution.gid, step.undo if caller.is_undo else step.name)
+
+
+def _compensates_unfinished_step(caller: Caller) -> bool:
+    if not (isinstance(caller, Attempts) and caller.is_undo):
+        return False
+    _, outcome = caller.execution.replay.outcomes.get(caller.operation.id, (0, None))
+    return outcome is None or outcome.kind != "done"
 
 
 def _whole_step(caller: Caller) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -17,6 +17,7 @@ from .._protocol.entries import Entry
 
 if TYPE_CHECKING:
     from .execution import Execution
+    from .journal import Ended
 
 REQUESTS_MAX: Final = 10_000
 """The entries of the kind `request` in one journal. Further requests are sent without one."""
@@ -36,8 +37,8 @@ class Children:
         """The workflows that it is waiting for, also in steps. "" is one of another cluster, or a backoff."""
         self.random_ids: set[str] = set()
         """What looks random in the ids with which the function itself has called other workflows."""
-        self.is_any_stopped = False
-        """Whether an operator has stopped one that the rollback has cancelled."""
+        self.cancelled: list[Ended] = []
+        """How the workflows have ended that its compensations have cancelled."""
         self._execution = execution
         self._by_step: defaultdict[str, set[str]] = defaultdict(set)
         self._steps: dict[str, list[str]] = {}
@@ -101,6 +102,28 @@ class Children:
     def has_sent(self, step: Entry, *, is_undo: bool) -> bool:
         """Return whether any attempt of a step, or of its compensation, has sent an event or a message."""
         return (step.id, step.undo * is_undo, "send", "") in self._requests
+
+    def has_run_any(self, step: Entry) -> bool:
+        """Return whether a step may have asked for a workflow to be run, in this cluster or in another."""
+        if not self._execution.journal.records_calls:
+            return True
+        return bool(self.of_step(step.id)) or (step.id, "", "run", "") in self._requests
+
+    def may_be_committed(self, ends: Mapping[str, Ended], undone: Container[str]) -> bool:
+        """Return whether work of another workflow may outlast the rollback.
+
+        `ends` says how each child has ended, and `undone` has the steps that were compensated.
+        """
+
+        def stands(gid: str, ended: Ended) -> bool:
+            if ended.is_missing and not self._has_outcome(gid):  # it was never created
+                return False
+            is_compensated = any(step in undone for step in self._steps.get(gid, ()))
+            return ended.may_be_committed is not False and not is_compensated
+
+        return any(stands(*each) for each in ends.items()) or any(
+            ended.may_be_committed is not False for ended in self.cancelled
+        )
 
     def to_hand_on(self) -> Iterator[Entry]:
         """Yield the entries with which the next round of `continue_as_new` may still await these children."""

@@ -38,7 +38,7 @@ from .connection import Answer, Connection, Home
 from .divergence import Divergence
 from .failures import failure_entry
 from .health import Health
-from .identity import awaits_workflow, is_call_of_workflow
+from .identity import is_call_of_workflow, workflow_method
 from .journal import Ended, Journal
 from .legacy import Legacy
 from .legacy_replay import LegacyReplay
@@ -299,17 +299,7 @@ class Execution:
             reason = ""
         check_rollback(self, replay.rollback.data if replay.rollback else reason)
         await self._end_steps(task, reason)
-        children = [*self.children.ids]
-        ends = await self._unless_over(asyncio.gather(*map(cancel_child, children)))
-        succeeded = {gid for gid, ended in zip(children, ends, strict=True) if ended.succeeded}
-        rolled_back = {gid for gid, ended in zip(children, ends, strict=True) if ended.is_rolled_back}
-        for operation, data, is_done in self._compensations():
-            if not is_done and self._only_awaited(operation, rolled_back):
-                continue  # the child's own compensations have undone all that the step did
-            late = None if is_done else await self._late_result(operation, succeeded)
-            await self._compensate(operation, late or data, is_done=is_done or late is not None)
-        if self.children.is_any_stopped or any(ended.is_stopped for ended in ends):
-            self.journal.mark_stopped()
+        await self._undo_all(cancel_child)
         self.journal.set_status("failed", reason)
         await self.until(lambda: False)
         raise AssertionError
@@ -457,6 +447,32 @@ class Execution:
         self._stop_function()
         await self._wait_for_overdue()
 
+    async def _undo_all(self, cancel_child: CancelChild) -> None:
+        """Roll the children back, compensate the steps, and report what the journal does not show of that."""
+        children = [*self.children.ids]
+        ended = await self._unless_over(asyncio.gather(*map(cancel_child, children)))
+        ends = dict(zip(children, ended, strict=True))
+        succeeded = {gid for gid, end in ends.items() if end.succeeded}
+        without_result = {gid for gid, end in ends.items() if end.is_rolled_back or end.is_missing}
+        for operation, data, is_done in self._compensations():
+            if not is_done and self._only_awaited(operation, without_result):
+                continue  # the child has never begun, or its own compensations have run
+            late = None if is_done else await self._late_result(operation, succeeded)
+            await self._compensate(operation, late or data, is_done=is_done or late is not None)
+        if any(end.is_stopped for end in (*ended, *self.children.cancelled)):
+            self.journal.mark_stopped()
+        has_left_work = self._may_have_run_unrecorded() or self.children.may_be_committed(ends, self._undone)
+        self.journal.report_effects(may_be_committed=has_left_work)
+
+    def _may_have_run_unrecorded(self) -> bool:
+        """Return whether any worker may have begun a step that is recorded only at its end, and has none."""
+        is_resumed = self.claimed["claim"] > 1
+        return any(
+            step.entry.type == "step" and not step.entry.undo and (step.may_have_run or is_resumed)
+            for step in self.replay.operations.values()
+            if not (step.is_begun or step.id in self.replay.outcomes)
+        )
+
     async def _wait_for_overdue(self) -> None:
         """Wait for the threads of attempts that have timed out. They could overtake their compensation."""
         with suppress(TimeoutError):
@@ -496,9 +512,15 @@ class Execution:
         return [each[1:] for each in sorted(found, key=lambda each: each[0], reverse=True)]
 
     def _only_awaited(self, step: Operation, children: set[str]) -> bool:
-        """Return whether a step did nothing but wait for one of these children, as `child.run` does."""
+        """Return whether a step did nothing but wait for one of these children, as `child.run` does.
+
+        That includes a `child.run` that has not got as far as naming its child.
+        """
         own, function = self.children.of_step(step.id), step.digest and step.digest.function
-        return bool(own and own <= children and function and awaits_workflow(function))
+        method = workflow_method(function) if function else ""
+        if method == "run" and not self.children.has_run_any(step.entry):
+            return True
+        return bool(own) and own <= children and method in ("run", "result")
 
     async def _late_result(self, operation: Operation, succeeded: set[str]) -> str | None:
         """If all children of an unfinished step have succeeded: run it again, for its compensation's sake.

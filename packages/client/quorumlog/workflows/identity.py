@@ -50,10 +50,10 @@ def is_call_of_workflow(step: Entry) -> bool:
     return step.kind == "call" or step.origin in ORIGINS_OF_CALLS
 
 
-def awaits_workflow(function: Callable[..., Any]) -> bool:
-    """Return whether a function is the method `run` or `result` of a workflow, or of a client."""
+def workflow_method(function: Callable[..., Any]) -> str:
+    """Return which method of a workflow or of a client a function is, such as "run"; "" if it is none."""
     name, origin = identify(function)
-    return origin in ORIGINS_OF_CALLS and name.rpartition(".")[2] in ("run", "result")
+    return name.rpartition(".")[2] if origin in ORIGINS_OF_CALLS else ""
 
 
 def is_same_step(recorded: Entry, asked: Entry) -> bool:

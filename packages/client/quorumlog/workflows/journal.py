@@ -43,12 +43,17 @@ class Ended(NamedTuple):
     ack: Mapping[str, str] | None = None
     """What the coordinator has said about the ack policy, if that was not met."""
     is_rolled_back: bool = False
-    """Whether it is known to have left no effect."""
+    """Whether its compensations are known to have run."""
+    may_be_committed: bool | None = None
+    """Whether some of its work may stand. None if the coordinator has not said."""
+    is_missing: bool = False
+    """For a child that a rollback has cancelled: whether the cluster knows no workflow with its id."""
 
     @classmethod
     def of(cls, answer: Answer) -> Ended:
         succeeded, is_stopped = answer["status"] == "succeed", answer["stopped"]
-        return cls(succeeded, answer["text"], is_stopped, answer.get("ack"), not (succeeded or is_stopped))
+        ended = cls(succeeded, answer["text"], is_stopped, answer.get("ack"), not (succeeded or is_stopped))
+        return ended._replace(may_be_committed=answer.get("may_be_committed"))
 
 
 class Reader(Protocol):
@@ -176,6 +181,10 @@ class Journal:
     def set_status(self, status: Literal["succeed", "aborting", "failed"], text: str) -> None:
         """The coordinator ignores a success after a cancel. Then `ended` stays None."""
         self._send(status=status, data=text)
+
+    def report_effects(self, *, may_be_committed: bool) -> None:
+        """Say whether the rollback may leave work that the journal does not show."""
+        self._send(may_be_committed=may_be_committed)
 
     def mark_stopped(self) -> None:
         """Say that the rollback is incomplete, because an operator has stopped a child."""

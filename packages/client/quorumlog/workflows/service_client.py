@@ -288,7 +288,7 @@ class ServiceClient:
     async def progress(self, gid: str, returns: Any) -> Any:
         return decode_result((await self.ask(gid, {"do": "progress"}))["data"], returns)
 
-    async def tell(self, gid: str, route: str, body: Mapping[str, str]) -> Answer:
+    async def tell(self, gid: str, route: str, body: Mapping[str, object]) -> Answer:
         """Send a request that appends to a workflow's journal."""
         self._check_open()
         answer = await self.connection.request(route, {"gid": gid, **body})
@@ -339,7 +339,10 @@ def _settle(future: asyncio.Future[Any], result: object) -> None:
 def _result(gid: str, ended: Ended, returns: Any) -> Any:
     """Raises PolicyUnmet, but not in a workflow: it goes on as the policy allows, and a replay must agree."""
     if not ended.succeeded:
-        raise (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
+        error = (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
+        if ended.may_be_committed is not None:
+            error.may_be_committed = ended.may_be_committed
+        raise error
     if current_caller() is None:
         read_ack(ended.ack, gid)
     return decode_result(ended.text, returns)

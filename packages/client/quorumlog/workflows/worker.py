@@ -343,7 +343,11 @@ class Worker(ServiceClient):
                 answer = await self.connection.command(gid, {"do": "cancel_child", "parent": parent})
                 if answer["is"] == "over" or answer.get("status") == 400:  # no workflow can have this id
                     over = Ended(bool(answer.get("succeeded")), "", bool(answer.get("stopped")))
-                    return over._replace(is_rolled_back=bool(answer.get("rolled_back")))
+                    return over._replace(
+                        is_rolled_back=bool(answer.get("rolled_back")),
+                        may_be_committed=answer.get("may_be_committed"),
+                        is_missing=bool(answer.get("missing")),
+                    )
                 self.refresh(gid)
                 with self._places.lent(gid):
                     if ended := await self.wait(gid):

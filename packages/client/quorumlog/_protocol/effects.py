@@ -1,0 +1,91 @@
+"""What a rollback has left of a transaction's effects, and how a workflow's journal shows that.
+
+An initiator may repeat the work under a new id only if nothing is left. So that needs proof: every call that
+may have had an effect was refused, or its compensation has run. `coordinator.models` has the same rule for
+the other kinds of transactions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from enum import StrEnum
+from typing import Final
+
+from .entries import ORIGINS_OF_CALLS, Entry, kinds
+from .state import ROLLBACK, Run
+
+USER_AGENT: Final = "quorumlog-client"
+"""What the library calls itself. Up to release 0.11.0 it sent no such header, and did not read the field
+`may_be_committed`."""
+
+_WRITES: Final = ("transaction", "post")
+"""The types of steps that exist to change something. They pass a barrier."""
+_CALLS: Final = ("start", "run", "send", "cancel")
+_MAY_WRITE: Final = (*_WRITES, *_CALLS, "step")
+_BEGINNINGS: Final = kinds("begun", "call", "done")
+_FAILURES: Final = kinds("refused", "failed")
+
+
+class Effects(StrEnum):
+    """What is left after a rollback. Anything but NONE means that work may be committed."""
+
+    NONE = "none"
+    UNKNOWN = "unknown"
+    """There is no proof, but no sign of any work either. A step without a compensation may have only read."""
+    SOME = "some"
+    """Work was not compensated, or the cluster has lost track of it."""
+
+
+def effects_of_workflow(
+    run: Run, journal: Sequence[Entry], reported: bool | None, *, is_restored: bool
+) -> Effects:
+    """Return what the rollback of a workflow has left.
+
+    Args:
+        run: Its last state.
+        journal: All its entries.
+        reported: Its worker's answer for what the journal lacks: how its children have ended, and steps that
+            are recorded only at their end. None if the worker is of release 0.11.0 or earlier.
+        is_restored: Whether it may repeat a workflow that a restore has lost.
+    """
+    standing = [*_standing(journal)]
+    if run.generation or any(step.type in _WRITES for step in standing):
+        return Effects.SOME
+    if is_restored and not _rules_out_lost_work(journal):
+        return Effects.SOME
+    if reported is None:
+        reported = any(entry.kind in ("cancel", "child", "request") for entry in journal)
+    has_gaps = any(entry.kind in ("converted", "rewound") for entry in journal)
+    return Effects.UNKNOWN if standing or reported or has_gaps else Effects.NONE
+
+
+def _standing(journal: Sequence[Entry]) -> Iterator[Entry]:
+    """Yield the steps that may have had an effect, and were neither refused nor compensated.
+
+    Calls of a child are left out, since what stands of them depends on how the child has ended.
+    """
+    children = {entry.name for entry in journal if entry.kind == "child"}
+    of_children = {
+        entry.id for entry in journal if entry.kind in ("child", "request", "call") and entry.name in children
+    }
+    steps: dict[str, Entry] = {}
+    for entry in journal:
+        if entry.kind == "rewound":  # the steps that run again have the same ids
+            yield from (step for step in steps.values() if not step.undo)
+        elif entry.kind in _BEGINNINGS or (entry.kind in _FAILURES and _is_doubtful(entry)):
+            is_only_a_call = entry.type in _CALLS or entry.origin in ORIGINS_OF_CALLS
+            if entry.type in _MAY_WRITE and not (is_only_a_call and entry.id in of_children):
+                steps[entry.id] = entry
+        elif entry.kind in _FAILURES or entry.kind == "undone":
+            steps.pop(entry.id, None)
+    yield from steps.values()
+
+
+def _is_doubtful(failure: Entry) -> bool:
+    return bool(failure.unsure or failure.may_be_committed)
+
+
+def _rules_out_lost_work(journal: Sequence[Entry]) -> bool:
+    """Return whether a barrier has had the chance to report an earlier use, and no operator overruled it."""
+    is_released = any(entry.kind == "retry" and entry.type == ROLLBACK for entry in journal)
+    return not is_released and any(entry.type in _WRITES for entry in journal)
