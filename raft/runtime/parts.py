@@ -301,7 +301,6 @@ def _grpc_transport(
             listed_here=partial(listed_here, config, directory, members),
         ),
         options=config.transport,
-        election_timeout_s=config.election_timeout_ticks * config.tick_interval_s,
     )
     transport.set_peers(peers, removed)
     return transport

@@ -52,16 +52,15 @@ async def test_a_copy_arrives_before_the_data(start, ports, data, sign_of_life) 
         assert b.handler.messages == [sign_of_life, data, sign_of_life, sign_of_life]
 
 
-@pytest.mark.parametrize(("election_timeout_s", "count"), [(1.0, 6), (0.25, 24)])
-async def test_the_rate_of_copies_follows_the_election_timeout(election_timeout_s, count) -> None:
-    sender = heartbeats.HeartbeatSender("", TransportOptions(), election_timeout_s, None)
+async def test_a_read_on_a_busy_link_waits_at_most_50_ms_for_a_copy() -> None:
+    sender = heartbeats.HeartbeatSender("", TransportOptions(), None)
     sender._loop = loop = Mock(time=Mock(return_value=0.0), create_task=lambda run, name: run.close())
     sender._copies = copies = Mock()
     sender.record_data(len(DATA))
     for ms in range(1000):
         loop.time.return_value = ms / 1000
         sender.offer(heartbeat(1, 2))
-    assert copies.put_nowait.call_count == count
+    assert copies.put_nowait.call_count == 20
 
 
 async def test_without_data_there_is_no_second_connection(start, ports) -> None:
