@@ -6,6 +6,9 @@
     detected CORRUPT    kvstore.tasks.state_comparison       when the states agree    the member named
     activated, either   a client's command in the log        by another such command  all members
 
+NOSPACE is also detected by a member that has refused a request for its size alone (kvstore.server.room). It
+is then in force only there, and blocks no other write.
+
 A detected alarm is not stored, and cannot be disarmed: it lasts as long as its cause. An activated one is in
 the state (kvstore.mvcc.alarms), so it survives crashes, and reaches new members with a snapshot.
 
@@ -27,6 +30,7 @@ from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.rpc_pb2 import AlarmType, PutRequest, TxnRequest
 from kvstore.server import command_kinds
 from kvstore.server.calls import Call
+from kvstore.server.room import Shortage
 from kvstore.validation import may_put
 
 _ALLOWED_IF_CORRUPT: Final = frozenset(
@@ -53,9 +57,14 @@ def active(member: Member) -> list[Alarm]:
 
 
 def in_force(member: Member) -> set[AlarmType]:
-    """Return the types of the alarms that make this member refuse writes."""
+    """Return the types of the alarms for which this member refuses any writes."""
+    return blocking(member) | ({AlarmType.NOSPACE} if member.shortages else set())
+
+
+def blocking(member: Member) -> set[AlarmType]:
+    """Return the types of the alarms for which this member refuses writes of every size."""
     types = {alarm.type for alarm in member.store.alarms}
-    if member.shortages:
+    if any(each != Shortage.LARGE_REQUEST for each in member.shortages.values()):
         types.add(AlarmType.NOSPACE)
     if member.replica.node_id in member.differing:
         types.add(AlarmType.CORRUPT)
@@ -71,7 +80,7 @@ async def check_write(member: Member, kind: CommandKind, request: Message | None
 
 
 def _refusal(member: Member, kind: CommandKind, request: Message | None) -> Fault | None:
-    types = in_force(member)
+    types = blocking(member)
     if AlarmType.CORRUPT in types and kind not in _ALLOWED_IF_CORRUPT:
         return CORRUPT
     if AlarmType.NOSPACE in types and _adds(request):

@@ -15,6 +15,9 @@ time, so each may use an equal share of the room. kvstore.tasks.space measures i
 A request that does not fit waits while garbage is being collected, so writers slow down to the collector's
 pace, and while it lacks only what requests in flight have reserved. It also waits briefly if it lacks only
 what recent writes *may* have taken, until that is measured.
+
+An ordinary request fits until a member is short of space. One that may write far more can be refused before
+that, while smaller ones go on. Such a refusal is remembered, so that it is reported like a shortage.
 """
 
 from __future__ import annotations
@@ -48,6 +51,9 @@ MEASUREMENT_WAIT_S: Final = 1.0
 POLL_S: Final = 0.05
 WAITING_REQUESTS_MAX: Final = 1024
 """Further requests get `too many requests` at once. Each that waits holds its memory, and polls."""
+REFUSAL_REPORTED_S: Final = 60.0
+"""How long a refused request is reported at most: long enough for a monitor to notice. Its client may never
+send it again."""
 
 
 class Shortage(IntEnum):
@@ -57,12 +63,16 @@ class Shortage(IntEnum):
     DISK = 1
     QUOTA = 2
     NO_START = 3
+    LARGE_REQUEST = 4
+    """Its disk had no room for a request that this member has refused. Unlike the others, this is not
+    published, and refuses no other write."""
 
 
 _REASONS: Final[Mapping[int, str]] = {
     Shortage.DISK: "its disk is nearly full",
     Shortage.QUOTA: "its state has reached --quota-backend-bytes",
     Shortage.NO_START: "its disk is full, and it only serves reads until somebody frees space there",
+    Shortage.LARGE_REQUEST: "its disk is nearly full, and has no room for a large request",
 }
 
 
@@ -88,8 +98,15 @@ class Limit(NamedTuple):
 class Room:
     """The room for all requests that this member proposes. Used on the event loop's thread."""
 
-    def __init__(self, store: Store, count_members: Callable[[], int]) -> None:
+    def __init__(
+        self, store: Store, count_members: Callable[[], int], on_refusal: Callable[[], None]
+    ) -> None:
+        """`on_refusal` is called when a request is refused although no member is short: see `has_refused`."""
         self._store = store
+        self._on_refusal = on_refusal
+        self._refused_bytes = 0
+        """What the latest such request needed."""
+        self._refused_s = -math.inf
         self._count_members = count_members
         self._reserved_bytes = 0
         self._limits: Sequence[Limit] = ()
@@ -113,6 +130,11 @@ class Room:
         written_bytes = self._store.written_bytes
         left = min(each.left_bytes(written_bytes) for each in self._limits)
         return left / max(self._count_members(), 1)
+
+    def has_refused(self, limit: Limit) -> bool:
+        """Return whether a request was refused recently for which `limit` still has no room."""
+        is_recent = asyncio.get_running_loop().time() - self._refused_s < REFUSAL_REPORTED_S
+        return is_recent and not limit.is_collecting and self._exceeds(self._refused_bytes, limit)
 
     async def needed_bytes(self, request: Message | None, size_bytes: int) -> int:
         """Return what a `request` of `size_bytes` may add to a disk; 0 if it is never refused."""
@@ -163,8 +185,10 @@ class Room:
     def _exceeded(self, needed_bytes: int) -> Sequence[Limit]:
         """Return the limits of which this member's share is less than `needed_bytes`."""
         self._store.finish_write()
-        written_bytes, members = self._store.written_bytes, max(self._count_members(), 1)
-        return [each for each in self._limits if each.left_bytes(written_bytes) < needed_bytes * members]
+        return [each for each in self._limits if self._exceeds(needed_bytes, each)]
+
+    def _exceeds(self, needed_bytes: int, limit: Limit) -> bool:
+        return limit.left_bytes(self._store.written_bytes) < needed_bytes * max(self._count_members(), 1)
 
     @contextmanager
     def taken(self, needed_bytes: int, timeout_s: float) -> Iterator[None]:
@@ -174,8 +198,11 @@ class Room:
             if self._is_short:
                 raise NO_SPACE.error()
             if self._limits and needed_bytes > self.left_bytes() - self._reserved_bytes:
-                is_full = any(not each.is_collecting for each in self._exceeded(needed_bytes))
-                raise (NO_SPACE if is_full else TOO_MANY_REQUESTS).error()
+                if all(each.is_collecting for each in self._exceeded(needed_bytes)):
+                    raise TOO_MANY_REQUESTS.error()
+                self._refused_bytes, self._refused_s = needed_bytes, asyncio.get_running_loop().time()
+                self._on_refusal()
+                raise NO_SPACE.error()
         self._reserved_bytes += needed_bytes
         is_over = False
         try:

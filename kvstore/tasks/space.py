@@ -10,6 +10,9 @@ is committed, or the states would differ.
                 down fills no disk, and must not keep the others from writing. Before that, requests
                 reserve space, so that those in flight fit (kvstore.server.room)
 
+A disk has one threshold, the reserve. The last requests before it may overshoot it a little. If they had to
+fit above it, they would be refused while no member is short, and none would ever become so.
+
 A member whose disk is much fuller than those of a majority of the voters holds up nothing: it publishes its
 room in a field that limits no write. Once it is short, it publishes that in the same way, and then *stops
 serving* (ADR 0043). The log orders these records, so a majority never stops serving.
@@ -53,7 +56,8 @@ LITTLE_ROOM_BYTES: Final = 1024 * 1024 * 1024
 them in flight (NodeConfig.proposals_waiting_bytes_max), which take five times that on every disk."""
 
 REPUBLISH_SHARE: Final = 0.25
-"""The fraction by which the room must differ from the published value before it is published again."""
+"""The room is published again once the estimate of what is left is wrong by this fraction, or has fallen by
+it. Another member's estimate may fall twice as fast: its batches merge fewer overwrites of the same key."""
 
 TIGHT_RESERVES: Final = 1.5
 """With less free space than this many times the reserve, the disk counts as nearly full. It stops counting so
@@ -61,6 +65,10 @@ above `ROOMY_RESERVES` times the reserve."""
 ROOMY_RESERVES: Final = 2.0
 CRITICAL_RESERVES: Final = 0.5
 """With less free space than this fraction of the reserve, no reader may pin deleted data on the disk."""
+
+OVERSHOOT_RESERVES: Final = 0.125
+"""The fraction of the reserve that the last requests before a shortage may take. With the default settings,
+that is enough for the largest request of each of six members."""
 
 NO_ROOM: Final = 1
 """The room of a member that is short. 0 would mean plenty."""
@@ -89,10 +97,17 @@ class SpaceLimits(NamedTuple):
         """Whether the disk is nearly full. `before` is the previous result."""
         return space.free_bytes < self.reserve_bytes * (ROOMY_RESERVES if before else TIGHT_RESERVES)
 
+    @property
+    def overshoot_bytes(self) -> int:
+        """How much of the reserve the last requests before a shortage may take."""
+        return int(OVERSHOOT_RESERVES * self.reserve_bytes)
+
     def room_bytes(self, space: Space, *, before: int) -> int:
-        """Return how much the disk can take above the reserve, at least 1; 0 if that is plenty. `before` is
-        the previous result."""
+        """Return how much requests may add to the disk, at least 1; 0 if that is plenty. While the reserve is
+        whole, that includes the overshoot. `before` is the previous result."""
         room_bytes = space.free_bytes - self.reserve_bytes
+        if room_bytes >= 0:
+            room_bytes += self.overshoot_bytes
         plenty_bytes = LITTLE_ROOM_BYTES * (1 + RECOVERED_SHARE if before else 1)
         return max(room_bytes, NO_ROOM) if self.reserve_bytes and room_bytes < plenty_bytes else 0
 
@@ -206,18 +221,14 @@ class SpaceWatch:
     def _update_shortages(self) -> None:
         """Refuse or admit writes, by this member's last measurement and what the others have published."""
         context, published = self._context, self._published()
-        found = self._found(published)
-        if bool(found) != bool(context.shortages):
-            if found:
-                logger.warning(
-                    "no space for new writes: %s. All members refuse them; reads, deletes and compactions go "
-                    "on. What to do: compact, delete keys, or make room on the disk",
-                    "; ".join(f"member {member:x}, {reason(shortage)}" for member, shortage in found.items()),
-                )
-            else:
-                logger.info("there is space again: new writes are accepted")
+        short, rooms = self._found(published), self._rooms(published)
+        context.room.update(list(rooms.values()), is_short=bool(short))
+        found = short or {
+            member: Shortage.LARGE_REQUEST for member, room in rooms.items() if context.room.has_refused(room)
+        }
+        if _consequence(found) != _consequence(context.shortages):
+            _log_shortages(found)
         context.shortages = found
-        context.room.update(self._rooms(published), is_short=bool(found))
 
     @property
     def _request_bytes(self) -> int:
@@ -269,7 +280,8 @@ class SpaceWatch:
         rooms = [each.left_bytes(written_bytes) if each.room_bytes else math.inf for each in limits]
         # Members collect at different times, which must not make equal disks look unequal.
         garbage_bytes = self._usage.garbage_bytes if self._usage.can_free_space and not self._own else 0
-        return self._limits.can_step_aside(self._room.room_bytes + garbage_bytes, rooms, len(voters))
+        room_bytes = max(self._room.room_bytes, self._limits.overshoot_bytes)  # as in the others' rooms
+        return self._limits.can_step_aside(room_bytes + garbage_bytes, rooms, len(voters))
 
     def _is_time_to_step_aside(self) -> bool:
         """Whether this member is short, can stop serving, and has said so in the log."""
@@ -306,9 +318,11 @@ class SpaceWatch:
             found[self._context.replica.node_id] = self._own_shortage
         return found
 
-    def _rooms(self, published: Sequence[PublishRequest]) -> Sequence[Limit]:
-        rooms = [self._published_room(each) for each in published if each.room_bytes]
-        return [*rooms, self._room] if self._own_room_bytes else rooms
+    def _rooms(self, published: Sequence[PublishRequest]) -> Mapping[int, Limit]:
+        rooms = {each.member_id: self._published_room(each) for each in published if each.room_bytes}
+        if self._own_room_bytes:
+            rooms[self._context.replica.node_id] = self._room
+        return rooms
 
     def _published_room(self, published: PublishRequest) -> Limit:
         written_bytes = self._context.store.published_at.get(published.member_id, 0)
@@ -358,5 +372,25 @@ class SpaceWatch:
         room_bytes = self._room.room_bytes
         if self._own or not room_bytes:
             return False
-        difference = room_bytes - self._published_room(own).left_bytes(self._context.store.written_bytes)
-        return abs(difference) > REPUBLISH_SHARE * room_bytes
+        published = self._published_room(own)
+        left_bytes = published.left_bytes(self._context.store.written_bytes)
+        difference = max(abs(room_bytes - left_bytes), published.room_bytes - left_bytes)
+        return difference > REPUBLISH_SHARE * room_bytes
+
+
+def _consequence(shortages: Mapping[int, int]) -> str:
+    """Say which new writes are refused; "" if none."""
+    if Shortage.LARGE_REQUEST in shortages.values():
+        return "Smaller writes, reads, deletes and compactions go on"
+    return "All members refuse them; reads, deletes and compactions go on" if shortages else ""
+
+
+def _log_shortages(shortages: Mapping[int, int]) -> None:
+    if shortages:
+        logger.warning(
+            "no space for new writes: %s. %s. What to do: compact, delete keys, or make room on the disk",
+            "; ".join(f"member {member:x}, {reason(shortage)}" for member, shortage in shortages.items()),
+            _consequence(shortages),
+        )
+    else:
+        logger.info("there is space again: new writes are accepted")

@@ -27,7 +27,7 @@ def member_backend(node: Node, context: ApiContext, own_urls: Collection[str], o
         kv=StoreKV(store, node),
         cluster_id=node.cluster_id,
         leadership=_Leadership(node),
-        has_space=lambda: not alarms.in_force(context),
+        has_space=lambda: not alarms.blocking(context),
         find_service=partial(addresses_of, store),
         own_urls=lambda: (*own_urls, *_advertised_urls(node, store)),
         observe_cluster=observe,

@@ -146,6 +146,32 @@ async def test_a_full_member_says_why_and_returns_with_room(trio: Trio) -> None:
 
 
 @pytest.mark.slow
+async def test_equal_disks_that_the_store_fills_show_every_sign_until_it_is_compacted(
+    trio: Trio, caplog: pytest.LogCaptureFixture
+) -> None:
+    trio.disk_bytes = dict.fromkeys(trio.configs, 30 * MIB)
+    async with trio.client("n1") as client:
+        async with asyncio.timeout(120):
+            while True:
+                try:
+                    await client.put("k", os.urandom(50_000))
+                except ClientError as error:
+                    if "space exceeded" in str(error):
+                        break
+        for name in trio.configs:
+            await trio.shows(name, "/health", "ALARM NOSPACE")
+            assert "quorumlog_no_space 0" not in await trio.page(name, "/metrics")
+        assert "no space for new writes" in caplog.text
+        findings = diagnose(await examine(client, 20, None))
+        assert any(each.what == "no space for new writes: its disk is nearly full" for each in findings)
+        await client.compact((await client.status(client.endpoints[0])).header.revision)
+        for name in trio.configs:
+            await trio.shows(name, "/health", '"health":"true"')
+            await trio.shows(name, "/metrics", "quorumlog_no_space 0")
+        await client.put("k", "after")
+
+
+@pytest.mark.slow
 async def test_it_returns_when_the_majority_needs_it(trio: Trio) -> None:
     trio.disk_bytes["n3"] = trio.disk_bytes["n3"] - trio.free_bytes(trio.configs["n3"].data_dir) + 10 * MIB
     await trio.shows("n3", "/readyz", "stepped aside")

@@ -190,7 +190,7 @@ def test_members_are_read_again_only_after_one_has_published(store: Store) -> No
 
 
 def test_it_takes_its_room_on_a_disk_that_is_nearly_full(store: Store) -> None:
-    room = Room(store, count_members=lambda: 1)
+    room = Room(store, count_members=lambda: 1, on_refusal=lambda: None)
     room.update([Limit(10_000, store.written_bytes)], is_short=False)
     assert room.left_bytes() < 10_000
 

@@ -12,6 +12,7 @@ import pytest
 
 from kvstore import ApiContext, ApiError, Space, SpaceLimits, SpaceWatch, Store, build_methods, publish_member
 from kvstore.mvcc.keys import LATEST, LATEST_END
+from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
@@ -24,7 +25,7 @@ from kvstore.pb.rpc_pb2 import (
     StatusResponse,
     TxnRequest,
 )
-from kvstore.server import answer, room
+from kvstore.server import alarms, answer, room
 from kvstore.server.published import change_published
 from kvstore.server.room import Limit, Shortage
 from kvstore.storage.leveldb import compact_range
@@ -247,6 +248,72 @@ async def test_the_others_know_how_much_room_a_small_disk_has(
     replica.node_id = OTHER
     await small.look()
     assert small._needs_publishing()  # the others think that there is less
+
+
+@pytest.mark.parametrize("size_bytes", [100, 20_000, 1_500_000])
+async def test_puts_go_on_until_the_reserve_is_reached(trio: Trio, size_bytes: int) -> None:
+    """If they were refused before, no member would ever become short of space."""
+    reserve_bytes, writer = 384 << 20, trio.members[1]
+    for number, member in trio.members.items():
+        member.watch._limits, member.space = SpaceLimits(reserve_bytes), Space(reserve_bytes + 1)
+        member.watch._step_aside = None
+        await trio.look(number)
+        await trio.publish(number)
+    await trio.look(1)
+    await writer.ask("KV/Put", PutRequest(key=b"k", value=bytes(size_bytes)))
+    trio.members[3].space = Space(reserve_bytes - 1)
+    await trio.look(3)
+    await trio.publish(3)
+    await trio.look(1, 2)
+    assert [each.context.shortages for each in trio.members.values()] == [{3: Shortage.DISK}] * 3
+
+
+async def test_the_room_is_published_again_although_the_own_estimate_is_right(member: Member) -> None:
+    """The estimate of a member that counts more bytes for the same writes would otherwise reach zero."""
+    member.space = Space(101_000)
+    await member.watch.look()
+    assert await member.watch._publish()
+    await member.ask("KV/Put", PutRequest(key=b"k", value=bytes(6000)))
+    member.space = Space(71_000)
+    await member.watch.look()
+    assert member.watch._needs_publishing() and await member.watch._publish()
+    assert not member.watch._needs_publishing()
+
+
+def test_the_overshoot_does_not_make_equal_disks_unequal(trio: Trio, store: Store) -> None:
+    watch = trio.members[3].watch
+    watch._judge(FULL, Usage(), 0)
+    store.published_at = dict.fromkeys((1, 2), store.written_bytes)
+    for free_bytes, can in ((1499, False), (1500, True)):
+        room_bytes = LIMITS.room_bytes(Space(free_bytes), before=0)
+        others = [
+            PublishRequest(member_id=each, room_bytes=room_bytes, supports_stepping_aside=True)
+            for each in (1, 2)
+        ]
+        assert watch._can_step_aside(others) is can
+
+
+@pytest.mark.parametrize("end", ["room", "time"])
+async def test_a_request_that_is_refused_for_its_size_is_reported_and_blocks_no_other(
+    member: Member, end: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    await member.watch.look()
+    with pytest.raises(ApiError, match="space exceeded"):
+        await member.ask("KV/Put", PutRequest(key=b"k", value=bytes(2000)))
+    assert alarms.in_force(member.context) == {AlarmType.NOSPACE}
+    assert "has no room for a large request. Smaller writes" in caplog.text
+    await member.watch.look()
+    assert member.context.shortages == {member.replica.node_id: Shortage.LARGE_REQUEST}
+    assert not member.watch._own_shortage and not alarms.blocking(member.context)
+    member.context.differing = frozenset({OTHER})  # so that writes are checked against the alarms
+    assert await member.takes_writes()
+    if end == "room":
+        member.space = Space(2 * PLENTY.free_bytes)
+    else:
+        monkeypatch.setattr(room, "REFUSAL_REPORTED_S", 0)
+    await member.watch.look()
+    assert not member.context.shortages and "there is space again" in caplog.text
 
 
 async def test_a_disk_that_cannot_be_measured_changes_nothing(
