@@ -111,7 +111,8 @@ class StateMachine(Protocol):
 
     def flush(self) -> LogIndex:
         """Make the state durable, and return an applied index that is certainly durable: the log before it
-        may be compacted.
+        may be compacted. That includes the state that the start has found, which a killed process may have
+        written without a sync.
 
         This may block, and runs concurrently with `apply`. It is called when `flush_wanted` says so, before
         the log is compacted, and at shutdown.

@@ -25,7 +25,8 @@ class NodeStatus:
     commit_index: LogIndex
     applied_index: LogIndex
     flushed_index: LogIndex
-    """The index up to which the state machine is certainly durable."""
+    """The index up to which the state machine is certainly durable. After a start, it is 0 until the first
+    flush."""
     first_index: LogIndex
     last_index: LogIndex
     connected: frozenset[NodeId]

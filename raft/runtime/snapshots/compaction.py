@@ -37,6 +37,12 @@ class LogCompaction:
         self._failed = failed
         self._is_stopped = False
 
+    def start(self) -> None:
+        """Flush the state that the start has found, if that lets a log which is too long be compacted."""
+        applied_index = self._parts.core.view.applied_index
+        if self._snapshots is not None and self._parts.log.compactable_index(applied_index, self._bytes_max):
+            self._flush()
+
     def stop(self) -> None:
         self._is_stopped = True
 

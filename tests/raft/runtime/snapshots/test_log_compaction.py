@@ -10,7 +10,7 @@ import pytest
 from raft.core.messages import AppendEntries, Message
 from raft.runtime.snapshots.sender import Pin
 from raft.transport.memory_network import DROP
-from tests.support.raft.cluster import Shelves, away, until
+from tests.support.raft.cluster import Shelf, ShelfMachine, Shelves, away, until
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 
@@ -29,6 +29,49 @@ async def test_the_log_is_kept_to_its_size_and_to_what_is_flushed(tmp_path: Path
         assert len(sizes) < 10
         await cluster.start(1)
         await cluster.add(10)
+        await cluster.same_everywhere()
+
+
+class CachedMachine(ShelfMachine):
+    """Writes its state in each `apply`, to a shelf that stands for the page cache. Only `flush` syncs it."""
+
+    def __init__(self, cache: Shelf, disk: Shelf) -> None:
+        super().__init__(cache)
+        self.disk = disk
+        self.is_killed = False
+
+    def apply(self, commands, applied_index):
+        results = super().apply(commands, applied_index)
+        self.shelf.state = (applied_index, dict(self.sums), self.count)
+        return results
+
+    def flush(self) -> int:
+        if not self.is_killed:
+            self.disk.state = self.shelf.state
+        return self.disk.state[0]
+
+
+async def test_a_state_that_a_start_finds_may_not_survive_a_power_cut(tmp_path: Path) -> None:
+    """The process is killed again and again, each time before a flush is due. Its log is still compacted."""
+    cluster, cache, disk = Shelves(tmp_path, size=1, election_timeout_ticks=10), Shelf(), Shelf()
+    cluster.make_machine = lambda _: CachedMachine(cache, disk)
+
+    async def kill() -> None:
+        cluster.machine(1).is_killed = True
+        await cluster.stop(1)
+
+    async with cluster:
+        while cluster.nodes[1].status().first_index == 1:
+            assert cluster.machine(1).count < 1000
+            await cluster.add(20)
+            await kill()
+            await cluster.start(1)
+            await cluster.leader()
+        await cluster.add(5)
+        await kill()
+        cache.state = disk.state  # the power cut
+        await cluster.start(1)
+        await cluster.add(1)
         await cluster.same_everywhere()
 
 
