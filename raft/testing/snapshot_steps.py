@@ -1,8 +1,12 @@
 """Checks what a kill after each step of installing a snapshot would leave in a machine's directory.
 
-One machine applies the beginning of a log, and makes a snapshot. Another one, which is behind, installs it,
-and its directory is copied after each call. A machine that starts from a copy must have the old state before
-`commit`, and the new one from then on. It installs the snapshot if it still lacks it, and continues the log.
+One machine applies the beginning of a log, and makes a snapshot. For each step, another one, which is behind,
+installs it up to that step, and its directory is copied. A machine that starts from the copy must have the
+old state before `commit`, and the new one from then on. It installs the snapshot if it still lacks it, and
+continues the log.
+
+A state in a database server is not part of the copy. So each step needs a receiver of its own, which is then
+stopped as a node would stop it: that releases its locks, and leaves it with the state that it had.
 """
 
 from __future__ import annotations
@@ -14,12 +18,14 @@ from pathlib import Path
 from typing import Final, NamedTuple, cast
 
 from raft.core.types import LogIndex
-from raft.runtime.state_machine import SnapshotMachine, can_snapshot, finish_write
+from raft.runtime.state_machine import SnapshotMachine, SnapshotSink, can_snapshot, finish_write
 from raft.testing.checkers.invariants import Violation
 from raft.testing.reference import Digest, Factory, apply_entry, copy_of, is_same, make_machine, state_of
 from raft.testing.second_process import Applied
 
 ENTRIES_MAX: Final = 40
+
+_STEPS: Final = ("begin_restore", "write", "finish", "commit", "restore")
 
 
 class _Kill(NamedTuple):
@@ -56,9 +62,10 @@ class _Installation:
             if not can_snapshot(sender):
                 return
             self._send(sender)
-        for kill in self._receive():
-            with closing(self._open(kill.directory)) as machine:
-                self._resume(machine, kill)
+        for step in _STEPS:
+            if (step != "write" or self._chunks) and (kill := self._receive_until(step)):
+                with closing(self._open(kill.directory)) as machine:
+                    self._resume(machine, kill)
 
     def _send(self, sender: SnapshotMachine) -> None:
         self._states[0] = copy_of(state_of(sender, self._digest))
@@ -69,26 +76,32 @@ class _Installation:
                 with closing(sender.open_snapshot()) as source:
                     self._chunks = [bytes(chunk.data) for chunk in source.chunks(None) if chunk.data]
 
-    def _receive(self) -> list[_Kill]:
-        directory, kills, when = self._new_directory("receiver"), [], "before a snapshot"
+    def _receive_until(self, step: str) -> _Kill | None:
+        """Return what a kill after `step` leaves of a new receiver; None if that cannot be copied."""
+        directory, when = self._new_directory(f"until-{step}"), "before a snapshot"
         with closing(self._open(directory)) as receiver:
             self._advance(receiver, self._flush_index, when)
             finish_write(receiver)
             indexes = range(receiver.flush(), self._behind_index + 1)
             self._advance(receiver, self._behind_index, when)
-            for step in self._install(receiver):
-                if step == "commit":
-                    indexes = range(self._snapshot_index, self._snapshot_index + 1)
-                copy = self._root / f"after-{step}"
-                with suppress(shutil.Error):  # a background thread of the machine has removed a file
-                    shutil.copytree(directory, copy, symlinks=True)
-                    kills.append(_Kill(step, copy, indexes))
-        return kills
+            sink = receiver.begin_restore()
+            steps = self._install(receiver, sink)
+            next(done for done in steps if done == step)
+            kill, copy = None, self._root / f"after-{step}"
+            if is_committed := step in ("commit", "restore"):
+                indexes = range(self._snapshot_index, self._snapshot_index + 1)
+            with suppress(shutil.Error):  # a background thread of the machine has removed a file
+                shutil.copytree(directory, copy, symlinks=True)
+                kill = _Kill(step, copy, indexes)
+            if is_committed:
+                list(steps)
+            else:
+                sink.discard()
+        return kill
 
-    def _install(self, machine: SnapshotMachine) -> Iterator[str]:
-        """Install the snapshot, and yield the name of each step after it. Of the writes, only the first is a
-        step."""
-        sink = machine.begin_restore()
+    def _install(self, machine: SnapshotMachine, sink: SnapshotSink) -> Iterator[str]:
+        """Install the snapshot through a new `sink`, and yield the name of each step after it. Of the writes,
+        only the first is a step."""
         yield "begin_restore"
         for number, data in enumerate(self._chunks):
             sink.write(data)
@@ -119,7 +132,7 @@ class _Installation:
             self._check_state(machine, when)
             self._advance(machine, self._behind_index, when)
         if is_lost or index < self._snapshot_index:
-            list(self._install(machine))
+            list(self._install(machine, machine.begin_restore()))
         self._advance(machine, len(self._log), when)
 
     def _advance(self, machine: SnapshotMachine, index: LogIndex, when: str) -> None:

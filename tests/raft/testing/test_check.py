@@ -8,6 +8,7 @@ import json
 import random
 import sqlite3
 import sys
+import tempfile
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -149,6 +150,21 @@ class Sliced(ledger.Ledger):
 
 def test_a_machine_that_pauses() -> None:
     run_until_counted(partial(checked, Sliced), "entries_applied", times=100)
+
+
+class SavesAtOnce(ledger.Ledger):
+    """Saves its state in each `apply`, so a start finds more than was flushed."""
+
+    def apply(self, commands: Sequence[raft.Command], applied_index: raft.LogIndex) -> Sequence[object]:
+        results = super().apply(commands, applied_index)
+        ledger.write_state(self._path, self._state)
+        return results
+
+
+@pytest.mark.slow
+def test_a_machine_that_saves_each_apply() -> None:
+    reached = check(SavesAtOnce, draw_command, digest=digest, in_second_process=False)
+    assert reached["restarts"] and reached["compactions"]
 
 
 # Machines that break the contract, each in one way
@@ -479,6 +495,30 @@ class SavesInFloats(ledger.Ledger):
 @pytest.mark.parametrize("machine", [ledger.Ledger, SavesInFloats, Sliced, lambda _: Counter()])
 def test_a_correct_machine_survives_the_steps_of_a_snapshot(machine, entries: int, tmp_path: Path) -> None:
     check_snapshot_steps(machine, lambda each: getattr(each, "balances", None), log_of(entries), tmp_path)
+
+
+def in_a_database(machine: type, database: Path) -> Callable[[Path], object]:
+    """Return a factory of machines whose directories have only the name of their place in `database`."""
+
+    def make(directory: Path) -> object:
+        schema = directory / "schema"
+        if not schema.exists():
+            schema.write_text(tempfile.mkdtemp(dir=database))
+        return machine(Path(schema.read_text()))
+
+    return make
+
+
+def test_the_state_may_be_outside_the_directory(tmp_path: Path) -> None:
+    check_snapshot_steps(in_a_database(ledger.Ledger, tmp_path), digest, log_of(8), tmp_path)
+
+
+def test_a_state_outside_the_directory_must_not_be_used_before_its_commit(tmp_path: Path) -> None:
+    factory = in_a_database(ledger_that(use_early, after="finish"), tmp_path)
+    with pytest.raises(
+        Violation, match="state_is_within_log: after a kill that follows a snapshot's `finish`"
+    ):
+        check_snapshot_steps(factory, digest, log_of(8), tmp_path)
 
 
 class KeepsLeftovers(ledger.Ledger):
