@@ -313,7 +313,8 @@ class Simulation:
         async with self.cluster:
             for node in self.cluster.nodes.values():
                 node.wall_clock_ahead_ms = RESTORE_AHEAD_MS
-            await self._tell(lambda node: node.resume("somebody"))
+            for node in self.cluster.nodes.values():  # each is paused until it has caught up
+                await node.coordinator.resume("somebody")
             await asyncio.gather(*map(self._deliver_again, self.requests))
             await asyncio.sleep(AFTER_RESTORE_S)
             coordinator = self.cluster.any_node().coordinator
