@@ -31,8 +31,12 @@ from quorumlog._protocol.trace_context import read_trace
 BASE: Final = "/api/dtmsvr"
 
 WAIT_S: Final = 4.0
-"""How long a response waits for the end of a transaction. Java's client gives up after 5 s, others later.
-Over gRPC, the wait is renewed as long as the transaction advances."""
+"""How long a response waits for the end of a transaction, which is less than the timeouts of clients. Over
+gRPC and for DTM's Java client, the wait is renewed as long as the transaction advances."""
+JAVA_FIELD: Final = "subType"
+"""Only DTM's Java client sends this field. It raises the same exception for 425 as for a rollback."""
+JAVA_WAIT_S: Final = 50.0
+"""That client times out after 60 s. After a response with Retry-After, it repeats its request four times."""
 WAITS_MAX: Final = 5_000
 """Responses that wait at one node. A further one says at once that its transaction is still running."""
 WAIT_SHARE: Final = 0.8
@@ -105,8 +109,9 @@ class Transactions:
         committed = payload_digests.read_given(body, redeliveries.COMMITTED_FIELD)
         await self._coordinator.submit(transaction, request.scope, committed)
         if transaction.options.wait_result:
+            wait = self._wait_for_java if JAVA_FIELD in body.names else partial(self._wait, request.patience)
             try:
-                await self._wait(transaction, self._loop.time() - began_s, request.patience)
+                await wait(transaction, self._loop.time() - began_s)
             except StoreUnavailable as error:
                 raise StoreUnavailable(str(error), "yes") from error
         warnings = probable_mistakes(body, transaction)
@@ -153,7 +158,15 @@ class Transactions:
         bodies.check_limits(steps)
         return steps
 
-    async def _wait(self, transaction: Transaction, spent_s: float, patience: Patience | None) -> None:
+    async def _wait_for_java(self, transaction: Transaction, spent_s: float) -> None:
+        """Like `_wait`, but keep the client waiting for as long as it can while the transaction advances."""
+        try:
+            await self._wait(Patience(JAVA_WAIT_S - spent_s), transaction, spent_s)
+        except Ongoing as error:
+            error.invites_retry = await self._coordinator.is_advancing(transaction.gid)
+            raise
+
+    async def _wait(self, patience: Patience | None, transaction: Transaction, spent_s: float) -> None:
         """Return once the transaction has succeeded, though `then` calls may still follow. Raises RolledBack,
         or Ongoing before the client times out. `spent_s` is how long the client has waited already."""
         wait_s = min(WAIT_S, WAIT_SHARE * (transaction.options.request_timeout_s or WAIT_S / WAIT_SHARE))

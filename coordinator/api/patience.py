@@ -1,4 +1,4 @@
-"""Lets a server end the wait of a request whose client has no timeout of its own, as is usual with gRPC."""
+"""Lets a server end the wait of a request whose client has a long timeout, or none as is usual with gRPC."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from contextlib import asynccontextmanager, suppress
 
 
 class Patience:
-    """How long a request may wait: until `end` is called, because its client has left or the server stops."""
+    """How long a request may wait: for `limit_s` if that is given, and until `end` is called, because its
+    client has left or the server stops."""
 
-    def __init__(self) -> None:
+    def __init__(self, limit_s: float | None = None) -> None:
+        self._limit_s = limit_s
         self._has_ended = False
         self._timeout: asyncio.Timeout | None = None
 
@@ -23,7 +25,7 @@ class Patience:
     async def lasting(self) -> AsyncIterator[None]:
         """Cancel the block when the patience ends. The code after the block then goes on."""
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(0 if self._has_ended else None) as self._timeout:
+            async with asyncio.timeout(0 if self._has_ended else self._limit_s) as self._timeout:
                 try:
                     yield
                 finally:
