@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
 from aiohttp.test_utils import TestClient
@@ -8,7 +8,15 @@ from aiohttp.test_utils import TestClient
 from coordinator.coordinator import Coordinator
 from coordinator.storage.queries import Page, Query
 from tests.support.coordinator.idle import idle_coordinator
+from tests.support.coordinator.openapi import check_responses
 from tests.support.coordinator.serving import SETTINGS, ApiServer
+
+
+@pytest.fixture(autouse=True)
+def responses_match_the_openapi_file(monkeypatch) -> Iterator[None]:
+    mismatches = check_responses(monkeypatch)
+    yield
+    assert not mismatches
 
 
 @pytest.fixture

@@ -24,6 +24,7 @@ from coordinator.storage import keys, records, workflows
 from coordinator.storage.removal import removal_write
 from coordinator.transaction import Result
 from tests.support.coordinator.guarded import TOKENS, Api
+from tests.support.coordinator.openapi import operation_of, resolved
 from tests.support.coordinator.serving import SETTINGS
 from tests.support.coordinator.world import World, virtually
 
@@ -231,6 +232,23 @@ async def test_each_route_needs_its_role() -> None:
                     assert status == 403, (name, line)
                 elif token.scope.reaches("shop"):
                     assert status not in (401, 403), (name, line)
+
+
+@virtually
+async def test_the_examples_get_every_kind_of_success_in_the_openapi_file() -> None:
+    """conftest.py compares each response with that file. test_cluster.py and `shop` get the other two."""
+
+    def schema_of(route: Route) -> str:
+        [content] = resolved(operation_of(route.method, route.path)["responses"]["200"])["content"].values()
+        return content["schema"].get("$ref", "").rpartition("/")[2]
+
+    unseen = {*map(schema_of, ROUTES)}
+    async with shop() as (_, api):
+        for gid in ("unknown", *TRANSACTIONS, *WORKFLOWS):
+            for line, body in requests(gid, "shop"):
+                if (await api.ask("unbound operate", line, body)).status == 200:
+                    unseen.discard(schema_of(route_of(line)))
+    assert unseen == {"Cluster", "WorkflowStepRecorded"}
 
 
 @pytest.mark.parametrize(

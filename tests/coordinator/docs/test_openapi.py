@@ -1,25 +1,32 @@
-"""The OpenAPI file has every route of the coordinator, and every field of its answers."""
+"""The OpenAPI file has every route of the coordinator, every field of its answers, and what generators need.
+
+tests/coordinator/api/conftest.py compares the responses of all tests there with it.
+"""
 
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import asdict
 from typing import Any
 from unittest.mock import Mock
 
+import pytest
+
 from coordinator.api import views
+from coordinator.api.answers import answer
 from coordinator.api.app import api_routes
+from coordinator.api.messages import Request
 from coordinator.api.searches import FILTERS
 from coordinator.transaction import Attempt, Result
 from coordinator.workflows import Whereabouts
 from tests.coordinator.samples import DEGRADED, FULL
-from tests.support import ROOT
 from tests.support.coordinator.idle import FAILING, idle_coordinator
+from tests.support.coordinator.openapi import API, OTHER_NAMES, mismatches_of_response, resolved
 from tests.support.coordinator.serving import SETTINGS
 
-API = json.loads((ROOT / "docs/reference/coordinator.openapi.json").read_text())
-OTHER_NAMES = {f"/api/dtmsvr/register{model}Branch" for model in ("Tcc", "Xa")}
-OTHER_NAMES |= {f"/api/dtmsvr/{name}WithFingerprint" for name in ("prepare", "submit")}
+ONLY_AFTER_ACTIONS = {"ack", "effects"}
+OPERATIONS = [operation for methods in API["paths"].values() for operation in methods.values()]
 
 
 def test_it_has_every_route() -> None:
@@ -41,11 +48,43 @@ async def test_it_has_every_field() -> None:
         details = views.details(FULL, [attempt], coordinator, with_payloads=True)
         state = views.state(coordinator.state(), "1.2.3", {"a key": "its problem"})
     for schema, value in (("Transaction", details), ("Status", state)):
-        assert fields_of(value) == described(API["components"]["schemas"][schema]), schema
+        fields = described(API["components"]["schemas"][schema])
+        assert fields_of(value) == {name: fields[name] for name in fields.keys() - ONLY_AFTER_ACTIONS}, schema
 
 
 def test_it_has_every_field_of_the_cluster() -> None:
     assert fields_of(asdict(DEGRADED)) == described(API["components"]["schemas"]["Cluster"])
+
+
+def test_every_operation_has_an_id_of_its_own() -> None:
+    assert len({operation["operationId"] for operation in OPERATIONS}) == len(OPERATIONS)
+
+
+def test_every_response_has_a_schema() -> None:
+    for operation in OPERATIONS:
+        for status, response in operation["responses"].items():
+            [content] = resolved(response)["content"].values()
+            assert resolved(content["schema"])["type"], (operation["operationId"], status)
+
+
+def test_every_integer_has_64_bits() -> None:
+    formats = re.findall(r'"type": \[?"integer"(?:, "null"\])?(, "format": "int64")?', json.dumps(API))
+    assert len(formats) == json.dumps(API).count('"integer"')
+    assert all(formats)
+
+
+@pytest.mark.parametrize(
+    ("status", "content", "mismatch"),
+    [
+        (200, {"new": 1}, ".new is not described"),
+        (200, {"timeline": [{"epoch": None}]}, ".timeline[].epoch is NoneType, not integer"),
+        (200, {"status": "lost"}, ".status is 'lost', which its enum lacks"),
+        (409, {}, " with application/json is not described"),
+    ],
+)
+def test_a_response_that_it_does_not_describe_is_noticed(status, content, mismatch) -> None:
+    found = mismatches_of_response(Request("GET", "/v1/transactions/g"), answer(content, status))
+    assert [*found] == [f"getTransaction {status}{mismatch}"]
 
 
 def fields_of(value: Any) -> Any:
