@@ -43,6 +43,8 @@ _PATTERNS: Final = (
     ("deploy", "*"),
     ("docs/examples", "*.py"),
     ("examples", "**/*.py"),
+    ("examples", "*/*.mjs"),
+    ("examples", "*/package*.json"),
     ("examples", "*/*.patch"),
     ("examples", "*/*.proto"),
     ("examples", "*.ini"),
@@ -169,6 +171,8 @@ def _unlisted_pages() -> Iterator[tuple[str, str]]:
 def _title(path: str) -> str:
     """Return the title of a schema. Of other files, return the first line after any shebang: a heading, a
     comment or a docstring."""
+    if os.path.basename(path) in ("package.json", "package-lock.json"):  # they cannot have a comment
+        return "The dependencies of this example, for `npm ci`."
     with open(path, encoding="utf-8") as page:
         if path.endswith(".json"):
             schema = json.load(page)
