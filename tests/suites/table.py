@@ -93,7 +93,7 @@ SUITES: Final = {
     ),
     "interop": Suite(
         tests="interop/",
-        sources="coordinator/ ngrpc/ kvstore/ proto/ quorumlog_server/",
+        sources="coordinator/ ngrpc/ kvstore/ proto/ quorumlog_server/ examples/node/",
         needs="sql mysql etcd-3.6 etcd-3.7 jetcd dtmcli-java openapi-generator",
         workers=2,  # the compiler of Go and the bank keep two cores busy
     ),
