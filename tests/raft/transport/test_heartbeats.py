@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import Mock
 
 import pytest
 
 from raft.core import messages as m
 from raft.core.types import Entry
 from raft.transport import heartbeats
-from raft.transport.options import TransportOptions
 from tests.raft.transport.members import heartbeat
 from tests.support.raft.cluster import until
 from tests.support.relay import Relay
@@ -52,15 +50,19 @@ async def test_a_copy_arrives_before_the_data(start, ports, data, sign_of_life) 
         assert b.handler.messages == [sign_of_life, data, sign_of_life, sign_of_life]
 
 
-async def test_a_read_on_a_busy_link_waits_at_most_50_ms_for_a_copy() -> None:
-    sender = heartbeats.HeartbeatSender("", TransportOptions(), None)
-    sender._loop = loop = Mock(time=Mock(return_value=0.0), create_task=lambda run, name: run.close())
-    sender._copies = copies = Mock()
-    sender.record_data(len(DATA))
-    for ms in range(1000):
-        loop.time.return_value = ms / 1000
-        sender.offer(heartbeat(1, 2))
-    assert copies.put_nowait.call_count == 20
+async def test_the_latest_heartbeat_is_copied_however_soon_it_follows_a_copy(start, ports) -> None:
+    """A read waits for it. If it were dropped, the read would wait for the data, or for the next tick."""
+    b = await start(2, ports)
+    async with Congested(ports[2]) as link:
+        a = await start(1, ports, dialled={2: link.port}, options={"keepalive_timeout_s": 60.0})
+        await a.connected(2)
+        a.transport.send([APPEND])
+        for number in (1, 2, 3):
+            a.transport.send([heartbeat(1, 2, 10 * number)])
+            a.transport.send([heartbeat(1, 2, 10 * number + 1)])
+            await until(lambda number=number: len(b.handler.messages) == number, "the copy")
+        assert b.handler.messages == [heartbeat(1, 2, index) for index in (11, 21, 31)]
+        link.open.set()
 
 
 async def test_without_data_there_is_no_second_connection(start, ports) -> None:
