@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
@@ -42,6 +43,8 @@ _MARKERS: Final = {
     "numeric_dollar": "${}",
 }
 """The marker of a numbered parameter, for each `paramstyle` of the DB-API, and for asyncpg."""
+
+logger = logging.getLogger("quorumlog.client")
 
 
 class Database(ABC):
@@ -219,6 +222,15 @@ class Database(ABC):
     async def roll_back_to_savepoint(self) -> None:
         await self.execute("ROLLBACK TO SAVEPOINT work_must_not_commit")
 
+    def expire_objects(self) -> None:  # noqa: B027 - most load none
+        """Have an ORM load its objects again, as it would in a new transaction."""
+
+    def why_not_shareable(self) -> str:
+        """Return why unrelated work must not share a transaction here; "" if it may. Ask after `begin`."""
+        if self.is_postgres or self.is_sqlite:
+            return ""
+        return "only PostgreSQL and SQLite can do that safely"
+
     def close(self) -> None:  # noqa: B027 - most have nothing to do
         """Release what was opened for a transaction, such as a cursor. The connection stays open."""
 
@@ -239,6 +251,14 @@ class Database(ABC):
         raise WrongUse(
             f"{name} is not asynchronous: define the work with `def`, or use an asynchronous driver"
         )
+
+
+def run_after_commit(what: str, callback: Callable[[], object]) -> None:
+    """Run a framework's callback, and only log its error: that must not make committed work look failed."""
+    try:
+        callback()
+    except Exception:
+        logger.exception("%s has failed. The work is committed, and is reported as done", what)
 
 
 def bind(paramstyle: str, sql: str, values: Sequence[Any]) -> tuple[str, Sequence[Any] | Mapping[str, Any]]:

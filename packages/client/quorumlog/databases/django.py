@@ -6,7 +6,6 @@ The transaction and its savepoint are `atomic` blocks, so Django knows what is r
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
@@ -17,11 +16,9 @@ from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionProxy
 
-from .base import Database, RowExists, Values, WrongUse, bind
+from .base import Database, RowExists, Values, WrongUse, bind, run_after_commit
 from .drivers import overridden
 from .prepared import Unsupported
-
-logger = logging.getLogger("quorumlog.client")
 
 
 class Django(Database):
@@ -98,7 +95,7 @@ class Django(Database):
             callbacks, self._connection.run_on_commit = self._connection.run_on_commit, []
         self._leave()
         for _, callback, _ in callbacks:
-            _run_after_commit(callback)
+            run_after_commit("an on_commit callback", callback)
 
     async def rollback(self) -> None:
         while self._blocks:  # there is none if the commit has failed, and Django has rolled back
@@ -181,14 +178,6 @@ class Django(Database):
 
     def _roll_back_block(self) -> None:
         self._blocks.pop().__exit__(db.Error, db.Error(), None)
-
-
-def _run_after_commit(callback: Callable[[], object]) -> None:
-    """Run an `on_commit` callback as a robust one: its error must not make committed work look failed."""
-    try:
-        callback()
-    except Exception:
-        logger.exception("an on_commit callback has failed. The work is committed, and is reported as done")
 
 
 async def in_request_thread(function: Callable[[], Any]) -> Any:

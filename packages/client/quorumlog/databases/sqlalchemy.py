@@ -1,18 +1,33 @@
-"""The adapter for SQLAlchemy's connections and sessions, synchronous and asynchronous."""
+"""The adapter for SQLAlchemy's connections and sessions, synchronous and asynchronous.
+
+The work runs in a savepoint, whose release a session announces like a commit. The service has not asked for
+that savepoint, so its listeners get each event once, as they would without it:
+
+    before_commit  when the work has returned, before its changes are flushed
+    after_commit   after the real commit, unless the work was rolled back
+"""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
+from functools import cache, partial
 from typing import Any, Final, NoReturn
 
 import sqlalchemy
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.orm import Session
 
-from .base import Result, Values, Work, bind
+from .base import Result, Values, Work, bind, logger, run_after_commit
 from .borrowed import Borrowed
-from .drivers import check_encodable, is_autocommit, is_in_transaction, plain_statements, set_autocommit
+from .drivers import (
+    check_encodable,
+    is_autocommit,
+    is_in_transaction,
+    overridden,
+    plain_statements,
+    set_autocommit,
+)
 from .errors import RowExists, WrongUse
 from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, has_written, is_open, refuse_writes
 from .settings import Settings
@@ -21,6 +36,7 @@ from .text import decoded
 _AUTOCOMMIT: Final = (
     "the engine is in autocommit mode: remove the isolation level AUTOCOMMIT, or the driver's own option"
 )
+_END_EVENTS: Final = ("before_commit", "after_commit", "after_rollback", "after_soft_rollback")
 
 
 class Alchemy(Borrowed):
@@ -36,6 +52,8 @@ class Alchemy(Borrowed):
         self._connection: Any = None
         """The Connection of the current transaction. A session may have another one in the next."""
         self._savepoint: Any = None
+        self._is_work_kept: bool | None = None
+        """Whether the work of this transaction has succeeded; None if none has run."""
         self._continued: Any = None
         """The session or connection whose transaction was continued for its settings."""
 
@@ -47,6 +65,7 @@ class Alchemy(Borrowed):
         return step()
 
     async def _begin(self) -> None:
+        self._is_work_kept = None
         if self._inner.in_transaction():
             if self.reopen is None:
                 raise WrongUse(TRANSACTION_OPEN)
@@ -148,7 +167,19 @@ class Alchemy(Borrowed):
 
     async def _commit(self) -> None:
         await self.release()
-        await self._run(self._inner.commit)
+        has_events = isinstance(self._inner, Session) and self._is_work_kept is not None
+        await self._run(self._commit_work if has_events else self._inner.commit)
+
+    def _commit_work(self) -> None:
+        events = self._inner.dispatch
+        listeners = partial(events.after_commit, self._inner)
+
+        def after_commit(_: Session) -> None:
+            if self._is_work_kept:
+                run_after_commit("a listener for after_commit", listeners)
+
+        with overridden(events, before_commit=_ignore, after_commit=after_commit):
+            self._inner.commit()
 
     async def rollback(self) -> None:
         await self.release()
@@ -190,9 +221,9 @@ class Alchemy(Borrowed):
 
     def _send(self, sql: str, values: Values) -> Any:
         check_encodable(self._driver_connection, values)
-        text, named = bind("named", sql, values)
+        text, bound = bind(self._connection.dialect.paramstyle, sql, tuple(values))
         try:
-            return self._connection.execute(sqlalchemy.text(text), named)
+            return self._connection.exec_driver_sql(text, bound)  # compiling it takes longer than the server
         except IntegrityError as error:
             raise RowExists(str(error.orig)) from error
 
@@ -205,6 +236,7 @@ class Alchemy(Borrowed):
     # Savepoints go through SQLAlchemy, so that a session also rolls back the state of its objects.
 
     async def set_savepoint(self) -> None:
+        self._is_work_kept = False
         with plain_statements(self._driver_connection):
             self._savepoint = await self._run(self._inner.begin_nested)
             if isinstance(self._inner, Session):
@@ -212,11 +244,35 @@ class Alchemy(Borrowed):
 
     async def release_savepoint(self) -> None:
         with plain_statements(self._driver_connection):
-            await self._run(self._savepoint.commit)
+            is_session = isinstance(self._inner, Session)
+            await self._run(self._release_in_session if is_session else self._savepoint.commit)
+        self._is_work_kept = True
+
+    def _release_in_session(self) -> None:
+        session = self._inner
+        with overridden(session, _nested_transaction=None):  # listeners may skip the events of savepoints
+            session.dispatch.before_commit(session)
+        session.flush()  # its listeners may add some for the commit
+        with overridden(session.dispatch, before_commit=_ignore, after_commit=_ignore):
+            self._savepoint.commit()
 
     async def roll_back_to_savepoint(self) -> None:
         with plain_statements(self._driver_connection):
             await self._run(self._savepoint.rollback)
+
+    def check_preparable(self) -> None:
+        if isinstance(self._inner, Session) and self._inner.dispatch.after_commit:
+            _warn_of_listener_in_xa()
+
+    def expire_objects(self) -> None:
+        if isinstance(self._inner, Session):
+            self._inner.expire_all()
+
+    def why_not_shareable(self) -> str:
+        for event in _END_EVENTS if isinstance(self._inner, Session) else ():
+            if getattr(self._inner.dispatch, event):
+                return f"the session has a listener for {event}, which could not tell them apart"
+        return super().why_not_shareable()
 
     async def do(self, work: Work) -> Any:
         self._inner.commit = self._inner.rollback = _refuse
@@ -234,6 +290,18 @@ class AsyncAlchemy(Alchemy):
     async def _run(self, step: Callable[[], Result]) -> Result:
         result: Result = await self.handle.run_sync(lambda inner: step())
         return result
+
+
+@cache  # once in a process
+def _warn_of_listener_in_xa() -> None:
+    logger.warning(
+        "a listener for SQLAlchemy's after_commit runs when an XA branch is prepared. The branch is committed"
+        " or rolled back by a later request. Add a message to the outbox instead, or use TCC"
+    )
+
+
+def _ignore(session: Session) -> None:
+    """Stands in for the listeners of an event."""
 
 
 def _refuse() -> NoReturn:

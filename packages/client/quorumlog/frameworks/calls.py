@@ -18,6 +18,7 @@ from .._protocol.signing import (
     with_header_parameters,
 )
 from ..databases import Source, check_source
+from ..databases.scopes import application_context
 from ..errors import NotVerified, Refused
 from ..io import BlockingIo, LoopIo, run
 from ..reservations import Column
@@ -71,7 +72,12 @@ class Call:
         if rejection := self._verify(secrets):
             return rejection
         threads = ThreadPoolExecutor(1) if self.query.get("op") in ("commit", "rollback") else None
-        return self._checked(await LoopIo().call(lambda: answer(self, connect), threads))
+
+        def answer_in_thread() -> Any:
+            with application_context():
+                return answer(self, connect)
+
+        return self._checked(await LoopIo().call(answer_in_thread, threads))
 
     def run(self, function: Function, connect: Source) -> Any:
         """Run a participant's function behind the barrier. Return the `Response`, or an awaitable of it."""

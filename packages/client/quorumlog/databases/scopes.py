@@ -1,0 +1,101 @@
+"""Gives a thread of the library what Django and Flask give the thread of a request: connections of its own.
+
+Neither is imported here: a program that has not imported one does not use it.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+logger = logging.getLogger("quorumlog.client")
+
+
+@contextmanager
+def like_a_request(application: Any = None) -> Iterator[None]:
+    """Run the block with usable connections of Django, and in an `application_context` of Flask."""
+    _close_old_connections()
+    try:
+        with application_context(application):
+            yield
+    finally:
+        _close_old_connections()
+
+
+@contextmanager
+def _logging_errors(what: str) -> Iterator[None]:
+    """A cleanup that fails must not make work fail that has had its effect."""
+    try:
+        yield
+    except Exception:
+        logger.exception("%s has failed", what)
+
+
+# --- Django -------------------------------------------------------------------------------------------------
+
+
+def close_connections() -> None:
+    """Close Django's connections of a thread that is about to end, or return them to their pool."""
+    for connection in _connections():
+        with _logging_errors("closing a connection of Django"):
+            connection.close()
+
+
+def _close_old_connections() -> None:
+    """Apply CONN_MAX_AGE and CONN_HEALTH_CHECKS, and drop broken connections, as around a request."""
+    for connection in _connections():
+        with _logging_errors("closing a connection of Django"):
+            connection.close_if_unusable_or_obsolete()
+
+
+def _connections() -> list[Any]:
+    """Return the connections of the current thread, except those that a test shares between threads."""
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or not sys.modules["django.conf"].settings.configured:
+        return []
+    options = {"initialized_only": True} if sys.modules["django"].VERSION >= (4, 1) else {}
+    return [each for each in connections.all(**options) if not each.allow_thread_sharing]
+
+
+# --- Flask --------------------------------------------------------------------------------------------------
+
+
+def current_application() -> Any:
+    """Return the application of Flask's current context, or None."""
+    proxy = getattr(sys.modules.get("flask"), "current_app", None)
+    return proxy._get_current_object() if proxy else None
+
+
+@contextmanager
+def application_context(default: Any = None) -> Iterator[None]:
+    """Push a new context of Flask's current application, or else of `default`, if there is either.
+
+    A thread inherits the context of the code that has started it. But extensions keep a connection or a
+    session in the context, as Flask-SQLAlchemy does, so threads must not share one. The new `g` begins with
+    what the current one has.
+    """
+    application, inherited = current_application(), {}
+    if application is not None:
+        inherited = dict(vars(sys.modules["flask"].g._get_current_object()))
+    elif (application := default) is None:
+        yield
+        return
+    context, error = application.app_context(), None
+    own = vars(context.g)
+    own.update(inherited)
+    context.push()
+    try:
+        yield
+    except BaseException as raised:
+        error = raised
+        raise
+    finally:
+        for name, value in inherited.items():  # the teardown must not close what the outer context still uses
+            if name in own and own[name] is value:
+                del own[name]
+        with _logging_errors("the teardown of Flask's application context"):
+            context.pop(error)
+        del error  # its traceback refers to this frame
